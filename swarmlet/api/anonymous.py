@@ -91,8 +91,8 @@ class _MeteredConnection(asyncio.Protocol):
         await self._tls.accept(self._accepted, HANDSHAKE_TIMEOUT_S)
 
     @property
-    def _is_unauthenticated(self) -> bool:
-        return self._clients.limiter.is_unauthenticated(self._accepted.fileno())
+    def _is_authenticated(self) -> bool:
+        return not self._clients.limiter.is_unauthenticated(self._accepted.fileno())
 
     # Events of the transport
 
@@ -108,7 +108,7 @@ class _MeteredConnection(asyncio.Protocol):
             # Earlier data is still deferred, and this data must not overtake it.
             self._deferred_data += data
             self.account.charge(len(data))
-        elif not self._is_unauthenticated:
+        elif self._is_authenticated:
             # An authenticated client is exempt from the budget, so its reads are no longer kept small.
             if self._reader is not None:
                 self._reader.budget = None
@@ -117,6 +117,7 @@ class _MeteredConnection(asyncio.Protocol):
             self._clients.memory.is_tight
             and _estimate_bytes(len(data), data.count(b"\n")) > IMMEDIATE_DELIVERY_BYTES_MAX
         ):
+            # Memory is short and parsing this data would need much more, so the connection must wait for its turn.
             assert self._transport is not None
             self._deferred_data = data
             self._transport.pause_reading()
@@ -130,7 +131,7 @@ class _MeteredConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._server.pause_writing()
-        if self._transport is not None and self._is_unauthenticated:
+        if self._transport is not None and not self._is_authenticated:
             self.account.charge(self._transport.get_write_buffer_size() + WRITE_AHEAD_BYTES)
 
     def resume_writing(self) -> None:
@@ -172,7 +173,7 @@ class _MeteredConnection(asyncio.Protocol):
 
     def measure_memory(self) -> int:
         """Estimate the bytes that this connection holds. An authenticated connection counts as 0."""
-        if not self._is_unauthenticated:
+        if self._is_authenticated:
             return 0
         size_bytes = (
             CONNECTION_BYTES + len(self._deferred_data) + _estimate_bytes(self._received_bytes, self._received_lines)
@@ -181,7 +182,7 @@ class _MeteredConnection(asyncio.Protocol):
             size_bytes += self._tls.measure_memory()
         unsent_bytes = 0 if self._transport is None else self._transport.get_write_buffer_size()
         if unsent_bytes:
-            size_bytes += unsent_bytes + WRITE_AHEAD_BYTES
+            size_bytes += unsent_bytes + WRITE_AHEAD_BYTES  # aiohttp may write that much more before it pauses
         return size_bytes
 
     def measure_stall_s(self) -> float:
@@ -193,6 +194,7 @@ class _MeteredConnection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
             return
+        # Without a transport, the connection is still in its TLS handshake.
         with suppress(OSError):  # already disconnected
             self._accepted.shutdown(socket.SHUT_RDWR)  # the handshake sees EOF and cleans up
 

@@ -100,7 +100,8 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         problem = job.problem or placement_problem.message
     elif (
         not job
-        and updated == desired_count == len(current)
+        and updated == desired_count  # enough up-to-date tasks are ready
+        and len(current) == desired_count  # there are no surplus tasks
         and not outdated
         and is_rollout_done
         and not any(status.in_observation for status in map(snapshot.task_status, current) if status)
@@ -237,7 +238,7 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
     eligibility = snapshot.eligibility
     spec = service.spec
     excluded_nodes = [node for node in running_nodes if eligibility.ineligibility_reason(spec, node)]
-    # A task must normally leave such a node. If it has no reason to leave, a volume pins it there.
+    # `misplacement_reason` says why a task must leave an excluded node. It is empty only if a volume pins the task.
     pinned_node_names = [
         snapshot.node_name(node)
         for node in excluded_nodes
@@ -255,7 +256,9 @@ def _has_slot(snapshot: ClusterSnapshot, task: Task) -> bool:
     """
     node = snapshot.state.nodes.get(task.node)
     is_away = node is not None and node.value.status is not NodeStatus.UP
-    return task.slot > 0 or not is_away or _has_completed(snapshot, task)
+    if task.slot > 0:  # a task of a replicated service
+        return True
+    return not is_away or _has_completed(snapshot, task)
 
 
 def _desired_task_count(snapshot: ClusterSnapshot, service: Service, wanted: list[Task]) -> int:
@@ -336,9 +339,10 @@ def _describe_recent_crashes(snapshot: ClusterSnapshot, tasks: list[Task]) -> st
         if status is None or status.last_crash is None or status.restarts < 2 or not status.ready:
             continue
         crash = status.last_crash
-        # The warning lasts for twice the length of the crashed run. Only a longer run shows that the task has
-        # recovered.
-        if crash.ran_s >= SLOW_CRASH_S_MIN and snapshot.now - crash.at < min(2 * crash.ran_s, CRASH_WARNING_S_MAX):
+        is_slow_crash = crash.ran_s >= SLOW_CRASH_S_MIN  # faster crashes are soon reported as a crash loop
+        # The task counts as recovered only once it has lasted twice as long as the run that crashed.
+        warning_duration_s = min(2 * crash.ran_s, CRASH_WARNING_S_MAX)
+        if is_slow_crash and snapshot.now - crash.at < warning_duration_s:
             return f"ready now, but restarted {status.restarts} times: see 'swarmlet diagnose {status.service}'"
     return ""
 
@@ -386,13 +390,14 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     is_running = rollout.state is RolloutState.RUNNING
 
     canary_percent = None
-    awaits_resume = rollout.state is RolloutState.PAUSED
     canary = policy.canary
     if is_running and not rollout.rollback and canary is not None and rollout.step < len(canary.steps):
         canary_percent = canary.steps[rollout.step]
         # A step without a hold time ends only when an operator resumes the rollout.
         are_step_tasks_ready = rollout.step_reached_at > 0
         awaits_resume = canary.hold_s is None and are_step_tasks_ready
+    else:
+        awaits_resume = rollout.state is RolloutState.PAUSED
 
     auto_rollback = (
         is_running
@@ -407,7 +412,7 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
 def revision_views(state: ClusterState, vault: Vault, service: ServiceId, principal: Principal) -> list[RevisionView]:
     """Build the API representation of a service's revisions, newest first."""
     stored = state.rollouts.get(service)
-    current = stored.value.number if stored else 0
+    current_number = stored.value.number if stored else 0
     history = revision_history.revisions_of(state, service)
     specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
     # Compare each revision with its predecessor. Without a retained predecessor, a revision shows no changes.
@@ -424,7 +429,7 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId, princi
             image=entry.value.spec.template.image,
             replicas=entry.value.spec.replicas,
             mode=entry.value.spec.mode,
-            current=number == current,
+            current=number == current_number,
             changed=[change.key for change in changes[number]],
             changes=[change_view(change, may_inspect) for change in changes[number]],
         )

@@ -79,7 +79,8 @@ def print_error(error: SwarmletError) -> None:
     kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
 
     # Append a generic hint, unless the message already suggests a swarmlet command.
-    next_step = NEXT_STEPS.get(problem.status if problem else kind)
+    status_or_kind = problem.status if problem else kind  # an API error's hint is listed under its HTTP status
+    next_step = NEXT_STEPS.get(status_or_kind)
     if problem and problem.is_unknown_route:
         message = "the agent does not support this request: check the names, and its version in 'swarmlet status'"
     elif next_step and "swarmlet " not in message:

@@ -55,19 +55,21 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
     yield from format_read_only_paths(sent_paths)
     directories = {path.volume: path for path in sent_paths}
     for volume in volumes:
-        template = VOLUME_ACTIONS[volume.action]
         # The volumes of further replicas and nodes are named `VOLUME~SUFFIX`, and get the same directory.
         declared_name, _, _ = volume.name.partition("~")
         directory = directories.get(declared_name)
         is_new = volume.action == "create"
-        if directory:
+        template = VOLUME_ACTIONS[volume.action]
+        sent_text = ""
+        if directory:  # the line also says which files the deploy sends into the volume
             template = "new{on}, {sent}" if is_new else template + "; {sent}"
+            sent_text = describe_sent_path(directory, is_new_volume=is_new)
 
         loss = "no write is lost"
         if since := volume.loses_writes_since:
             loss = f"WRITES SINCE {format_time(since, 'second')} ({format_age(since)} ago) ARE LOST"
         text = template.format(
-            sent=directory and describe_sent_path(directory, is_new_volume=is_new),
+            sent=sent_text,
             **volume.model_dump(),
             on=f" on {volume.node}" if volume.node else "",
             size="" if volume.used_bytes is None else f" (last measured at {format_size(volume.used_bytes)})",

@@ -51,10 +51,12 @@ def list_target_tasks(
     if target is not None and TASK_ID.fullmatch(target):
         try:
             return [client.call(GET_TASK, target)]
-        except ApiError as unknown:
-            with suppress(ApiError):  # a stack's name may look like a task ID
+        except ApiError as task_error:
+            # A stack's name may look like a task ID. If there is no such stack either, report the error about the task.
+            try:
                 return list_tasks(target, None)
-            raise unknown from None
+            except ApiError:
+                raise task_error from None
     if target is None or "." not in target:
         return list_tasks(target, None)
     if (numbered := REPLICA_NAME.fullmatch(target)) is not None:

@@ -154,6 +154,7 @@ def _create_control_directory() -> Path:
     """Return a private directory for ssh's control sockets, which give access to the hosts without a key."""
     name = f"swarmlet-{os.geteuid()}"
     directory = Path(os.environ.get("XDG_RUNTIME_DIR", ""), name)
+    # The path becomes part of an ssh option, so it must be absolute and free of special characters such as `%`.
     is_usable = re.fullmatch(r"/[\w/.-]+", str(directory), re.ASCII) and os.access(directory.parent, os.W_OK)
     if not is_usable or len(str(directory)) > CONTROL_DIRECTORY_CHARS_MAX:
         directory = Path("/tmp", name)  # nosec B108 # its owner and mode are checked

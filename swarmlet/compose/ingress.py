@@ -137,7 +137,7 @@ class _RouteCollector:
         for route_fields in extension.ingress:
             with self._context.collect_errors():
                 known_ports = _declared_ports(service) or _probed_ports(service.spec)
-                port = choose_http_port(known_ports)
+                port = choose_http_port(known_ports)  # None if there are several, and none is port 80
                 is_proxied = not (route_fields.redirect or route_fields.is_denied)
                 is_port_ambiguous = port is None and route_fields.port is None
                 if is_proxied and is_port_ambiguous:

@@ -256,12 +256,13 @@ def resolve_dependencies(
 ) -> dict[str, dict[str, DependencyCondition]]:
     """Return each service's `depends_on` conditions, recording errors for missing services and cycles.
 
-    `names` lists all services to deploy, including those that failed to parse.
+    `names` lists all services to deploy. `services` has only those of them that were parsed without errors.
     """
     dependencies: dict[str, dict[str, DependencyCondition]] = {name: {} for name in names}
     for name, service in services.items():
         for dependency_name, dependency in service.fields.depends_on.items():
-            if dependency_name in services:
+            is_parsed = dependency_name in services
+            if is_parsed:
                 _check_condition(dependency, services[dependency_name], context)
             if dependency_name in names:
                 dependencies[name][dependency_name] = dependency.condition
@@ -296,12 +297,13 @@ def resolve_allowed_callers(services: Services, names: Collection[str], context:
                 callers.append(caller.model_copy(update={"service": f"{context.stack}.{caller.service}"}))
                 continue
             stack, _, name = caller.service.partition(".")
+            # The author may have written `SERVICE.STACK`, as in DNS, instead of `STACK.SERVICE`.
+            looks_reversed = name == context.stack and stack != context.stack and stack in names
             if stack == context.stack and name not in names:
                 remedy = suggest_closest(name, names, "the name of one, or STACK.NAME")
                 message = f"no service of this stack is called {quote_for_message(name)}, {remedy}"
                 service.fields.extension.report_error("allow_from", message)
-            # The author probably wrote `SERVICE.STACK`, as in DNS, instead of `STACK.SERVICE`.
-            elif name == context.stack and stack != context.stack and stack in names:
+            elif looks_reversed:
                 message = (
                     f"{quote_for_message(caller.service)} is a service of the stack {stack}; "
                     f"for this stack's write '{stack}'"
@@ -381,7 +383,7 @@ def _unify_pod_networks(services: Services, stack: str) -> Services:
         # Services outside any pod collect under "", which is ignored below.
         pod_networks = networks_by_pod.setdefault(service.spec.template.pod, {})
         for network in service.spec.networks or implicit_networks:
-            pod_networks[network] = ()
+            pod_networks[network] = ()  # without aliases; each member keeps its own below
 
     updated = dict(services)
     for name, service in services.items():
@@ -427,6 +429,7 @@ def check_host_names(services: Services, context: ParseContext) -> None:
         owner, _, slot = name.rpartition("-")
         if owner in services and slot.isdecimal():
             spec = services[owner].spec
+            # A replica that stores data gets the host name SERVICE-NUMBER, unless its service sets `hostname`.
             if 0 < int(slot) <= spec.replicas and not spec.template.options.hostname:
                 message = f"this is also the host name of a replica of '{owner}' if that has data: set 'hostname' there"
                 context.warn(service.fields.node, message)

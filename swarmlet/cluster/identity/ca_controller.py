@@ -103,8 +103,8 @@ class CaController:
             # First find out whether any change is due, regardless of the nodes that still use an old root.
             change = plan_ca_maintenance(term.state, self._vault, live_nodes=(), now=term.now())
             if change is not None and time.monotonic() < last_progress_at + RETIREMENT_DELAY_MAX_S:
-                # For up to `RETIREMENT_DELAY_MAX_S`, keep any root that a live node still uses. After that, the first
-                # plan stands.
+                # Plan again, this time keeping any root that a live node still uses. This is skipped once maintenance
+                # has been held up for `RETIREMENT_DELAY_MAX_S`, so that one node cannot keep an old root forever.
                 change = plan_ca_maintenance(term.state, self._vault, self._find_live_members(observed()), term.now())
                 if change is None:
                     return StepResult()  # some nodes have yet to renew their certificates
@@ -171,7 +171,7 @@ class CaController:
         state = self._state
         root = signing_root(self._state)
         if is_root_compromised(state, root):
-            return True
+            return True  # a former voter may know its key, so the leader is going to replace it
 
         # A joining host refuses a voter whose certificate is not from the root in its token.
         for node, in_use in state.tables[NODE_CERTIFICATES].objects.items():
@@ -201,7 +201,7 @@ class CaController:
         return load_signing_ca(self._state, self._vault).sign_node(identity, self._clocks.now())
 
     async def on_renewal(self, sender: NodeId, request: RenewalRequest) -> str:
-        """Handle a `RenewalRequest` by issuing a new certificate or recording the current one."""
+        """Return a new certificate for a node, or record the one that it uses and return an empty string."""
         now = self._clocks.now()
         identity = self._trust.current.identities.get(sender)
         if identity is None or identity.is_removed or identity.keys != request.keys:
@@ -219,8 +219,8 @@ class CaController:
             raise CaOperationRefused("that is the certificate of another node")
         in_use = CertificateInUse(node=sender, root=certificate.root, expires_at=certificate.expires_at)
         recorded = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
-        fresh_expiry = now + CERTIFICATE_LIFETIME_S  # a later recorded expiry can only come from a wrong clock
-        if recorded is not None and certificate.expires_at < recorded.value.expires_at <= fresh_expiry:
+        latest_plausible_expiry = now + CERTIFICATE_LIFETIME_S  # a later one comes from a wrong clock, and is ignored
+        if recorded is not None and certificate.expires_at < recorded.value.expires_at <= latest_plausible_expiry:
             # The node reports an older certificate than the recorded one, so give it a new certificate instead. If the
             # recorded expiry could decrease, a node could flood the Raft log by alternating between two certificates.
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)

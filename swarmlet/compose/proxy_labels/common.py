@@ -66,7 +66,7 @@ class HostAndPath(NamedTuple):
     def covers_host(self, host: str) -> bool:
         """Return whether this entry's host matches every host name that `host` stands for.
 
-        A `SOME_HOSTS` pattern is treated as covering any host that it might match.
+        A `SOME_HOSTS` pattern stands for unknown hosts of a domain. For it, a possible match is enough.
         """
         if self.host.startswith(SOME_HOSTS):
             is_any_host = host == ""

@@ -95,10 +95,10 @@ class TaskConnection(HttpConnection, ABC):
             reservation.release()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Let the memory budget choose the size of reads, and send the PROXY protocol header, if there is one."""
+        """Make the size of reads adjustable, and send the PROXY protocol header, if there is one."""
         super().connection_made(transport)
         assert self.transport is not None
-        self._reader = size_reads(self.transport, None)
+        self._reader = size_reads(self.transport, budget=None)  # `size_reads_for` sets it for each request
         if self._proxy_header:
             self.transport.write(self._proxy_header)
 

@@ -95,6 +95,7 @@ def render_egress_rules(
         f'iifname "{BUILD_BRIDGE}" {ip} daddr {metadata} goto to_metadata',
         "}",
     ]
+    # Static IPs exist only for IPv4. The set `fixed` pairs each task's IP with the static IPs that it may use.
     if ip == "ip":
         lines.append(nft_named_set("fixed", "ipv4_addr . ipv4_addr", list_static_ip_pairs(policy, tasks)))
         lines += _render_static_ip_redirects(list_static_ips(policy), subnet, {TCP: port, UDP: udp_port})

@@ -94,7 +94,8 @@ class EndpointConnector:
                 self._tasks.on_use(self.route.service)
 
             if chosen is None:
-                # The refusal is recorded now, because the client may crash before the proxy gives up.
+                # The refusal is recorded now, because the client may crash before the proxy gives up. Waiting for a
+                # service that scales to zero is normal, and no refusal.
                 if recorded_reason is None and not self.route.scales_to_zero:
                     recorded_reason = "unreachable" if tried else "no_tasks"
                     self.record_refusal(client, recorded_reason)
@@ -118,11 +119,11 @@ class EndpointConnector:
             if not is_resource_exhaustion(error):
                 is_refused = isinstance(error, ConnectionRefusedError)
                 self.balancer.penalize(chosen, self._loop.time(), is_refused=is_refused)
-        return True  # the client has disconnected
+        return True  # the client has disconnected, so there is no failure to report to it
 
     def record_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
         """Record a refused connection, but only for a local task, so that external clients cannot fill the log."""
-        records_refusals = self._port != 0
+        records_refusals = self._port != 0  # a connector without a port records nothing
         if records_refusals and self._tasks.caller_at(client):
             self._tasks.on_refused(client, self.route.service, self._port, reason, change)
 

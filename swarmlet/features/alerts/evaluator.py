@@ -80,8 +80,8 @@ class AlertEvaluator:
             purpose="evaluate the alert rules",
             begin=self._begin_term,
             signals=[self._membership.changed],
-            pause_s=INTERVAL_S,
-            interval_s=HEALTHY_INTERVAL_S,
+            pause_s=INTERVAL_S,  # the shortest time between passes
+            interval_s=HEALTHY_INTERVAL_S,  # the longest
         )
 
     async def watch_quorum(self) -> None:
@@ -92,7 +92,8 @@ class AlertEvaluator:
             if self._state().tables[RECEIVERS].objects:
                 is_leaderless = self._consensus.is_voter and self._consensus.leader_id is None
                 if not is_leaderless:
-                    # If no alert got out, this voter was the one cut off, which the leader has reported already.
+                    # There is a leader again. An alert that reached no receiver shows that only this voter was cut off.
+                    # The leader reports that itself, so the alert is not sent late.
                     self._local_incidents.drop_undelivered()
                 conditions = [*check_quorum_lost(self._build_context())] if is_leaderless else []
                 await self._voter_dispatcher.process_conditions(conditions, self._clocks.now())

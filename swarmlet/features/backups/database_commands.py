@@ -88,8 +88,9 @@ class DatabaseCommands:
         for file in template.files:
             if file.secret:
                 secret_contents.append(file.content)
-            if file.path:  # only a file from a bundle has a path
-                bundle_indexes[file.value] = file.content
+            is_from_bundle = bool(file.path)
+            if is_from_bundle:
+                bundle_indexes[file.value] = file.content  # the bundle's id and its index
         redact = TaskOutputFilter(template.environment, secret_contents)
         mounts = {database.target: str(directory)}
 
@@ -139,7 +140,8 @@ def _build_isolated_template(database: Database) -> TaskTemplate:
     template = database.template
     target = database.target
     mounts = [Mount(kind=MountKind.VOLUME, target=target)]
-    # Besides the volume being restored, keep only the tmpfs mounts and the read-only bind mounts.
+    # Besides the volume being restored, keep only the tmpfs mounts and the read-only bind mounts. The database's init
+    # scripts are left out, both here and among the files, because the dump already contains their results.
     for mount in template.mounts:
         is_read_only_bind = mount.kind is MountKind.BIND and mount.read_only
         if mount.kind is MountKind.TMPFS or (is_read_only_bind and not mount.target.startswith(INIT_SCRIPTS)):

@@ -82,7 +82,10 @@ def plan_closure(state: ClusterState, stored: Versioned[Clone], cause: str) -> C
 
 
 def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, stored: Versioned[Clone]) -> CloneUpdate:
+    """Return the update that gives one clone its parent's current restrictions."""
     state = inputs.state
+    # Routes contain encrypted strings, such as password hashes. They are compared in plaintext, and are encrypted again
+    # for the write.
     clone = decrypt_restrictions(state, vault, stored.value)
     find_plaintext = partial(decrypt_text, state, vault)
     decrypt = partial(decrypt_texts, stack=clone.name, find=find_plaintext)
@@ -101,9 +104,12 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
     parent = state.find_parent(clone)
     if parent is None:  # the parent was removed, so the clone keeps the restrictions that it last recorded
         return CloneUpdate(stored, build(clone.restrictions))
-    encrypted = Isolation(state, parent, clone.name, clone=clone).record_restrictions(collect_specs(state, parent))
-    parent_restrictions = decrypt_texts(encrypted, parent, find_plaintext)
-    transaction = build(update_recorded_restrictions(clone.restrictions, parent_restrictions, updates_constraints=True))
+
+    isolation = Isolation(state, parent, clone.name, clone=clone)
+    encrypted_restrictions = isolation.record_restrictions(collect_specs(state, parent))
+    parent_restrictions = decrypt_texts(encrypted_restrictions, parent, find_plaintext)
+    full_update = update_recorded_restrictions(clone.restrictions, parent_restrictions, updates_constraints=True)
+    transaction = build(full_update)
     excluded_node = _find_stranded_data(inputs, clone.name, transaction)
     if not excluded_node:
         return CloneUpdate(stored, transaction)
@@ -119,7 +125,7 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
 def _convert_routes(
     spec: ServiceSpec, convert: Callable[[tuple[HttpRoute, ...]], tuple[HttpRoute, ...]]
 ) -> ServiceSpec:
-    """Return a spec with its routes encrypted or decrypted. Its template must keep its form, or tasks are replaced."""
+    """Return a spec with only its routes encrypted or decrypted. Converting its template would replace its tasks."""
     return spec.model_copy(update={"ingress": convert(spec.ingress)})
 
 
@@ -133,9 +139,12 @@ def _build_writes(
     stack = stored.value.name
     stored_specs = collect_specs(state, stack)
     specs = stored_specs | dict(changed)
-    if any(spec.template != stored_specs[name].template for name, spec in changed.items()):
+    has_template_changed = any(spec.template != stored_specs[name].template for name, spec in changed.items())
+    if has_template_changed:
+        # Services that update together have each other's revisions in their templates, so compute those again.
         specs = link_service_revisions(StackSpec(name=stack, services=specs)).services
     steps = []
+    # The transaction fails if the clone, its stack or any of its services has changed since they were read.
     guards = [stored.unchanged_precondition, state.stacks[stack].unchanged_precondition]
     for name, spec in specs.items():
         service = state.services[service_id(stack, name)]

@@ -154,7 +154,8 @@ class LogReader:
         previous_state = self._observed_state
         self._observed_state = (task_state.container_state, task_state.last_end)
         if previous_state != self._observed_state:
-            # A running container's log is being followed already. Any other change may have added lines.
+            # If the container was running, its log is being followed, so no line is missed. Otherwise it may have run
+            # and printed lines since the last update.
             was_running = previous_state[0] is ContainerState.RUNNING
             if not was_running:
                 self._may_have_unread_lines = True
@@ -167,7 +168,7 @@ class LogReader:
         # Without a task, nothing is known about the container's runs, so its log must be read.
         self._may_have_unread_lines |= self.task is None
         self._is_ending = True
-        self._request_flush(bool(self.lines))
+        self._request_flush(bool(self.lines))  # urgent if lines are waiting
         self.woken.set()
 
     def add_secrets(self, secrets: list[bytes] | None) -> None:
@@ -190,7 +191,6 @@ class LogReader:
 
         The batch is empty while the task's secrets are unknown but may still arrive with its next start.
         """
-        can_redact = self._secret_versions and self._environment is not None
         may_start_again = self.task is not None and self.task.may_start and not self._is_ending
         if not self._secret_versions and may_start_again:
             return Batch(
@@ -203,6 +203,8 @@ class LogReader:
                 secrets=None,
             )
 
+        # Without the secrets or the variables, the batch gets `secrets=None`, and its lines are archived as a gap.
+        can_redact = self._secret_versions and self._environment is not None
         _, latest_revision = self.revisions[-1]
         source = replace(self.archived_cursor.source, revision=latest_revision)
         return Batch(
@@ -233,7 +235,7 @@ class LogReader:
                     # Sleep until the container changes. Have the buffered lines archived first: if the agent restarted,
                     # it would no longer have the ended task's secrets, which it needs to redact them.
                     self.read_until = inf
-                    self._request_flush(bool(self.lines))
+                    self._request_flush(bool(self.lines))  # urgent if lines are waiting
                     self._changed.notify()
                     await self.woken.wait()
                     self.woken.clear()
@@ -260,7 +262,7 @@ class LogReader:
             if self._may_have_unread_lines and self._is_ending:
                 self.lines.append(LogLine(time.time(), "gap", UNREAD))
             self.read_until = inf
-            self._request_flush(True)
+            self._request_flush(True)  # urgent
 
     async def _read(self) -> None:
         """Read the log from its start, and buffer the lines after the cursor."""
@@ -316,7 +318,7 @@ class LogReader:
                 # A full buffer stops the reading until the collector has archived it.
                 self._size_bytes += len(line.text) + LINE_BYTES
                 if self._size_bytes > BLOCK_BYTES:
-                    self._request_flush(True)
+                    self._request_flush(True)  # urgent
                     await wait_until(lambda: self._size_bytes <= BLOCK_BYTES, self._changed)
 
     async def _is_cursor_line_in_log(self) -> bool:

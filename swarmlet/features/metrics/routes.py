@@ -1,7 +1,6 @@
 """Routes for the metrics history and for Prometheus's service discovery. Any node serves them, without a quorum."""
 
 import asyncio
-from contextlib import suppress
 from importlib import import_module
 from ipaddress import ip_address
 
@@ -114,11 +113,14 @@ def _find_api_address(snapshot: ClusterSnapshot, node: NodeId, local_node: NodeI
     listen = observed.facts.api_listen if observed and observed.facts else None
     if listen is None:
         return Address(host, API_PORT)
-    with suppress(ValueError):
+    try:
         ip = ip_address(listen.host)
-        if not ip.is_unspecified and (node == local_node or not ip.is_loopback):
-            return listen
-    return Address(host, listen.port)
+    except ValueError:  # it is not an IP address
+        return Address(host, listen.port)
+    is_remote_loopback = ip.is_loopback and node != local_node
+    if ip.is_unspecified or is_remote_loopback:
+        return Address(host, listen.port)
+    return listen
 
 
 def _build_series(points: list[Point]) -> HistorySeries:

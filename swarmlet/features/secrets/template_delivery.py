@@ -79,6 +79,7 @@ class DecryptedTemplateCache:
             for field, ciphertext in ciphertexts.items()
             if ciphertext in self._decrypted
         }
+        # `values` has the fields that are encrypted as a whole. Other fields contain single encrypted strings.
         template = decrypt_texts(task.template, stack_of(task.service), self._string_decryptor.find)
         template = decrypt_container_texts(template, stack_of(task.service), self._string_decryptor.find)
         return template.model_copy(update=build_decrypted_update(values))

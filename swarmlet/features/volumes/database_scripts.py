@@ -73,6 +73,7 @@ cli() { "$program" -p "$port" ${socket:+-s "$socket"} "$@" 2>&1; }
 has() { cli info persistence | grep -q "^$1"; }
 """
 _REDIS = _REDIS_SETTINGS + _REDIS_CLIENT
+# A server that is not running, is still loading or is only a sentinel has nothing to save.
 # With an append-only file, wait for the two seconds for which Redis may hold back writes. Otherwise run BGSAVE, which
 # Redis refuses while it has another child process. A cache has no save points, so `config get save` prints only "save".
 # After a failed save Redis refuses all writes, so no save is tried unless the disk has room for its memory plus 32 MiB.
@@ -101,6 +102,7 @@ has rdb_last_bgsave_status:ok || fail "BGSAVE has failed: see its log"
 """
 # PostgreSQL's files are consistent without a checkpoint, so its failure is ignored. A checkpoint shortens the recovery,
 # and writes asynchronous commits to disk.
+# If `PGDATA` holds a database (it has the file PG_VERSION), that directory must be on a volume.
 _POSTGRES_FLUSH = r"""
 is_running postgres || exit 0
 [ ! -f "${PGDATA:-}/PG_VERSION" ] || require_volume "$PGDATA"
@@ -112,6 +114,8 @@ FLUSH: dict[DatabaseKind | None, str] = {
 }
 """A script fails, with the reason as its output, if the volumes may lack writes that the server has acknowledged."""
 
+# Redis has started if it answers PONG, and has not if it answers LOADING. After any other answer, such as a refused
+# login, it counts as started once it listens on some port.
 _REDIS_HAS_STARTED = f"""
 case $(cli ping) in *PONG*) ;; *LOADING*) exit {NOT_YET} ;; *) is_listening '[0-9A-F:]+' || exit {NOT_YET} ;; esac
 """

@@ -78,11 +78,12 @@ def read_container_gauges(cgroup_dirs: Mapping[str, Path], pid: int, proc: Path 
         procs = _read_text_or_empty(pids_dir / "cgroup.procs") or _read_text_or_empty(
             pids_dir / "container/cgroup.procs"
         )
-        member_pids = dict.fromkeys((pid, *map(int, procs.split())))
+        member_pids = dict.fromkeys((pid, *map(int, procs.split())))  # the main process first, without duplicates
         values |= _read_open_file_usage(member_pids, proc)
 
     if established := _ESTABLISHED.search(_read_text_or_empty(proc / f"{pid}/net/snmp")):
         values["connections"] = int(established[1])
+    # Combine these with the metrics that are also readable after an exit, such as the peak memory and the limits.
     return read_exit_gauges(cgroup_dirs).model_copy(update=values)
 
 

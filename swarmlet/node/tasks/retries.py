@@ -60,7 +60,8 @@ class OperationRetries:
 
         This ends the current backoff for a volume. If an attempt is in flight instead, it will be retried at once.
         """
-        if self.volume_failures and self.due_at is not None:
+        is_backing_off_for_volume = self.volume_failures > 0 and self.due_at is not None
+        if is_backing_off_for_volume:
             self.due_at = None
         else:
             self._have_volumes_changed = True

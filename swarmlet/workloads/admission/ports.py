@@ -130,8 +130,8 @@ def new_port_claims(review: AdmissionReview, *, exclude_rollback_ports: bool = F
     existing_ids = [id_ for id_ in review.change.services if id_ in review.state.services]
     existing_keys = set()
     for claim in _existing_claims(review, existing_ids):
-        counts_as_new = claim.for_rollback and not exclude_rollback_ports
-        if not counts_as_new:
+        is_in_use_now = not claim.for_rollback
+        if is_in_use_now or exclude_rollback_ports:
             existing_keys.add(claim.key)
     return [claim for claim in _desired_claims(review) if claim.key not in existing_keys]
 
@@ -270,7 +270,12 @@ def _allocate_port(
     assigned_numbers: Container[int],
     taken_numbers: Container[int],
 ) -> int:
-    """Choose the number for a dynamically published port: its previous number if possible, or else a free one."""
+    """Choose the number for a dynamically published port: its previous number if possible, or else a free one.
+
+    Args:
+        assigned_numbers: The numbers that this change uses already. Only these rule out the previous number.
+        taken_numbers: The numbers that a new choice must avoid: also those of agents, programs and other revisions.
+    """
     choices = default_range
     if port.choice:  # the Compose file gives a range from which to choose
         first_number, last_number = port.choice

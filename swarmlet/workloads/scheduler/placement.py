@@ -95,7 +95,7 @@ def collect_rejections(prepared: PreparedRules, nodes: Iterable[SchedulerNode]) 
                 furthest_position = max(furthest_position, position)
                 break
     if not reasons:
-        return Unplaceable(reasons, NO_NODE)
+        return Unplaceable(reasons, rule=NO_NODE)  # no filter is to blame
 
     # Name one filter as the overall cause: the one that rejected the nodes which had passed the most filters.
     deciding_rule, _ = prepared.filters[furthest_position]

@@ -188,8 +188,8 @@ def update_recorded_routes(recorded: Restrictions, current: Restrictions) -> Res
             has_moved = not any(_has_same_target(route.service, route, route.policy, other) for other in successors)
             denies_new_routes |= is_restricted and has_moved
         elif is_restricted or not current_routes.still_serves(route):
-            # The route is gone, so record a denial for its path, unless it was open and another route now serves the
-            # same. The copy's host name is cleared, because it may now be assigned to another host of the original.
+            # The route is gone, and it was restricted or nothing replaces it. Record a denial for its path.
+            # The copy's host name is cleared, because it may now be assigned to another host of the original.
             denials.append(route.model_copy(update={"copy_host": "", "policy": _deny_location(route.policy)}))
             denies_new_routes |= is_restricted and route.policy.is_proxied
     fields = {
@@ -215,6 +215,7 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
         users = {name: digest for name, digest in policy.users.items() if other.users.get(name) == digest}
         is_denied = is_denied or not users
 
+    # A request is checked once for each of the original's hosts. If there are too many, it is denied instead.
     original_hosts = _unite(policy.original_hosts, other.original_hosts)
     is_denied = is_denied or len(original_hosts) > ORIGINAL_HOSTS_MAX
 
@@ -285,8 +286,9 @@ class _OriginalRoutes:
         """Return the original's hosts whose restrictions apply to `host`, which is a host of the copy.
 
         These are the hosts that it was derived from. If the original has none of them, all its hosts apply.
+        `source_hosts` are the names in the Compose file that were renamed to `host` for the copy.
         """
-        # The hosts that `host` was derived from, according to the record or to the Compose file.
+        # The original's hosts that `host` stands for, as recorded earlier or as named in the Compose file now.
         counterparts = self._hosts_by_copy_host[host] | self._known_hosts.intersection(source_hosts)
         # A source host also counts if the original serves it only through a wildcard or a route for any host.
         served_hosts = {source_host for source_host in source_hosts if self._list_tables(source_host)}

@@ -122,8 +122,8 @@ class Broadcaster(GossipComponent):
     - Broadcasts are piggybacked on every probe and ack (SWIM, section 4.1), and also sent to a few random peers each
       gossip interval. This node's own updates are sent immediately.
     - Membership updates go first: a refutation must not wait behind a thousand task statuses.
-    - In a large cluster records get fewer and rarer dedicated rounds, rarer still while their queue overflows, since
-      exchanges carry bursts more cheaply.
+    - The larger the cluster, the less often records are sent in datagrams of their own. An overflowing queue slows this
+      down further, because the state exchanges over TCP carry a burst of records more cheaply.
     - A peer that is not considered alive is told so in every datagram, so that it can refute (Lifeguard's buddy system,
       section IV-C). Recently dead peers get broadcasts too: they may be alive behind a healed partition.
     """

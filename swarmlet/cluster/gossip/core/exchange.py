@@ -67,10 +67,12 @@ def trim_deltas_to_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tup
         unfinished_allocations = still_unfinished
 
     # Leave out the deltas of which nothing fitted into the budget.
-    trimmed_deltas = tuple(
-        allocation.result() for allocation in allocations if allocation.taken_count or not allocation.is_truncated
-    )
-    return trimmed_deltas, any(allocation.is_truncated for allocation in allocations)
+    trimmed_deltas = []
+    for allocation in allocations:
+        is_left_out = allocation.is_truncated and allocation.taken_count == 0
+        if not is_left_out:
+            trimmed_deltas.append(allocation.result())
+    return tuple(trimmed_deltas), any(allocation.is_truncated for allocation in allocations)
 
 
 class _DeltaAllocation(Struct):
@@ -137,8 +139,9 @@ class StateExchanger(GossipComponent):
         self._decoder = decoder
         self._shared = shared
         self._scheduled: dict[NodeId, Address] = {}
+        """The peers that wait for a triggered exchange."""
         self._peer_ahead: tuple[NodeId, Address] | None = None
-        """The peer most recently seen to have newer state than this node."""
+        """The peer most recently seen to have newer state than this node. It adds one exchange to the next batch."""
         self._partners: deque[NodeId] = deque(maxlen=PARTNERS)
         """The peers that this node catches up from in a large cluster, in rotation."""
         self._next_triggered_at = -inf
@@ -195,7 +198,8 @@ class StateExchanger(GossipComponent):
         # The factor is 1 in a small cluster, where this node contacts the given peer directly.
         if self._members.interval_scale_factor == 1:
             return node_id, address
-        # Rotate to the next regular partner. If it is missing or has failed, the given peer takes its place.
+        # Rotate to the next regular partner. The given peer becomes a partner instead if there are still too few, or if
+        # that partner is unknown or has failed.
         partner = self._members.get(self._partners.popleft()) if len(self._partners) == PARTNERS else None
         if partner is not None and partner.liveness in LIVE:
             node_id = partner.node_id
@@ -265,6 +269,7 @@ class StateExchanger(GossipComponent):
         """
         own = self._records.own
         local_generation = self._local.member.generation
+        # Versions are comparable only within a generation. Just after a raise, the own records still have the old one.
         is_same_generation = generation == local_generation == own.generation
         if generation > local_generation or (is_same_generation and version > own.version):
             # The generation must rise even if the peer's equals ours: a new incarnation alone discards no records.
@@ -316,7 +321,8 @@ class StateExchanger(GossipComponent):
         rebroadcast = unknown_count <= len(self._members.view)
         accused = []
         for claim in state.members:
-            if self._liveness.merge(claim, state.sender, rebroadcast, now):
+            accuses_live_peer = self._liveness.merge(claim, state.sender, rebroadcast, now)
+            if accuses_live_peer:
                 accused.append(claim)
         # Tell the live peers that the sender reports as failed, so that they can refute the report.
         for claim in self._rng.sample(accused, min(ACCUSED_NOTIFIED_MAX, len(accused))):
@@ -404,8 +410,8 @@ class DigestComparer(GossipComponent):
             copy = self._records.get_copy(entry.node_id)
             has_untrusted_peers = self._local.signers is not None  # only the simulator trusts every peer
             if has_untrusted_peers:
-                # A copy that hit its size limit (`overfull`) is normally allowed to differ from its owner's records.
-                # An untrusted peer may have filled it with old writes, so here a difference must lead to a new fetch.
+                # `compare_digest` excuses any difference in a copy that has hit its size limit (`overfull`). Withdraw
+                # that excuse, because an untrusted peer may have filled the copy with old writes.
                 copy.overfull = False
             is_copy_plausible = copy.compare_digest(entry, from_owner=sender == entry.node_id)
             if not is_copy_plausible:

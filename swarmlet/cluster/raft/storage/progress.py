@@ -65,6 +65,7 @@ class LogLineage(NamedTuple):
         """Return how the identity of another Raft log relates to this one."""
         if other == self:
             return LineageRelation.SAME
+        # The two differ. If they have the same log and epoch, they come from two separate disaster recoveries.
         if other.log_id != self.log_id or other.epoch == self.epoch:
             return LineageRelation.FOREIGN
         return LineageRelation.NEWER if other.epoch > self.epoch else LineageRelation.OLDER

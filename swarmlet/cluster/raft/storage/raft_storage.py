@@ -201,6 +201,7 @@ class RaftStorage:
             stage, on_done = self._snapshot_chunk_queue.popleft()
             self._call_listener(on_done, self._failure or self._try_database_operation(stage))
         elif self._has_background_work and not self._closing:
+            # No chunks are queued, so the remaining work is to delete compacted data.
             self._try_database_operation(LogDatabase.collect_garbage)
 
     def _fail(self, failure: SwarmletError) -> SwarmletError:

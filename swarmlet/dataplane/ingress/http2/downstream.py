@@ -85,11 +85,13 @@ class Http2Downstream(Http2Connection["ClientStream"]):
                 return
             super().data_received(self._unprocessed_input[processed_bytes : processed_bytes + SLICE_BYTES])
             processed_bytes += SLICE_BYTES
+            # Charge the memory of the slice's headers, and of one write that may answer it.
             self.account.charge(self.session.take_header_bytes() + WRITE_OVERHEAD_BYTES)
         self._unprocessed_input = b""
 
     def _on_event(self, event: events.Event) -> "ClientStream | None":
-        """Open and return a stream for a new request's headers, or refuse the stream. Also handles the final ping."""
+        """Open and return a stream for a new request's headers, or refuse the stream."""
+        # A draining connection sends a ping after its last stream, and closes when the client acknowledges it.
         if isinstance(event, events.PingAcknowledged) and self._is_draining and not self.streams:
             self.close()
 
@@ -287,6 +289,7 @@ class ClientStream(Http2Stream):
         if self._has_started:
             self._exchange.flush_request()
         elif self._connection.account.is_tight:
+            # Memory is short, so the connection may be shed now. That frees a stream at once only if it is unstarted.
             self._connection.start_streams_soon()
         else:
             self.start()

@@ -81,4 +81,4 @@ def _find_restored_volumes(client: ApiClient, volume: VolumeView, snapshot: str)
     for candidate in candidates:
         if any(taken.set_id == set_id for taken in candidate.snapshots):
             members.append(candidate)
-    return members or [volume]
+    return members or [volume]  # nothing matches if the snapshot is unknown

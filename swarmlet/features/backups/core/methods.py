@@ -101,7 +101,8 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     policy = policy_of(volume)
     writers = find_writers(state, volume)
     is_running = any(task.may_start for task in tasks_using(state, [volume.name]))
-    if policy.method is BackupMethod.FILES or (writers and not is_running):
+    are_writers_stopped = bool(writers) and not is_running
+    if policy.method is BackupMethod.FILES or are_writers_stopped:
         return BackupMethod.FILES  # a stopped database cannot be dumped, but its files are complete
 
     # The policy names a dump method. Unlike a custom hook, a built-in dump must cover all of the service's data.
@@ -118,7 +119,8 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     # Choose a dump automatically only for a single local volume with a single writer. A btrfs volume has instant
     # snapshots instead, and several volumes can be captured at the same instant only as files.
     is_sole_local_volume = len(members) == len(writers) == 1 and volume.volume_class is VolumeClass.LOCAL
-    if is_sole_local_volume and not (avoids_dump or policy.exclusions):
+    needs_files = avoids_dump or bool(policy.exclusions)  # paths can be excluded only from a backup of files
+    if is_sole_local_volume and not needs_files:
         return _method_for_image(writers[0].service) or BackupMethod.FILES
     return BackupMethod.FILES
 

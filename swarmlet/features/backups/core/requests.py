@@ -70,9 +70,12 @@ def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[Volu
     """Return a backup of a volume, which may have been removed, with its record. `backup_id` may be `latest`."""
     stored = records_of(state).get(name)
     volume = state.volumes.get(name)
-    record = stored.value if stored else None
     if volume:
         record = record_of(state, volume.value)  # None if a removed volume of another stack left the record
+    elif stored:  # the record of a removed volume
+        record = stored.value
+    else:
+        record = None
     if record is None or not record.backups:
         raise refuse(name, f"volume {name} has no backups: see 'swarmlet volume backup ls'", RefusalKind.UNKNOWN)
 
@@ -115,7 +118,8 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names)
     restore = build_restore(inputs, volumes, source, node=node)
 
-    # Store the operation's id in each volume's backup record, so that the leader follows the restore to its end.
+    # Store the operation's id in each volume's backup record, so that the leader follows the restore to its end. A
+    # backup that is running is aborted, because it would supersede the restored one.
     fields = {"pending_restore": "", "restore_operation": restore.operation.id, "restore_error": ""}
     record_writes = []
     for member_record, _ in records_and_backups:
@@ -153,9 +157,12 @@ def _select_backups_to_restore(
     for name, member_record in records_by_volume.items():
         volume = state.volumes.get(name)
         is_in_same_stack = volume is None or volume.value.stack == record.stack
+        is_already_selected = name == record.volume_name
+        if is_already_selected or not is_in_same_stack:
+            continue
         # Leave a volume alone if the services no longer mount it. If no service uses the requested volume, its group is
         # unknown, so restore the whole set.
-        if name != record.volume_name and is_in_same_stack and (name in group or _is_unused(state, stored)):
+        if name in group or _is_unused(state, stored):
             selected.append((member_record, backups_by_record[member_record.name]))
     return selected
 
@@ -258,13 +265,12 @@ def build_repository_removal(state: ClusterState, name: str) -> Transaction:
         other_backups = tuple(backup for backup in record.backups if backup.repository != name)
         other_discarded = tuple(backup for backup in record.discarded if backup.repository != name)
         loses_backups = other_backups != record.backups
-        # The set of ids may contain an empty string, which `any` ignores.
-        is_being_restored = any(find_backups_in_use(state, record))
+        is_being_restored = any(backup_id != "" for backup_id in find_backups_in_use(state, record))
         is_being_backed_up = record.run and record.run.repository == name
         if is_being_backed_up or (is_being_restored and loses_backups):
             volumes_using_it.add(volume)
         if loses_backups or other_discarded != record.discarded:
-            # The result of the last integrity check may refer to the dropped backups, so it is cleared.
+            # `missing` and `check_error`, the results of the last check, may refer to the dropped backups.
             update = stored.build_update(backups=other_backups, discarded=other_discarded, missing=(), check_error="")
             transaction = transaction.merge(update)
 

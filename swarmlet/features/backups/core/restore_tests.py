@@ -77,6 +77,7 @@ def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None
         test = stored.value
         if test.step is RestoreTestStep.PENDING:
             continue
+        # A test that is stuck in one step gives up its slot, so that it does not block the tests of other stacks.
         holds_slot = inputs.now - test.step_since < SLOT_TIMEOUT_S
         if holds_slot:
             used_slot_count += 1
@@ -186,7 +187,8 @@ def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTest
     if not pending_services:
         yield build_test_result(inputs, stored, error="")
 
-    are_other_services_starting = not set(unhealthy).issubset(pending_services)
+    # The copy also runs services that are not tested, which the tested ones may need.
+    are_other_services_starting = any(service not in pending_services for service in unhealthy)
     for service in pending_services:
         if _has_failed(
             inputs, test, service, statuses[service], are_other_services_starting=are_other_services_starting

@@ -74,7 +74,8 @@ def describe_own_output(case: TaskUnderDiagnosis) -> Iterator[str]:
     """Yield a task's most relevant log lines, and then its last lines, in case their error was not recognized."""
     yield from (line.text for line in rank_own_lines(case)[:OWN_LINES_MAX])
     last_line_count = LAST_LINES_MAX if case.is_failing else 1
-    for group in reversed(group_lines(case.run.lines)[:last_line_count]):
+    last_messages = group_lines(case.run.lines)[:last_line_count]  # newest first
+    for group in reversed(last_messages):
         yield f"its output ends with: {quote(group.text)}"
     if not case.run.lines and case.run.started_at:
         yield f"not read: {'; '.join(map(quote, case.run.missing))}" if case.run.missing else "it printed nothing"
@@ -92,10 +93,9 @@ def describe_first_exit(case: TaskUnderDiagnosis) -> Iterator[str]:
 
     # Mention the first crash only if it ended differently from the examined run, or printed a different error.
     worst_message = max(group_lines(first_crash.lines), key=lambda group: group.severity, default=None)
-    is_same_end = case.run.end and (case.run.end.by, case.run.end.exit_code) == (
-        first_crash.end.by,
-        first_crash.end.exit_code,
-    )
+    examined_end = case.run.end
+    first_end = first_crash.end
+    is_same_end = examined_end and examined_end.by == first_end.by and examined_end.exit_code == first_end.exit_code
     examined_messages = {normalize_line(line.text) for line in case.run.lines}
     if not is_same_end or (worst_message and normalize_line(worst_message.text) not in examined_messages):
         output = f", after it printed {quote(worst_message.text)}" if worst_message else ""
@@ -200,8 +200,8 @@ def _rank_lines(
         times = [at - case.host.clock_ahead_s for at in group.times]
         matched_failure_count, matched_line_count = _count_coincidences(times, failure_times)
         is_near_failure = matched_failure_count > 0
-        # To count as recurring, it must coincide with two failures, or with the only one.
-        is_repeated = len(times) > 1 and is_near_failure and matched_failure_count >= min(2, len(failure_times))
+        matches_needed = min(2, len(failure_times))  # it must coincide with two failures, or with the only one
+        is_repeated = len(times) > 1 and is_near_failure and matched_failure_count >= matches_needed
         if not (group.severity or group.is_new or is_repeated):
             continue
 

@@ -67,6 +67,7 @@ async def read_manifest(request: web.Request) -> web.Response:
     if reference not in agent.consensus.replica.state.image_manifests.get(repository, ()):
         await catch_up_with_leader(agent)
     manifest = queries.require_manifest(agent.consensus.replica.state, repository, reference)
+    # A pushing client skips its upload if `HEAD` succeeds, so lost content must be reported as unknown.
     if request.method == "HEAD" and not await _confirm_for_push(request, repository, manifest.digest):
         raise queries.manifest_unknown(repository, reference)
     return await manifest_response(
@@ -84,10 +85,11 @@ async def put_manifest(request: web.Request) -> web.Response:
     reference = _parse_reference(request)
     content = await request.read()
     distributor = agent.get(ImageServices).distributor
-    tags = [] if ":" in reference else [changes.check_tag(reference)]  # only a digest has a colon
+    is_digest = ":" in reference
+    tags = [] if is_digest else [changes.check_tag(reference)]
     now = agent.clocks.now()
     manifest = await asyncio.to_thread(parse_manifest, repository, content, request.content_type, now)
-    if not tags and reference != manifest.digest:
+    if is_digest and reference != manifest.digest:
         raise DigestMismatch(reference, manifest.digest)
 
     await agent.consensus.read_barrier()
@@ -136,18 +138,18 @@ def _parse_reference(request: web.Request) -> str:
 async def _confirm_for_push(request: web.Request, repository: str, digest: str) -> bool:
     """Handle a `HEAD` from a client that may be pushing, and return False if the content is lost.
 
-    Such a client skips the upload if `HEAD` succeeds. So the blob's copies are confirmed and its upload time is
-    renewed, which protects it from garbage collection.
+    Such a client skips the upload if `HEAD` succeeds. So the blob is committed again as if it had just been uploaded,
+    which replicates it and protects it from garbage collection.
     """
     agent = request.app[AGENT]
     principal = principal_of(request)
     if not is_pushed(repository) or not principal.has_permission(Permission.DEPLOY, owning_stack(repository)):
-        return True
+        return True  # this client cannot push here
     if agent.consensus.has_recent_leader_contact:
         with suppress(SwarmletError):  # the caller may be pulling, which needs neither a quorum nor two copies
             await agent.get(ImageServices).distributor.commit(repository, digest)
             return True
-    # The upload time could not be renewed, so only check that this node can still get the content.
+    # The blob could not be committed again, so only check that this node can still get the content.
     try:
         await agent.get(ImageServices).distributor.ensure(repository, digest)
     except BlobUnavailable:

@@ -69,7 +69,7 @@ async def start_upload(request: web.Request) -> web.Response:
 
 
 @routes.get(UPLOAD_PATH)
-@requires(in_any_stack(Permission.DEPLOY), by_voter=True)
+@requires(in_any_stack(Permission.DEPLOY), by_voter=True)  # only voters have uploads, so a worker forwards this read
 async def get_upload(request: web.Request) -> web.Response:
     """Report how much of an upload has arrived, so that the client can resume it."""
     return _report_progress(request, _find_upload(request), HTTPStatus.NO_CONTENT)
@@ -129,13 +129,13 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
     images = request.app[AGENT].get(ImageServices)
     stack = owning_stack(repository)
     now = time.monotonic()
-    # Uploads without a repository are this node's own downloads. The stack's limit applies if it is reached, and
-    # otherwise the limit for all clients.
+    # Uploads without a repository are this node's own downloads, which do not count.
     client_uploads = [upload for upload in images.store.uploads.values() if upload.repository]
     stack_uploads = [upload for upload in client_uploads if owning_stack(upload.repository) == stack]
-    competing_uploads = stack_uploads
-    limit = STACK_UPLOADS_MAX
-    if len(stack_uploads) < STACK_UPLOADS_MAX:
+    if len(stack_uploads) >= STACK_UPLOADS_MAX:
+        competing_uploads = stack_uploads
+        limit = STACK_UPLOADS_MAX
+    else:
         competing_uploads = client_uploads
         limit = CLIENT_UPLOADS_MAX
 
@@ -143,8 +143,8 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
     abandoned = []
     for upload in competing_uploads:
         is_stalled = now - upload.active_at > UPLOAD_STALL_S
-        is_unused = upload in stack_uploads and not upload.size_bytes
-        if not upload.is_busy and (is_stalled or is_unused):
+        is_own_and_empty = upload in stack_uploads and not upload.size_bytes
+        if not upload.is_busy and (is_stalled or is_own_and_empty):
             abandoned.append(upload)
     if len(competing_uploads) >= limit:
         if not abandoned:
@@ -156,7 +156,7 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
 def _find_upload(request: web.Request) -> Upload:
     """Return the open upload that the request's path names, after checking the caller's permission."""
     repository = authorize_repository(request, Permission.DEPLOY)
-    upload_id = request.match_info["upload"].removeprefix("_")  # an underscore separates it from the node's id
+    upload_id = request.match_info["upload"].removeprefix("_")  # the path ends with `<node id>_<upload id>`
     upload = request.app[AGENT].get(ImageServices).store.uploads.get(upload_id)
     if upload is None or upload.repository != repository:
         message = "the upload is unknown: it was idle for too long, or its node has restarted: push again"
@@ -166,7 +166,7 @@ def _find_upload(request: web.Request) -> Upload:
 
 async def _append(request: web.Request, upload: Upload) -> web.Response | None:
     """Append the request's body, or return the error response if it does not continue the upload."""
-    end = None
+    expected_size_bytes = None  # the upload's size after this request, if the request announces it
     if (text := request.headers.get("Content-Range")) is not None:
         # The groups are the offsets of the first and the last byte. The first must be the upload's current size.
         match = re.fullmatch(r"(?:bytes[ =])?([0-9]{1,19})-(-1|[0-9]{1,19})(?:/[0-9*]+)?", text)
@@ -174,7 +174,7 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
             message = f"the upload has {upload.size_bytes} bytes, so Content-Range must be {upload.size_bytes}-END"
             status = HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE
             return error_response(ErrorCode.BLOB_UPLOAD_INVALID, message, status, _progress_headers(request, upload))
-        end = int(match[2]) + 1
+        expected_size_bytes = int(match[2]) + 1
     try:
         await upload.append(_read_within_limits(request, upload))
     except CatalogError:
@@ -187,7 +187,7 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
     except (TransferFailed, web.RequestPayloadError) as error:
         raise CatalogError(ErrorCode.BLOB_UPLOAD_INVALID, f"the upload was interrupted: {error}") from None
 
-    if end not in (None, upload.size_bytes):
+    if expected_size_bytes is not None and upload.size_bytes != expected_size_bytes:
         await upload.discard()
         raise CatalogError(ErrorCode.SIZE_INVALID, "the body's size does not match its Content-Range: push again")
     return None
@@ -195,7 +195,7 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
 
 async def _read_within_limits(request: web.Request, upload: Upload) -> AsyncIterator[bytes]:
     """Yield the request's body, and periodically check the stack's image quota and its fair share of the disk."""
-    stack = owning_stack(upload.repository)
+    stack = owning_stack(upload.repository)  # None for the cluster's own repositories, which these limits exempt
     next_check_bytes = 0
     async for chunk in request.content.iter_any():
         if stack and upload.size_bytes >= next_check_bytes:

@@ -275,7 +275,7 @@ class AcmeOrderManager:
         order = stored.value
         wait_s = 0.0
         try:
-            if order.url:
+            if order.url:  # the CA has created the order and assigned it a URL
                 status = await ca_client.fetch_order(order.url)
                 step = next_order_step(
                     order,
@@ -293,6 +293,7 @@ class AcmeOrderManager:
                 )
         except CaRejectedRequest as error:
             if error.kind == NO_ACCOUNT:
+                # An account without a URL is registered again in the next pass.
                 await self._records.commit(account.build_update("the CA no longer knows the account", url=""))
             else:
                 await self._abandon_order(stored, AbandonOrder(error.names, str(error)), error.not_before_s)
@@ -345,8 +346,9 @@ class AcmeOrderManager:
             directory=order.directory,
             renew_at=renewal_time(chain.valid_from, chain.expires_at, self._rng),
         )
-        before = state.tables[CERTIFICATES].objects.get(certificate.key.removeprefix(CERTIFICATES))
-        if await self._records.commit(plan_certificate_storage(stored, certificate, before)):
+        certificate_id = certificate.key.removeprefix(CERTIFICATES)  # the store key without the table's prefix
+        replaced = state.tables[CERTIFICATES].objects.get(certificate_id)
+        if await self._records.commit(plan_certificate_storage(stored, certificate, replaced)):
             log.info("certificate_issued", hosts=order.names, issuer=chain.issuer)
 
     async def _abandon_order(

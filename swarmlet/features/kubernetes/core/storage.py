@@ -90,6 +90,7 @@ class PodVolumes(Struct):
         """Run a script in a service's image before the pod's containers start."""
         for container in build_script_containers(member, script, arguments, volumes):
             self.init_containers.setdefault(container["name"], container)
+        # An image without a shell gets BusyBox through a volume, from an init container that has the volume's name.
         if TOOLS_VOLUME in self.init_containers:
             self.volumes[TOOLS_VOLUME] = {"name": TOOLS_VOLUME, "emptyDir": {}}
 
@@ -141,7 +142,7 @@ def _build_volume_mount(member: PodMember, storage: PodVolumes, mount: Mount, na
     if mount.kind is MountKind.VOLUME and not mount.driver_options:
         volume = _add_managed_volume(member, storage, mount, name)
         _add_seed_script(member, storage, mount, volume)
-        sub_path = DATA_DIRECTORY
+        sub_path = DATA_DIRECTORY  # the files are in this subdirectory, not in the volume's root
     else:
         volume = storage.add_volume(member, name, _build_unmanaged_source(member, storage, mount))
         sub_path = None
@@ -162,7 +163,7 @@ def _add_seed_script(member: PodMember, storage: PodVolumes, mount: Mount, volum
 def _list_volume_uses(member: PodMember, storage: PodVolumes, mount: Mount) -> list[_VolumeUse]:
     """Return all mounts of a volume in the stack, starting with the best one from which to seed the volume.
 
-    Writers come before read-only users. Within each group, services that depend on another user come last.
+    Writers come before readers. Within each group, a service that depends on another of these services comes last.
     """
     if not mount.source:  # an anonymous volume has no other users
         return [_VolumeUse(member, mount)]
@@ -233,7 +234,7 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
     is_used_by_other_pods = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
     # A volume is per replica if it is anonymous, or if its name has the replica's number.
     is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
-    # A service can also ask for that. It counts if a service that writes to the volume, maybe this one, asks too.
+    # So is a volume of a service with `volume_mode: per-replica`, provided that one of its writers has that mode.
     if spec.volume_mode is VolumeMode.PER_REPLICA:
         for use in uses:
             if use.user.spec.volume_mode is VolumeMode.PER_REPLICA and not use.mount.read_only:
@@ -283,7 +284,8 @@ def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> 
     # The template is sized after the first replica's volume.
     storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
 
-    # A slot is a replica's number, starting at 1. Slots beyond the replica count get a claim if they still have data.
+    # A slot is a replica's number, starting at 1. The candidates are the current replicas' slots, and those of all
+    # existing volumes. A slot beyond the replica count gets a claim only if this volume has a copy for it.
     slots = set(range(1, member.spec.replicas + 1))
     slots.update(existing.slot or 1 for existing in member.facts.volumes.values())
     for slot in sorted(slots):

@@ -78,6 +78,7 @@ class CommandProvider:
         """Create a server."""
         arguments = {**msgspec.structs.asdict(request), "offer": request.offer.model_dump()}
         server = self._call("create_server", arguments, "server", Server, self._start_deadline())
+        # Any ID is accepted here, but `is_same_server` rejects an empty one.
         if not is_same_server(server, Server(server.id, request.cluster_id, request.machine_id)):
             raise ProviderFailed("the new server has no ID, or other tags than were requested: fix the command")
         return server

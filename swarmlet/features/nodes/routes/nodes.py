@@ -192,10 +192,12 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
         warnings.append(f"These unused join tokens no longer work: {', '.join(invalidated_tokens)}. {NEW_TOKEN_HINT}")
     # If this node removed itself, it no longer receives the Raft log, and so cannot see the rotation finish.
     is_member = agent.consensus.replica.state.role_of(agent.node_id) is not None
-    if former_voters and not (is_member and await agent.authority.wait_for_rotation(agent.membership.observed)):
-        warnings.append(
-            "The rotation has not finished: check 'swarmlet cluster ca status' before you issue credentials"
-        )
+    if former_voters:
+        has_rotated = is_member and await agent.authority.wait_for_rotation(agent.membership.observed)
+        if not has_rotated:
+            warnings.append(
+                "The rotation has not finished: check 'swarmlet cluster ca status' before you issue credentials"
+            )
     return schema.RoleChangeReply(revision=call.revision, warnings=warnings)
 
 

@@ -79,7 +79,7 @@ class VolumeMounter:
         self._leader = leader
         self._seeds = seeds
         self._last_merges: dict[VolumeId, tuple[int, Delivery]] = {}
-        """The last merge into each volume since the agent started, with the volume's epoch."""
+        """By volume: its epoch and the result when this agent last merged a deploy's files into it."""
         self._stager = stager
         self.host_paths = HostPathProber()
         self._used_volume_names: set[str] = set()
@@ -172,7 +172,8 @@ class VolumeMounter:
         for task in self._tasks.local_tasks():
             is_running = task.may_start and task.id in statuses and statuses[task.id].phase is Phase.RUNNING
             for mount in task.template.mounts:
-                if not (is_running and mount.seed_value):
+                has_deployed_files = bool(mount.seed_value)
+                if not (is_running and has_deployed_files):
                     continue
                 ref = task.volumes.get(mount.target)
                 seed = find_desired_seed(state, mount.seed)
@@ -198,10 +199,11 @@ class VolumeMounter:
             # Merge only once per version and epoch, unless the last merge left conflicts or postponed deletions.
             # The entry is taken out until the merge has succeeded, so that a failed merge is repeated.
             never_merged = (0, Delivery(value=""))
-            epoch, result = self._last_merges.pop(volume.id, never_merged)
+            merged_epoch, result = self._last_merges.pop(volume.id, never_merged)
             try:
-                is_merged = epoch == volume.epoch and result.value == seed.id
-                if not is_merged or result.conflicts or result.held_back:
+                is_merged = merged_epoch == volume.epoch and result.value == seed.id
+                has_work_left = result.conflicts or result.held_back  # `held_back` are postponed deletions
+                if not is_merged or has_work_left:
                     result = await self._seeds.merge(task, volume, seed, _keep_owner)
                 self._last_merges[volume.id] = volume.epoch, result
                 if volume.delivery is None or volume.delivery.outcome != result.outcome:
@@ -238,11 +240,11 @@ class VolumeMounter:
 
             task, volumes = self._check_state(task)
             unprovisioned = {}
+            # Nothing is created until the leader has registered the volumes that the image declares.
+            is_registered = not unregistered_targets(self._state(), task, image_volumes)
             for volume in volumes.values():
-                if volume.id in ids and not volume.is_provisioned:
+                if is_registered and volume.id in ids and not volume.is_provisioned:
                     unprovisioned[volume.id] = volume
-            if unregistered_targets(self._state(), task, image_volumes):
-                unprovisioned = {}  # the leader must first register the volumes that the image declares
             for volume in unprovisioned.values():
                 await self._create(task, template, volume, _mounts_of(volume, template, volumes))
 

@@ -83,6 +83,7 @@ class _GroupProtection:
 
     def check_failover(self) -> Iterator[str]:
         """Yield warnings about replicated volumes that could not fail over or get no replica."""
+        # Find the data that exists on only one node. It would keep the services there, even with replicated volumes.
         single_copy = []
         for claim in self._claims.values():
             if not (claim.is_anonymous or claim.mount.is_shared or claim.name in self.replicated):
@@ -128,18 +129,17 @@ class _GroupProtection:
                     "--backup latest' restores them until its first scheduled backup"
                 )
 
-    def _check_repository(self, volume: str, name: str) -> str:
+    def _check_repository(self, volume: str, repository: str) -> str:
         """Return the end of a warning about a volume's backup repository, or "" if the repository is fine."""
         state = self._inputs.state
-        stored = repositories_of(self._inputs.state).get(name)
+        stored = repositories_of(self._inputs.state).get(repository)
         url = stored.value.url if stored else NODES_URL
-        set_command = f"'swarmlet volume backup repository set {name}'"
-        if stored is None and name != DEFAULT_REPOSITORY:
+        set_command = f"'swarmlet volume backup repository set {repository}'"
+        if stored is None and repository != DEFAULT_REPOSITORY:
             return f"gets NO BACKUPS until you add its repository with {set_command}"
         if stored and stored.value.is_read_only:
-            return (
-                f"gets NO BACKUPS while {name} is read-only: see 'swarmlet volume backup repository take-over --help'"
-            )
+            remedy = "see 'swarmlet volume backup repository take-over --help'"
+            return f"gets NO BACKUPS while {repository} is read-only: {remedy}"
 
         # Backups on nodes need an allowed node other than the one that has, or will get, the volume itself.
         allowed = find_storage_nodes(self._inputs, self._group, primary=NO_NODE)
@@ -149,6 +149,6 @@ class _GroupProtection:
             cause = "no other node that its placement constraints allow can store them"
             return f"gets NO BACKUPS, because {cause}: choose S3, SFTP or a second disk with {set_command}"
         if url.startswith(("s3:", "sftp:")) and any(state.role_of(node) is not NodeRole.VOTER for node in allowed):
-            risk = f"gets credentials that can delete all backups in repository {name}"
+            risk = f"gets credentials that can delete all backups in repository {repository}"
             return f"may run on a worker, which then {risk}: enable versioning there, or write 'node.role==manager'"
         return ""

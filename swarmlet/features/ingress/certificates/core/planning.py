@@ -95,6 +95,7 @@ def plan_due_orders(
             renewals.setdefault(latest_by_name[name].key, []).append(name)
 
     groups = [*map(tuple, renewals.values()), *_group_names(new_names)]
+    # An order that is waiting for its retry after a failure does not count against the limit.
     active_order_count = sum(1 for order in orders if order.value.wait_until <= now)
     return groups[: max(0, ORDERS_MAX - active_order_count)]
 

@@ -98,12 +98,14 @@ def _select_offers(provider: Provider, size: str | None) -> list[MachineOffer]:
 def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]) -> None:
     """Create a server with empty user data in the first location that is not sold out."""
     for offer in offers:
-        with suppress(SoldOut):
-            request = ServerRequest(
-                cluster_id=STATIC_TAG, machine_id=name, name=name, offer=offer, user_data="#cloud-config\n{}\n"
-            )
+        request = ServerRequest(
+            cluster_id=STATIC_TAG, machine_id=name, name=name, offer=offer, user_data="#cloud-config\n{}\n"
+        )
+        try:
             provider.create_server(request)
-            return
+        except SoldOut:
+            continue  # try the next location
+        return
     raise ActionFailed("SoldOut", f"{name}: {offers[0].size} is sold out: run this again later, or with another --size")
 
 

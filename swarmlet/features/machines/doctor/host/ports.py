@@ -43,6 +43,7 @@ def _bind_problem(config: Config, required: RequiredPort) -> str:
     is_tcp = required.protocol == "tcp"
     try:
         with socket.socket(family, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM) as probe:
+            # For TCP, the option ignores connections in TIME_WAIT. For UDP, it could hide another program's socket.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)
             probe.bind((required.host, required.port))
     except OSError as error:

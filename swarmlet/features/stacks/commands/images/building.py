@@ -309,17 +309,18 @@ class StackBuilder:
                 # A directory is built as a helper image, which stays in the node's Podman.
                 directory = self._read_context(context.spec, source)
                 built = self._build_on_node(directory, platforms, node, show, is_stored=False)
-                context.is_unchanged &= directory.is_unchanged
+                context.is_unchanged &= directory.is_unchanged  # a file that changed there also voids this fingerprint
                 return built.id
 
             # Any other base image is pulled by the node, which can pull only for its own platform.
             if split_platform(platform) != split_platform(platforms.native):
                 problem = f"{node} cannot pull {name} for {platform}, and no voter has that architecture"
                 raise ActionFailed(PLATFORM_UNAVAILABLE, f"{problem}: add one, or build on your machine")
-            image = source.removeprefix(IMAGE_CONTEXT)
             if source.startswith(SERVICE_CONTEXT):
                 service = source.removeprefix(SERVICE_CONTEXT)
                 image = f"{self._specs[service].repository}@{self.update(service)}"
+            else:
+                image = source.removeprefix(IMAGE_CONTEXT)
             # With a tag or a digest, the name cannot be mistaken for a stage of the Dockerfile.
             images_to_pull.append(image if ":" in image else f"{image}:latest")
             return images_to_pull[-1]
