@@ -119,6 +119,7 @@ class LimitedProcess:
         child, connection = self._child
 
         limits = self._limits
+        # A result is returned at once. A timeout or a broken connection continues after this block.
         with suppress(EOFError, OSError, subprocess.TimeoutExpired):
             try:
                 connection.send((limits, function))
@@ -155,9 +156,8 @@ def _start_child() -> tuple[subprocess.Popen[bytes], Connection]:
     command = (sys.executable, "-P", "-c", f"from {__name__} import serve_parent; serve_parent()")
     try:
         with child_end:
-            return subprocess.Popen(
-                command, stdin=child_end.fileno(), stdout=subprocess.DEVNULL, process_group=0
-            ), parent_end
+            child = subprocess.Popen(command, stdin=child_end.fileno(), stdout=subprocess.DEVNULL, process_group=0)
+            return child, parent_end
     except OSError as error:
         parent_end.close()
         raise ChildFailed(f"can't start a helper process ({error}): check the node with 'swarmlet doctor'") from error

@@ -58,7 +58,8 @@ class Nftables:
     def list_ruleset(self) -> str:
         """List the whole ruleset without the elements of named sets.
 
-        A long block list would take seconds to read, and every change restarts the listing. Raises `NftablesError`.
+        A large set, such as a block list, takes seconds to read, and `nft` starts over if anything changes meanwhile.
+        Raises `NftablesError`.
         """
         return _run_program("--terse", "list", "ruleset")
 

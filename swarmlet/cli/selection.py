@@ -83,8 +83,9 @@ class RowFilter(NamedTuple):
                 return False
             if number == bound:
                 return "=" in self.operator
-            relation = "<" if number < bound else ">"
-            return relation in self.operator
+            if number < bound:
+                return "<" in self.operator
+            return ">" in self.operator
 
         # `=` and `!=` compare comma-separated glob patterns with the displayed cell and with each raw value of the
         # field.

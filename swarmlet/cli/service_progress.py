@@ -46,6 +46,7 @@ def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter)
             # `done_bytes` drops when a node finishes its pull. The key changes then too, which resets the maximum.
             progress.measure((service.id, service.pull.total_bytes, service.updated), service.pull.done_bytes)
 
+    # A `quiet_s` of None means that the service's work may take any time without a visible change.
     quiet_times_s = [math.inf if service.quiet_s is None else service.quiet_s for service in services]
     return max(quiet_times_s, default=0)
 

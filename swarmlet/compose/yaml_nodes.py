@@ -110,7 +110,7 @@ class Mapping(Struct, frozen=True):
     entries: tuple[MappingEntry, ...]
     tag: MergeTag = MergeTag.MERGE
     is_list_in_compose: bool = False
-    """True for merged variables or labels, which Docker Compose holds as a list of `NAME=value` from then on."""
+    """Whether Docker Compose would hold this value as a list, as it does for variables and labels after a merge."""
     kind: ClassVar[YamlKind] = YamlKind.MAPPING
 
 
@@ -134,9 +134,12 @@ def trees_equal(left: Node, right: Node) -> bool:
 def walk_tree(node: Node) -> Iterator[Node]:
     """Yield a node and all its descendants."""
     yield node
-    if not isinstance(node, Scalar):
-        for child in node.items if isinstance(node, Sequence) else (entry.value for entry in node.entries):
-            yield from walk_tree(child)
+    if isinstance(node, Sequence):
+        for item in node.items:
+            yield from walk_tree(item)
+    elif isinstance(node, Mapping):
+        for entry in node.entries:
+            yield from walk_tree(entry.value)
 
 
 def map_children(node: Node, change: Callable[[Node, str], Node]) -> Node:

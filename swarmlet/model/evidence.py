@@ -244,7 +244,7 @@ class PortOutcomes(_Evidence):
     reset: Count = 0
     """Recent connections that the task reset."""
     connections: Count = 0
-    """All connections since the first one that `unserved` or `reset` counts, including that one."""
+    """The recent connections, failed or not, from the first failure on. `unserved` and `reset` are part of them."""
     connections_since: Count = 0
     """The connections after the last failure (see `dataplane.protocol.port_stats.PortFailures`)."""
     last_failure_age_s: WallTime = RECENT_WORK_S

@@ -67,6 +67,8 @@ class HttpClient:
         is_trusted = url.host_port_subcomponent in self._rules.trusted_hosts
         if proxy and not is_trusted:
             await check_before_proxy(self._rules, url)
+        # The checked session applies the rules to the address that it connects to. With a proxy, that would be the
+        # proxy's address, so the target has been checked above instead.
         session = self._unchecked_session if proxy or is_trusted else self._checked_session
         try:
             return await session.request(

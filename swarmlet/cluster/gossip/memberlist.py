@@ -91,7 +91,7 @@ class Memberlist:
         self._exchanges = TaskScope("gossip")
         self._exchanging_with: set[NodeId | Address] = set()
         self._stream_probes = TcpProbeRunner(network, self._step)
-        # The cipher asks the key exchange for keys, which in turn needs the endpoint and its cipher.
+        # The lambda defers the lookup of `_key_exchange`, which needs this cipher and so is created after it.
         cipher = PairwiseCipher(signers, lambda address: self._key_exchange.start_fetch(address))  # noqa: PLW0108
         self.datagrams = DatagramEndpoint(
             listen,
@@ -238,6 +238,7 @@ class Memberlist:
     async def publish_distances(self) -> None:
         """Publish the distances to this node's peers whenever they have changed, until cancelled."""
         while True:
+            # Every member receives the record, so a larger cluster publishes it less often.
             await asyncio.sleep(DISTANCES_INTERVAL_PER_NODE_S * len(self.members()))
             distances_ms = self._gossip.distances_ms()
             record = records.NodeDistances(round_trips_ms=distances_ms) if distances_ms else None
@@ -269,6 +270,7 @@ class Memberlist:
             case events.SendDatagram():
                 self._send_datagram(effect)
             case events.SendTcpProbe(node_id=node_id):
+                # The core asks for a TCP probe when a node has not acked a UDP ping in time.
                 for listener in self.unanswered_listeners:
                     listener(node_id)
                 self._stream_probes.begin(replace(effect, address=self.route(node_id) or effect.address))
@@ -313,7 +315,7 @@ class Memberlist:
 
     def _begin_exchange(self, request: events.StartPushPull) -> None:
         """Start a state exchange in the background, unless one with the same peer or too many are running."""
-        peer = request.receiver or request.address
+        peer = request.receiver or request.address  # a seed is known only by its address
         if len(self._exchanging_with) >= EXCHANGES_MAX or peer in self._exchanging_with:
             self._step(events.ExchangeFailed(request.address))
         else:
@@ -325,7 +327,7 @@ class Memberlist:
         address = request.address
         payload = request.payload
         peer = request.receiver
-        outcome: events.Event = events.ExchangeFailed(address)
+        outcome: events.Event
         try:
             if peer is not None:
                 response = await self._network.call(peer, EXCHANGE, payload)
@@ -336,8 +338,9 @@ class Memberlist:
             outcome = events.ExchangeResponseReceived(response, peer)
         except CallFailed as error:
             log.debug("gossip_exchange_failed", address=str(address), error=str(error))
+            outcome = events.ExchangeFailed(address)
         finally:
-            self._exchanging_with.remove(request.receiver or address)
+            self._exchanging_with.remove(request.receiver or address)  # the entry that `_begin_exchange` has added
         self._step(outcome)
 
     async def _on_exchange(self, sender: NodeId, payload: bytes) -> bytes:

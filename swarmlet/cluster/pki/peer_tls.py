@@ -86,7 +86,7 @@ class PeerTlsContexts:
         """Replace the certificate and trusted roots for future connections."""
         self.pem = chain_pem, trusted_pem
         self.server_context = _context(ssl.PROTOCOL_TLS_SERVER, chain_pem, trusted_pem)
-        # Each protocol also has a reverse variant, in which the dialling node serves the requests.
+        # The suffix `OFFERED` names a protocol's reverse variant, in which the dialling node serves requests.
         reverse_protocols = [ALPN_RPC + OFFERED, ALPN_RELAY + OFFERED]
         self.server_context.set_alpn_protocols([ALPN_RPC, ALPN_RELAY, *reverse_protocols])
         self._client_contexts: dict[str, ssl.SSLContext] = {}
@@ -112,7 +112,8 @@ def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
     """Return the node ID in the peer's verified certificate. Raises `UnknownPeer`."""
     certificate = connection.getpeercert() or {}
     names = certificate.get("subjectAltName", ())
-    for kind, value in names if isinstance(names, tuple) else ():
+    alternative_names = names if isinstance(names, tuple) else ()
+    for kind, value in alternative_names:
         if kind == "URI" and str(value).startswith(NODE_URI_PREFIX):
             return NodeId(str(value).removeprefix(NODE_URI_PREFIX))
     raise UnknownPeer("the peer's certificate has no node id")

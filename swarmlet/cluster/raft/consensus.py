@@ -98,6 +98,7 @@ class Consensus:
         self.role_changed = ChangeSignal()
         self.hooks = hooks
         self._round_trip_due_at = 0.0
+        """The monotonic time at which the core is next told the round-trip time to the slowest voter."""
         self.quota = StoreQuota()
         self._settings = settings
         self._storage = storage
@@ -291,6 +292,7 @@ class Consensus:
         snapshot = restored.snapshot
         machine = self.machine
         is_installing_snapshot = machine.received is not None
+        # The disk may hold a snapshot that the state machine has not applied yet. One that it has applied is ignored.
         if snapshot is not None and not is_installing_snapshot:
             machine.receive_snapshot(snapshot)
         self._message_filter.reload_lineage()
@@ -559,6 +561,7 @@ class Consensus:
             self._fail(error)
             return
         self._post(events.PersistDone(sequence))
+        # `_propose` holds proposals back while the disk is busy. It is idle now, so pass them on together.
         if not self._pending_writes:
             for proposal in self._requests.take_batch():
                 self._post(proposal)

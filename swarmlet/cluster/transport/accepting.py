@@ -43,9 +43,9 @@ class Acceptor:
 
     def close(self) -> None:
         """Close the listening socket. The kernel resets connections still in the backlog."""
-        if self._resume_timer is not None:
+        if self._resume_timer is not None:  # accepting is paused, so the reader is removed already
             self._resume_timer.cancel()
-        elif self._listener.fileno() >= 0:
+        elif self._listener.fileno() >= 0:  # the socket is still open
             self._loop.remove_reader(self._listener)
         self._listener.close()
 

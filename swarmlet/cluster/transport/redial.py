@@ -17,7 +17,7 @@ BACKOFF = Backoff(initial_s=0.05, max_s=BACKOFF_MAX_S)
 STABLE_AFTER_S = BACKOFF_MAX_S
 """Lifetime after which a connection counts as successful. This limits reconnects to the backoff rate."""
 REDIALS_MAX = 3
-"""Automatic redials. A dying process closes its sockets one by one, so the first may still connect."""
+"""Automatic redials after a lost connection. One is too few: a dying process may still accept it before it exits."""
 
 
 class RedialPolicy:
@@ -29,6 +29,7 @@ class RedialPolicy:
         self._retry_at = float("-inf")
         self._connected_at = float("-inf")
         self._reset_at = float("-inf")
+        """When `reset_backoff` last ended a backoff."""
         self._redials_left = 0
 
     def remaining_backoff_s(self, now: float) -> float:

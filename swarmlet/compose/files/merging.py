@@ -60,8 +60,8 @@ def remove_tagged_keys(base: Node, later: Node, pattern: str, context: ParseCont
     `is_extended` means that `base` is the base service of an `extends`. That only affects a warning: Docker Compose has
     not converted such a service's lists of names (such as `networks`) to mappings, so it ignores `!reset` in them.
     """
-    if not isinstance(later, Mapping) or not any(node.tag for node in walk_tree(later)):
-        return base
+    if not isinstance(later, Mapping) or all(node.tag is MergeTag.MERGE for node in walk_tree(later)):
+        return base  # `later` has no tagged keys
     normalize = merge_options_for(pattern).get("normalize")
     mapping = normalize(base) if normalize and not isinstance(base, Mapping) else base
     if not isinstance(mapping, Mapping):
@@ -140,6 +140,7 @@ def _merge_by_kind(base: Node, override: Node, pattern: str) -> Node:
     if isinstance(base, Sequence) and isinstance(override, Sequence):
         # Lists under `x-swarmlet` are ordered steps or rules, so they are replaced. Other lists are concatenated.
         return override if _EXTENSION_SEGMENT in pattern else replace(base, items=(*base.items, *override.items))
+    # The types are incompatible. That does not matter for a key that swarmlet does not implement.
     if not key_has_effect(pattern):
         return override
     message = (

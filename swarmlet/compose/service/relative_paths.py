@@ -188,7 +188,8 @@ class RelativePaths:
         # A deploy needs the client's description of the content, whereas a validation can do without it.
         default_bundle = None if context.deploying else Bundle()
         bundle = context.inputs.bundles.get(request.key, default_bundle)
-        # Configuration must come with the fingerprint of its content, or with the reason why it cannot be sent.
+        # Configuration must come with the fingerprint of its content, or with the reason why it cannot be sent. A seed
+        # (the initial content of a volume) needs neither, since it may have nothing to send.
         is_described = bundle is not None and (request.is_seed or bundle.fingerprint or bundle.problem)
         if bundle is None or (context.deploying and not is_described):
             raise compose_error_at(parsed.node, f"the content of {path} was not sent: use 'swarmlet deploy'")

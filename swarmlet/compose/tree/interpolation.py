@@ -150,6 +150,7 @@ def _parse_braced(content: str, depth: int) -> VariableReference:
     """Parse the text between `${` and `}` into a variable name, an operator and an operand."""
     name = _NAME.match(content)
     rest = content[name.end() :] if name else content
+    # The last of `_OPERATORS` is "", so text without an operator matches too.
     operator = next(operator for operator in _OPERATORS if rest.startswith(operator))
     if name is None or (rest and not operator):
         remedy = "write ${NAME}, ${NAME:-default}, ${NAME:?message} or ${NAME:+replacement}"

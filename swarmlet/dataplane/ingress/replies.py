@@ -32,6 +32,7 @@ class RelayedResponse(IngressGeneratedResponse):
     """An auth service's refusal, which is sent to the client unchanged."""
 
     def __init__(self, head: ResponseHead, body: bytes) -> None:
+        # The client never sees this status and reason: `render_reply` sends `head`, with the auth service's status.
         super().__init__(HTTPStatus.FORBIDDEN, "refused by an auth service", body=body)
         self.head = ResponseHead(head.status, head.fields, len(body))
 

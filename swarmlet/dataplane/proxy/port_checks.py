@@ -76,8 +76,10 @@ class PortChecker:
                 if recorded_reason is None:
                     recorded_reason = "unreachable" if route.endpoints else "no_tasks"
                     self._tasks.on_refused(client, route.service, port.port, recorded_reason, 1)
-                # A result for an outdated route must not mark the port as closed.
-                if changed.is_set() and self._find_route(port) != route:
+                # Give up once the time limit has passed. The port is then remembered as closed, unless the route has
+                # changed during the probe, which makes the result outdated.
+                is_route_outdated = changed.is_set() and self._find_route(port) != route
+                if is_route_outdated:
                     if time.monotonic() - started_at >= CONNECT_TIMEOUT_S:
                         return False
                 elif time.monotonic() - started_at >= self._wait_limit_s(port, route, refusing_endpoints):

@@ -102,7 +102,7 @@ class TcpPort(ABC):
             if is_restricted and not self._is_caller_allowed(accepted, unmap_ipv4(source[0]), client_at):
                 self._counters.not_allowed += 1
                 reject_connection(accepted)
-            elif not offload_client(accepted):
+            elif not offload_client(accepted):  # no worker process has taken the client, so serve it here
                 self.serve_client(accepted)
 
         self._acceptor = Acceptor(listener, on_accepted)
@@ -266,7 +266,7 @@ class ProxyListener(TcpPort):
         try:
             await self._loop.connect_accepted_socket(lambda: client, accepted)
             attempt = partial(self._connect, client, client_ip)
-            if not await self._endpoints.connect(client_ip, attempt, lambda: client.transport is not None):
+            if not await self._endpoints.connect(client_ip, attempt, is_needed=lambda: client.transport is not None):
                 self._counters.failed += 1
                 self._record_failure()
                 client.reset()

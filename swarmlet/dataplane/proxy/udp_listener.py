@@ -64,7 +64,8 @@ class DatagramListener:
         self._forwarder.abort()
 
     def _on_datagram(self, data: bytes, origin: DatagramOrigin) -> None:
-        if self.route.callers is None or self._is_caller_allowed(origin):
+        is_unrestricted = self.route.callers is None  # the service has no `allow_from`
+        if is_unrestricted or self._is_caller_allowed(origin):
             self._forwarder.forward_datagram(data, origin)
 
     def _is_caller_allowed(self, origin: DatagramOrigin) -> bool:

@@ -143,7 +143,7 @@ def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) ->
     """
     for stored in state.tasks.values():
         task = stored.value
-        if task.run:
+        if task.run:  # the task belongs to a run of a job
             continue
         status = observed.status(task.node, task.id)
         crash = status.last_crash if status else None

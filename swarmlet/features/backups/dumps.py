@@ -50,7 +50,8 @@ if "$shell" -o pipefail -c : 2>/dev/null; then strict='-e -o pipefail'; fi
 # - `require_on_volume DIRECTORY` fails unless the directory is on the volume that is being backed up.
 # - `require_none LINES` fails if there are any lines. They name what the dump would omit.
 # - `require_no_other_files DIRECTORY` fails if the volume has files outside this data directory, or if one of the
-#   directory's entries is not in the dump. Each dump script defines `is_covered PATH` to decide that.
+#   directory's entries is not in the dump. Each dump script defines `is_covered PATH` to decide that. The loop
+#   skips a pattern that matched nothing, lost+found and the covered entries, and fails on any other entry.
 CHECK_FUNCTIONS = r"""
 wait_until() {
   tries=0
@@ -118,10 +119,11 @@ done
 echo '-- swarmlet-end'
 pg_dumpall -w --clean --if-exists --quote-all-identifiers
 """  # nosec # B608: only constants are inserted. With the ID, bandit warns about each other part of the string.
-# Wait for TCP, since the image's temporary server listens only on a socket while it initializes the volume. Then
-# extract the configuration files, load the SQL, and install those files. The dump drops and recreates every role, which
-# fails for the role that loads it, so sed removes those two statements before the first `\connect`. `role` is the
-# role's name, escaped for sed.
+# 1. Wait for TCP, since the image's temporary server listens only on a socket while it initializes the volume.
+# 2. Extract the configuration files from the dump's first lines, each to NAME.restored.
+# 3. Load the SQL. The dump drops and recreates every role, which fails for the role that loads it, so sed removes those
+#    two statements before the first `\connect`. `role` is the role's name, escaped for sed.
+# 4. Write each NAME.restored, if there are any, over the file NAME.
 POSTGRES_LOAD = r"""
 wait_until pg_isready -h 127.0.0.1
 directory=$(sql -c 'SHOW data_directory' </dev/null)
@@ -195,7 +197,7 @@ def build_load_command(method: BackupMethod, database: Database) -> Command:
     script = database.policy.load if method is BackupMethod.HOOK else FUNCTIONS + CHECK_FUNCTIONS + LOAD_SCRIPTS[method]
     if not script:
         raise BackupFailed("the backup was made by a hook: deploy the volume with 'backup.load' first")
-    # After the script, `cat` consumes any input that it has left unread. "load" is the shell's `$0`.
+    # The shell gets "load" as `$0` and the script as `$1`. It runs the script, and then `cat` drains the unread input.
     return Command(
         ("sh", "-c", RUN_STRICTLY_THEN + "cat >/dev/null", "load", script), {"SWARMLET_VOLUME": database.target}
     )

@@ -110,8 +110,8 @@ class RepositoryUpkeep:
                         await restic.check()
                         listings[location] = await list_backups(restic, location.repository, location.node)
                 except SwarmletError as error:
-                    # Ignore an unreachable node that stores only older backups. A node that is down is reported
-                    # elsewhere.
+                    # Record the error, unless it concerns a node that stores only older backups. A node that is down
+                    # is reported elsewhere.
                     is_remote = not location.node  # on S3 or SFTP
                     has_newest_backup = location == location_of(record, record.backups[-1])
                     if is_remote or has_newest_backup:

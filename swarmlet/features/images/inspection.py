@@ -53,7 +53,8 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
             repository = manifest.repository
             children = (find_manifest(distributor.calls.state, repository, child.digest) for child in manifest.children)
             # For an index, the first recorded child is inspected. A manifest's first blob is its configuration.
-            config, *layers = next(filter(None, children), manifest).blobs
+            recorded_children = filter(None, children)
+            config, *layers = next(recorded_children, manifest).blobs
             content = await distributor.read_bytes(repository, config.digest, FILE_BYTES_MAX)
             facts = await asyncio.to_thread(_parse_config, content)
             if not needs_files and not facts.volumes:

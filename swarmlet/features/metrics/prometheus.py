@@ -91,6 +91,7 @@ def render_metrics(agent: AgentContext, counters: Counters) -> bytes:
     """Render all metrics in the Prometheus text format 0.0.4."""
     registry = CollectorRegistry()
     registry.register(AgentMetricsCollector(agent, counters))
+    # These two collectors add themselves to the registry.
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     return generate_latest(registry)
@@ -109,6 +110,7 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
 
     round_trips_s: dict[tuple[str, ...], float] = {}
     for node in observed.nodes.values():
+        # Only distant nodes have a distance other than 0.
         if distance_ms := observed.distance_ms(agent.node_id, node.id):
             round_trips_s[(node.name,)] = distance_ms / 1000
     yield _labeled_gauge("swarmlet_peer_round_trip_seconds", "Round-trip time to a distant node", "peer", round_trips_s)
@@ -236,8 +238,9 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
         if name not in state.volumes:
             continue
         record = stored.value
-        newest_backup = record.newest_of(state.volumes[record.name].value.id)
-        last_test = record.last_test_of(state.volumes[name].value.id)
+        volume_id = state.volumes[name].value.id
+        newest_backup = record.newest_of(volume_id)
+        last_test = record.last_test_of(volume_id)
         times[(name,)] = newest_backup.created_at if newest_backup else 0
         failed[name, "backup"] = bool(record.error or (newest_backup and newest_backup.warning))
         failed[name, "check"] = bool(record.check_error or record.missing)

@@ -97,7 +97,7 @@ def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host:
     """Build Podman's request to create the sandboxed container for one run of a tool."""
     # The host's default memory limit is 0 if it cannot enforce one. The container then gets no limit either.
     enforced_bytes = min(memory_bytes, host.limits.memory_bytes)
-    allowed_bytes = enforced_bytes or memory_bytes
+    allowed_bytes = enforced_bytes or memory_bytes  # for GOMEMLIMIT, which also works without an enforced limit
     shares = 0 if host.is_rootless else CPU_SHARES
     template = TaskTemplate(
         image=image,
@@ -125,5 +125,6 @@ def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host:
     # A container inherits its image's labels. Blank the labels that identify a task's container, so that an image
     # cannot make the agent mistake this container for a task.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
+    # With `timeout`, Podman itself kills the container if the agent has not removed it long after its time limit.
     overrides = {"labels": labels, "image_volume_mode": "ignore", "timeout": 2 * RUN_TIMEOUT_S}
     return container_payload(spec, "", NodeId(""), "", mounts) | overrides

@@ -113,7 +113,7 @@ class NodeSessions:
         if status is not None and status.address:
             if self._podman_sessions:
                 for family, host in LOOPBACK_BY_FAMILY.items():
-                    with suppress(OSError):  # the task may listen only on its own IP
+                    with suppress(OSError):  # on failure, try the next loopback address, and last the task's own IP
                         container_socket = await self._podman_sessions(self._sessions_dir).open_socket_in_container(
                             container, family
                         )

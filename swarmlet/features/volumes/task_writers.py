@@ -68,6 +68,7 @@ class VolumeWriters:
 
             runs_before = _list_runs(runners)
             running = [runner for runner in runners if _running_container(runner)]
+            # Check again, because a task may have begun to start during the wait for the locks.
             if not all(map(_is_settled, runners)):
                 raise StorageError("a task of the volumes is starting")
 
@@ -130,11 +131,12 @@ class VolumeWriters:
         """
         if time.monotonic() - runner.task_state.run.started_at > FIRST_START_MAX_S:
             return True
-        with suppress(SwarmletError):
+        try:
             script = scripts.HAS_STARTED.get(await self._identify(runner, task, container))
             result = await self._run_script(runner, task, container, script, CHECK_TIMEOUT_S) if script else None
-            return result is None or result.exit_code != scripts.NOT_YET
-        return False
+        except SwarmletError:
+            return False
+        return result is None or result.exit_code != scripts.NOT_YET
 
     async def _identify(self, runner: TaskRunner, task: Task, container: ContainerId) -> DatabaseKind | None:
         """Recognize a database by its image's name, or by its process if the image was built from another."""
@@ -160,7 +162,8 @@ class VolumeWriters:
 
     async def _require_cgroup(self, runner: TaskRunner) -> str:
         container = _running_container(runner)
-        if cgroup := container and await self._runtime.find_freezer_cgroup(container):
+        cgroup = await self._runtime.find_freezer_cgroup(container) if container else None
+        if cgroup:
             return str(cgroup)
         task = runner.task_state.task_id
         raise StorageError(f"task {task} has no cgroup to freeze it with: rootless Podman needs cgroup v2")
@@ -174,7 +177,9 @@ def _is_settled(runner: TaskRunner) -> bool:
     """Return whether a task's container is known to be running or inactive, and is not being created or started."""
     state = runner.task_state
     is_starting = isinstance(state.pending_operation, events.CreateContainer | events.StartContainer)
-    return not is_starting and (not state.is_active or state.container_state is ContainerState.RUNNING)
+    if is_starting:
+        return False
+    return not state.is_active or state.container_state is ContainerState.RUNNING
 
 
 def _list_runs(runners: Sequence[TaskRunner]) -> set[tuple[TaskId, int]]:

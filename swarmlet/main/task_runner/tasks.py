@@ -119,7 +119,8 @@ class TasksComponent(AgentComponent):
         hooks = TaskHooks(
             network=self._network_of,
             volumes=self.mounter,
-            # A task that wakes a service from zero runs a revision that has served before, so it is not observed.
+            # A task that wakes a service from zero runs a revision that has served before. It therefore skips the
+            # observation window, in which a newly ready task is watched for crashes.
             is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
             observation_s=self._compute_observation_s,
             provide_template=self._secrets.templates.decrypt_template,
@@ -136,7 +137,7 @@ class TasksComponent(AgentComponent):
             self._publish,
             self._table,
             hooks,
-            NodeSettings(has_names=bool(self.ranges.virtual)),
+            NodeSettings(has_names=bool(self.ranges.virtual)),  # service discovery needs a service IP range
             cluster.config.resources.named_devices,
         )
 
@@ -180,7 +181,7 @@ class TasksComponent(AgentComponent):
 
     @override
     async def stop(self) -> None:
-        # Tasks outlive a restart of the agent, but not one of the host.
+        # Tasks keep running while only the agent restarts. If the whole host shuts down, stop them first.
         if self._table.local_tasks() and await is_shutting_down():
             log.info("host_shutting_down")
             await self.loop.stop_tasks_for_shutdown()
@@ -207,6 +208,7 @@ class TasksComponent(AgentComponent):
         return {"exclusive": self.exclusive.counters, "node": self.loop.counters}
 
     def _startup_problems(self) -> list[str]:
+        """Return what happens to this node's tasks while no leader has confirmed its state since the agent started."""
         cluster = self._cluster
         tasks = cluster.state.tasks_on(cluster.node_id)
         if self._is_current.is_set() or not tasks or cluster.trust.is_removed(cluster.node_id):
@@ -272,7 +274,7 @@ class TasksComponent(AgentComponent):
                 if used != used_at_last_sweep and are_all_tasks_known:
                     used_at_last_sweep = used
                     await self._bundles.remove_all_except(used)
-                await asyncio.sleep(BUNDLE_SWEEP_S)
+                await asyncio.sleep(BUNDLE_SWEEP_S)  # limits the rate of sweeps while the state keeps changing
                 await changed.wait()
 
     async def _follow_copies(self) -> None:
@@ -298,7 +300,7 @@ class TasksComponent(AgentComponent):
         while True:
             try:
                 await consensus.read_barrier()
-                break
+                break  # a leader has confirmed the state
             except SwarmletError as error:
                 log.info("waiting_for_leader", error=str(error))
                 await asyncio.sleep(LEADER_RETRY_S)

@@ -56,7 +56,7 @@ class UpdatePolicy(FrozenModel):
 
     @property
     def batch_monitor_s(self) -> float:
-        """How long a batch of new tasks must be ready before the rollout moves on."""
+        """How long a batch of new tasks must be ready before the rollout moves on: `monitor_s`, or 0 if it is None."""
         return self.monitor_s or 0.0
 
     def max_parallel_updates(self, desired: int) -> int:

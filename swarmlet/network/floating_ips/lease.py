@@ -89,7 +89,8 @@ class LeaseGrantor:
         free_at = -inf if is_own else grant.ends_at
         if request.verb is not LeaseOperation.RENEW:
             # A new leader does not know the grants of its predecessors, so it waits until they have expired.
-            # A renewal need not wait: the node accepts it only while its lease lasts, so nobody else can hold the IP.
+            # A renewal need not wait. The requester discards a renewal that arrives after its lease has ended, and
+            # until that end no other node can hold the IP.
             free_at = max(free_at, self._earlier_terms_expire_at)
         if arrived_at < free_at:
             return free_at - arrived_at

@@ -160,7 +160,8 @@ class HealthTracker:
     def _record_success(self, now: float) -> None:
         self._failures = 0
         self._ever_passed = True
-        # Many checks pass too soon, so a success before Docker's first probe would be due must be repeated.
+        # Many checks pass too soon. A success before Docker would have run its first probe is therefore marked as
+        # early, and `_next_probe_at` repeats the check at that time.
         self.is_early = now < self._provisional_until
         self.message = ""
         if self.health is not Health.HEALTHY:

@@ -178,11 +178,12 @@ class HostProbes:
     async def _probe_host(self, node: NodeId) -> None:
         """Try to connect to a node's agent, and record whether its host accepted, refused or did not answer."""
         address = self._membership.route(node)
-        result = TcpProbeResult.UNANSWERED
-        if address is not None:
+        if address is None:
+            result = TcpProbeResult.UNANSWERED
+        else:
             try:
-                if await accepts_connections(address, TCP_PROBE_TIMEOUT_S):
-                    result = TcpProbeResult.TAKEN
+                is_accepted = await accepts_connections(address, TCP_PROBE_TIMEOUT_S)
+                result = TcpProbeResult.TAKEN if is_accepted else TcpProbeResult.UNANSWERED
             except ConnectionRefusedError:
                 result = TcpProbeResult.REFUSED
             except OSError as error:

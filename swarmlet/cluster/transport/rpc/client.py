@@ -171,7 +171,8 @@ class RpcClient(RpcSession):
             case StreamEnded() if event.stream not in self._calls and event.stream not in self._items:
                 pass  # the normal end after a response
             case StreamEnded(stream, failure):
-                # `StopAsyncIteration` stands for a normal end, which is an error only for an unanswered call.
+                # A normal end is passed as `StopAsyncIteration`. That ends the iteration of a streaming request, and
+                # fails a call, which is still waiting for its response.
                 self._fail(stream, StopAsyncIteration() if failure is None else decode_remote_error(failure))
             case StreamReset(stream, reason):
                 if reason is ResetReason.REFUSED:

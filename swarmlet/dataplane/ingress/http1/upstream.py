@@ -133,7 +133,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             self._parse(exchange, data)
         if self._is_response_complete:
             self._end_response()
-        elif self._exchange is exchange:
+        elif self._exchange is exchange:  # a failure while parsing detaches the exchange
             exchange.flush_response()
         exchange.account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
@@ -153,17 +153,17 @@ class Http1Upstream(TaskConnection, Http1Connection):
             is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
             if self._is_response_complete:
                 self._is_reusable = False  # extra data after the response
-            elif not is_repairable:
-                if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
-                    problem = str(error.__context__)
-                self._fail(exchange, problem)
-            else:
+            elif is_repairable:
                 # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
                 self._is_lenient = True
                 self._parser = HttpResponseParser(self)
                 self._fields = []
                 self._control_headers = {}
                 self._parse(exchange, b"")  # the bytes are still in `_unparsed_head`
+            else:
+                if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
+                    problem = str(error.__context__)
+                self._fail(exchange, problem)
         else:
             if self._bytes_since_progress > HEAD_BYTES_MAX:
                 self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
@@ -192,7 +192,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     def _fail(self, exchange: HttpExchange, problem: str) -> None:
         """Reset the connection after an invalid response, and report that to the pool and the exchange."""
-        if self._exchange is exchange:
+        if self._exchange is exchange:  # otherwise the request has already been detached from this connection
             self._pool.report_invalid_response(self, problem)
             self.reset()
             exchange.upstream_lost(InvalidUpstreamResponse(problem))
@@ -223,6 +223,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         if head.status == 101 and not exchange.request.upgrade:
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
 
+        # A connection whose response head needed repair (`_is_lenient`) is never reused.
         self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
         # After an interim head, keep only the bytes that follow it, which begin the next head.
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]

@@ -124,15 +124,17 @@ def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
 
 def check_quorum_at_risk(context: AlertContext) -> Iterator[AlertCondition]:
     """Yield a condition for each failing voter if one more failure would lose the quorum."""
-    # The description of the risk is empty, and the voter is skipped, if the quorum would survive another failure.
-    for voter in filter(context.describe_quorum_risk, context.failing_voters()):
+    for voter in context.failing_voters():
+        risk = context.describe_quorum_risk(voter)
+        if not risk:
+            continue  # the quorum would survive another failure
         stored = context.state.nodes.get(voter)
         # If gossip has lost the voter but its stored status is still UP, a node-lost alert will probably follow and
         # replace this alert, so this alert waits longer.
         is_status_certain = context.is_alive(voter) or (stored is not None and stored.value.status is not NodeStatus.UP)
         yield AlertCondition(
             AlertKey(AlertRule.QUORUM_AT_RISK, CLUSTER),
-            f"the voter {context.node_name(voter)} does not follow the leader{context.describe_quorum_risk(voter)}",
+            f"the voter {context.node_name(voter)} does not follow the leader{risk}",
             "swarmlet cluster voters",
             MEDIUM_HOLD_S if is_status_certain else LONG_HOLD_S,
             is_critical=True,
@@ -181,6 +183,7 @@ def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
             context.node_alert_key(AlertRule.DISK_FILLING, node),
             summary,
             f"swarmlet diagnose {name}",
+            # A disk that is nearly full already has a `full_in_s` of 0, so it is critical too.
             is_critical=problems.disk_failed or (disk is not None and disk.full_in_s < DISK_CRITICAL_S),
         )
 

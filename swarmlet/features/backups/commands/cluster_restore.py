@@ -129,12 +129,13 @@ def restore_from_repository(
             if not state_id:
                 records = await _add_newer_backups(records, repository_name, access, is_remote=is_remote)
 
-            # The old cluster may still be writing to a shared repository, so that is restored as read-only.
+            # Update the repository's record with the current location and credentials.
             fields = {
                 "url": current_access.url,
                 "access": vault.encrypt(state, encode(current_access)),
                 "state_outdated_at": 0.0,
             }
+            # The old cluster may still be writing to a shared repository, so that is restored as read-only.
             repository_update = repositories_of(state)[repository_name].build_update(
                 **fields, is_password_exported=True, is_read_only=not is_copied_from_node
             )
@@ -186,10 +187,12 @@ async def _add_newer_backups(
     updated = []
     for stack in {record.stack for record in records}:
         stack_records = [record for record in records if record.stack == stack]
-        # Backups in a local directory are recorded as being on a node. A placeholder id suffices here, since the
-        # restore later replaces it with the id of the new node.
-        node = NO_NODE if is_remote else NodeId("restored")
-        if not is_remote:
+        if is_remote:
+            node = NO_NODE
+        else:
+            # Backups in a local directory are recorded as being on a node. A placeholder id suffices here, since the
+            # restore later replaces it with the id of the new node.
+            node = NodeId("restored")
             stack_records = [_move_backups_to_node(record, repository, node) for record in stack_records]
         updated += await add_unrecorded_backups(stack_records, repository, [node], open_volume)
     return updated

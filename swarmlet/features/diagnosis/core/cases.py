@@ -170,16 +170,16 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     @cached_property
     def healthy_output(self) -> frozenset[str] | None:
         """The normalized output of the last healthy revision's tasks, or None if there is no record of it."""
-        healthy_number = self.revision.healthy_before if self.revision else None
+        healthy_revision_number = self.revision.healthy_before if self.revision else None
         # A task names its revision by the hash of the spec, so translate the revision's number into that hash.
-        healthy_revisions = {
-            revision.revision for revision in self.service.revisions if revision.number == healthy_number
+        healthy_spec_hashes = {
+            revision.revision for revision in self.service.revisions if revision.number == healthy_revision_number
         }
-        healthy_revisions.discard(self.task.revision)  # the same spec may be deployed again, and is no baseline then
+        healthy_spec_hashes.discard(self.task.revision)  # the same spec may be deployed again, and is no baseline then
 
         healthy_lines = list(self.service.healthy_lines)
         for task in self.service.tasks:
-            if task.revision not in healthy_revisions:
+            if task.revision not in healthy_spec_hashes:
                 continue
             # Use the snapshots of the task's current run (`now`) and of its latest ended run, if they became ready.
             for run in (task.now, *task.crashes[:1]):
@@ -452,19 +452,20 @@ def _best_documented_run(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
     latest = failed[0]
     similar_runs = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
     # If the OOM kill counter of the latest run is unknown, prefer a run that is known to have run out of memory.
+    chosen = latest
     if "oom_kill" not in latest.gauges.memory_events:
         for run in similar_runs:
             if run.end and run.end.by is TerminationCause.OUT_OF_MEMORY:
-                latest = run
+                chosen = run
                 break
 
     # If the log of the chosen run could not be read, prefer a run that ended in the same way and has a log.
-    is_log_unread = latest.missing and not latest.lines  # `missing` lists the data that could not be collected
+    is_log_unread = chosen.missing and not chosen.lines  # `missing` lists the data that could not be collected
     if is_log_unread:
         for run in similar_runs:
-            if run.lines and run.end == latest.end:
+            if run.lines and run.end == chosen.end:
                 return run
-    return latest
+    return chosen
 
 
 def _has_recovered(task: TaskFacts, current_run: TaskSnapshot, failures: Sequence[TaskSnapshot]) -> bool:
@@ -491,11 +492,12 @@ def _examine_stopped_task(task: TaskFacts) -> tuple[TaskSymptom, TaskSnapshot] |
 
     # Without a failed run, the task has still failed if it was stopped before it became ready. `task.crashes` also has
     # the records of such stopped runs, newest first.
-    last_run = task.crashes[0] if task.is_of_failed_attempt and task.crashes else None
-    is_stopped_unready = (
-        last_run and last_run.end and last_run.end.by is TerminationCause.STOP and not last_run.was_ready
-    )
-    return (TaskSymptom.UNREADY, last_run) if last_run and is_stopped_unready else None
+    if task.is_of_failed_attempt and task.crashes:
+        last_run = task.crashes[0]
+        was_stopped = last_run.end is not None and last_run.end.by is TerminationCause.STOP
+        if was_stopped and not last_run.was_ready:
+            return TaskSymptom.UNREADY, last_run
+    return None
 
 
 def _run_duration_s(run: TaskSnapshot) -> float:

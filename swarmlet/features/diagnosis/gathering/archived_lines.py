@@ -35,6 +35,7 @@ async def add_archived_lines(
         query = LogSearchQuery(service=service.id, tail=SEARCHED_LINES_MAX)
         filters: list[dict[str, float]] = [{"since": facts.at - RECENT_WORK_S}]
         if healthy_revision:
+            # Search twice: for the revision's first lines, and for its last ones.
             filters.append({"revision": healthy_revision.number, "from_start": True})
             filters.append({"revision": healthy_revision.number, "from_start": False})
         try:

@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-from contextlib import suppress
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
@@ -61,16 +60,16 @@ async def _check_login(registries: UpstreamRegistries, registry: str, request: R
     Raises `UpstreamDenied` if the registry rejects them.
     """
     login = base64.b64encode(f"{request.username}:{request.password}".encode()).decode()
-    reason = f"{registry} did not respond in time"
-    with suppress(TimeoutError):
-        try:
-            image = ImageReference(registry, "any/image", "", "")  # only the registry's name matters
-            async with asyncio.timeout(CHECK_TIMEOUT_S), registries.open(image, {registry: login}.get) as client:
-                await client.check_login()
-        except UpstreamDenied:
-            raise UpstreamDenied(f"{registry} rejects this user name and password: nothing was stored") from None
-        except UpstreamError as error:
-            reason = str(error)
-        else:
-            return ""
+    try:
+        image = ImageReference(registry, "any/image", "", "")  # only the registry's name matters
+        async with asyncio.timeout(CHECK_TIMEOUT_S), registries.open(image, {registry: login}.get) as client:
+            await client.check_login()
+    except UpstreamDenied:
+        raise UpstreamDenied(f"{registry} rejects this user name and password: nothing was stored") from None
+    except UpstreamError as error:
+        reason = str(error)
+    except TimeoutError:
+        reason = f"{registry} did not respond in time"
+    else:
+        return ""
     return f"the login could not be checked, because {reason}"

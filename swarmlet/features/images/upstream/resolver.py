@@ -81,11 +81,13 @@ class _ResolveRequest(FrozenModel):
     name: str
     keys: tuple[str, ...]
     revision: int
+    """The caller's store revision. The voter catches up with it before it checks the request."""
 
 
 class _ResolveResponse(FrozenModel):
     image: ResolvedImage
     revision: int
+    """The voter's store revision after it has recorded the image. The caller catches up with it."""
 
 
 # A member may resolve only in a repository that a service, or one of its own tasks, uses.
@@ -99,7 +101,7 @@ class ImageResolver:
         self._distributor = distributor
         self._calls = distributor.calls
         self.cache = UpstreamCache(distributor, vault, registries)
-        self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._lookup_limits_by_registry: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._calls.network.serve(RESOLVE, self._on_resolve)
 
     async def resolve(
@@ -135,7 +137,8 @@ class ImageResolver:
                 return await self._resolve_upstream(candidate, keys, is_dry_run, deadline)
             except (ImageNotFound, UpstreamDenied) as error:
                 # A denial takes precedence in the report, because that registry may well have the image.
-                failure = failure if isinstance(failure, UpstreamDenied) else error
+                if not isinstance(failure, UpstreamDenied):
+                    failure = error
         raise failure
 
     async def verify_signature(self, name: str, key_pem: str) -> None:
@@ -145,8 +148,11 @@ class ImageResolver:
             raise ImageUnverified("a signed image needs a registry and a digest")
         # Try the signatures that are recorded with the manifest, which needs no network.
         if manifest := find_image(self._calls.state, image):
-            with suppress(ImageUnverified):
+            try:
                 await asyncio.to_thread(select_signature, manifest.signatures, image, image.digest, [key_pem])
+            except ImageUnverified:
+                pass  # none of them matches the key
+            else:
                 return
 
         # Otherwise look for a signature. It is verified here too, since another node may have supplied it.
@@ -183,7 +189,7 @@ class ImageResolver:
 
     def _get_lookup_limit(self, image: ImageReference) -> asyncio.Semaphore:
         """Return the semaphore that limits the concurrent lookups in an image's registry."""
-        return self._slots.setdefault(image.registry, asyncio.Semaphore(CONCURRENT_LOOKUPS_MAX))
+        return self._lookup_limits_by_registry.setdefault(image.registry, asyncio.Semaphore(CONCURRENT_LOOKUPS_MAX))
 
     def _is_voter(self, node: NodeId) -> bool:
         return self._calls.state.role_of(node) is NodeRole.VOTER
@@ -228,13 +234,14 @@ class ImageResolver:
                     fetched = await self.cache.fetch(client, image, self.list_machines())
                     signatures = await find_signatures(client.fetch, fetched.manifest.digest) if keys else []
             except TimeoutError:
+                # The outer handler catches this, and treats it like any other failure of the registry.
                 raise UpstreamUnavailable(f"{image.registry} did not respond in time") from None
         except UpstreamError as error:
-            # Fall back on the cached image. If there is none, report the registry's error.
+            # Fall back on the cached image.
             with suppress(ImageUnverified, UpstreamError):
                 result = await self._resolve_cached(image, keys, is_dry_run)
                 return result.model_copy(update={"stale_reason": str(error)})
-            raise
+            raise  # the cache has no usable image either, so report the registry's error
 
         result = await _verify(image, fetched.manifest, signatures, keys)
         if not is_dry_run:
@@ -245,10 +252,11 @@ class ImageResolver:
         """Resolve an upstream image from the cluster's cache alone."""
         if (cached := find_image(self._calls.state, image)) is None:
             raise ImageNotFound("it is not cached")
-        with suppress(ImageUnverified):
+        try:
             return await _verify(image, cached, cached.signatures, keys)
-        # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts.
-        return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)
+        except ImageUnverified:
+            # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts.
+            return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)
 
     async def _resolve_pushed(
         self, image: ImageReference, keys: Sequence[str], is_dry_run: bool, timeout_s: float
@@ -275,7 +283,8 @@ class ImageResolver:
             referrers = sorted(referrers_of(state, repository, name), key=lambda referrer: referrer.created_at)
             entries = [{"digest": entry.digest, "artifactType": entry.artifact_type} for entry in referrers]
             return msgspec.json.encode({"manifests": entries})
-        digest = manifest.digest if (manifest := find_manifest(state, repository, name)) else name
+        manifest = find_manifest(state, repository, name)
+        digest = manifest.digest if manifest else name  # a name that is no manifest's is taken as a blob's digest
         if not is_linked(state, repository, digest):
             raise ImageNotFound("it is not in the cluster's registry")
         try:

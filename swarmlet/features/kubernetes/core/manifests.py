@@ -190,7 +190,9 @@ def _build_pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequenc
     is_exported = True
     for member in group.members:
         for key, loss in list_lost_protections(member):
-            is_exported &= member.note_lost_protection(key, "its workload", loss)
+            is_loss_allowed = member.note_lost_protection(key, "its workload", loss)
+            if not is_loss_allowed:
+                is_exported = False
     if not is_exported:
         return documents
 

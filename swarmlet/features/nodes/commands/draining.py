@@ -51,8 +51,7 @@ def wait_until_drained(
         # volume is not a stall.
         checks_for_stall = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not drain.moving_volumes
         if checks_for_stall:
-            # Restart the stall timer once, when the deadline passes: `progress` counts a new label as progress only
-            # the first time that it sees the label.
+            # Count the stall from the deadline on. Only the first call with this label restarts the stall timer.
             progress.measure("the deadline has passed")
             if is_move_stalled(client, drain.left, progress, longest_stop_grace_s):
                 break

@@ -90,9 +90,10 @@ class SessionsApi:
 
     def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
         """Open one TCP connection to a port of the target. A service uses the task `prefer` while that is ready."""
-        if SLOT_NAME.fullmatch(target):
+        if SLOT_NAME.fullmatch(target):  # `STACK.SERVICE.SLOT`, which names one replica
             target = self.resolve_task(target)
-        endpoint = FORWARD_TO_SERVICE if "." in target else FORWARD_TO_TASK
+        is_service = "." in target  # a task id has no dot
+        endpoint = FORWARD_TO_SERVICE if is_service else FORWARD_TO_TASK
         return self._open(endpoint, target, ForwardRequest(port=port, prefer=prefer))
 
     def forward(

@@ -134,7 +134,7 @@ class HelperClient:
 
     async def _stop_child(self) -> None:
         """Tell a child helper to exit by closing its socket, and wait for a limited time until it has."""
-        self._lifeline.close()
+        self._lifeline.close()  # the helper exits when this end of their socket pair closes
         if child := self._child:
             self._child = None
             with suppress(TimeoutError):

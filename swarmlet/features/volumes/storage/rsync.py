@@ -107,11 +107,12 @@ async def _run_pass(
         # A known total grows if more is copied than was measured.
         progress(copied_bytes, max(offer.total_bytes, copied_bytes) if is_total_known else 0)
 
+    # Try a quick run first. The thorough run follows only if a final pass ends with different digests.
     for is_thorough in (False, True):
         await run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
         # In a pass that is not final, this only caches file hashes and flushes data, which shortens the final pass.
-        digest = read_digest(helper, tree, is_final=offer.is_final, syncs=not is_sender)
-        own_digest = Digest(value=await link.keep_alive(digest))
+        digest_job = read_digest(helper, tree, is_final=offer.is_final, syncs=not is_sender)
+        own_digest = Digest(value=await link.keep_alive(digest_job))
         await link.send(own_digest)
         peer_digest = await link.receive(Digest)
         if peer_digest == own_digest or not offer.is_final:  # only a final pass must match

@@ -89,7 +89,9 @@ class ExecRunner:
             return await self._run_session(container_id, session, tag, argv, timeout_s)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
-            raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
+            if refused.status == 404:
+                raise NoSuchContainer(container_id) from None
+            raise refused from None
 
     def schedule_cleanup(self, session: str) -> None:
         """Schedule cleanup of a finished exec session that was started elsewhere."""

@@ -191,6 +191,7 @@ class ContainerObserver:
         container_id = ContainerId(inspected.id)
         if run.pid <= 0 or is_container_process(container_id, run.pid):
             return False
+        # The process is gone. Its conmon may still report the exit if it is alive, or if its pid is unknown (0).
         if run.conmon_pid <= 0 or is_container_process(container_id, run.conmon_pid, named_in="cmdline"):
             return False
         # If Podman runs in another PID namespace, its processes are merely invisible here.

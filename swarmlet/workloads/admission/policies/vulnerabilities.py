@@ -88,7 +88,8 @@ def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
     failures = (scanner.tool_failure, scan.failure)
     recent_failure = next((failure for failure in failures if failure and now < failure.retry_at), None)
     if recent_failure is None:
-        is_database_update_due = scanner.candidate is not None or now >= scanner.next_check_at
+        has_unchecked_database = scanner.candidate is not None
+        is_database_update_due = has_unchecked_database or now >= scanner.next_check_at
         if is_database_stale and is_database_update_due:
             return Assessment(ScanStatus.PENDING, "waiting for the vulnerability database", scan)
         is_retry_due = scan.failure is not None and database is not None

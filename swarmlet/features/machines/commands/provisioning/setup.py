@@ -194,17 +194,18 @@ class _Setup:
 
     def run(self, hosts: Sequence[_Host]) -> None:
         """Set up all hosts. For a new cluster, the first host is finished before the others join it in parallel."""
-        joining_hosts = hosts
-        remaining_steps = set(Step)
         if self._options.creates_cluster:
             # Install on all hosts in parallel, and then let the first host create the cluster.
             joining_hosts = hosts[1:]
-            remaining_steps = remaining_steps - {Step.INSTALL}
+            remaining_steps = set(Step) - {Step.INSTALL}
             self._save_address(hosts[0].plan.ssh)
             run_on_all(partial(self._run_steps, selected_steps={Step.INSTALL}), hosts)
             self._set_up_host(hosts[0], selected_steps=remaining_steps)
             with edit_contexts() as saved:
                 saved.current = self._cluster.context or LOCAL
+        else:
+            joining_hosts = hosts
+            remaining_steps = set(Step)
         if self._release is not None and self._uploads_release:
             self._progress.update("storing the release in the cluster")
             publish_release(self._client, self._release)
@@ -312,7 +313,8 @@ def _select_cluster() -> _Cluster:
     name = select_context(CONTEXT.get())
     client.while_waiting = heartbeat
     is_ssh = all(address.ssh for address in client.addresses)
-    return _Cluster(client, name if is_ssh else None, tuple(address.text for address in client.addresses))
+    ssh_context = name if is_ssh else None  # voters' `ssh://` addresses are added only to a context of such addresses
+    return _Cluster(client, ssh_context, tuple(address.text for address in client.addresses))
 
 
 def _select_new_cluster(destination: str) -> _Cluster:
@@ -351,7 +353,7 @@ def _inspect(
         # The host is not a member of that cluster, so continuing would create a second one under the same context.
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
-    # An earlier run has already started the cluster, so its nodes can be listed.
+    # If an earlier run has already started the cluster, list its nodes.
     if context_has_several_voters or (cluster.saved_addresses and first_host.is_running):
         # Polling retries until the cluster responds. Only its first response is needed.
         listings = poll_until_timeout(partial(cluster.client.latest.call, LIST_NODES), None, ProgressPrinter())

@@ -59,7 +59,7 @@ async def upload_to_container(
     directory, root_name = (path, "") if copies_into_directory else posixpath.split(path)
     if not await engine.is_directory(container, directory):
         raise SessionFailed(f"the task has no directory {quote_for_message(directory)}: create it first")
-    # With `contents_only`, the archive's directory is merged into the existing directory at `path`.
+    # A third case replaces that choice: with `contents_only`, the archive is merged into an existing directory `path`.
     if request.contents_only and await engine.is_directory(container, path):
         directory = path
         root_name = "."
