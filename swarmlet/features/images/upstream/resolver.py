@@ -252,11 +252,10 @@ class ImageResolver:
         """Resolve an upstream image from the cluster's cache alone."""
         if (cached := find_image(self._calls.state, image)) is None:
             raise ImageNotFound("it is not cached")
-        try:
+        with suppress(ImageUnverified):
             return await _verify(image, cached, cached.signatures, keys)
-        except ImageUnverified:
-            # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts.
-            return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)
+        # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts.
+        return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)
 
     async def _resolve_pushed(
         self, image: ImageReference, keys: Sequence[str], is_dry_run: bool, timeout_s: float

@@ -85,10 +85,10 @@ def collect_firewall_facts(config: Config) -> FirewallFacts:
     subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMAN_DEFAULT_RANGE)
     task_range = config.proxy.task_addresses or subnet
 
-    has_tasks = bool(_task_subnets())
     forwarding_fix = ""
-    if has_tasks and is_forwarding_blocked(ruleset, subnet):
+    if _task_subnets() and is_forwarding_blocked(ruleset, subnet):
         forwarding_fix = describe_forwarding_fix(ruleset, task_range)
+    has_tasks = bool(_task_subnets())
     ipv6_fix = find_ipv6_forwarding_fix(ruleset, subnet) if has_tasks else ""
     input_fix = find_input_fix(ruleset, discovery_port, task_range)
     return FirewallFacts(input_fix, forwarding_fix, ipv6_fix)
