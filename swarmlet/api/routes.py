@@ -116,8 +116,9 @@ async def _serve(route: Route, request: web.Request) -> web.StreamResponse:
     # Anonymous endpoints take no body, so an unauthenticated one is never buffered.
     content = await request.read() if endpoint.body or endpoint.consumes else b""
     call: Call[Any, Any] = Call(endpoint, request, content)
-    if request.content_type not in endpoint.consumes:
-        _ = call.body  # an invalid body fails here, before the handler has done anything
+    is_read_by_handler = request.content_type in endpoint.consumes
+    if not is_read_by_handler:
+        _ = call.body  # parses the JSON, so that an invalid body fails before the handler has done anything
 
     try:
         reply = await route.handler(call)

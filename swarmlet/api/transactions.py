@@ -73,7 +73,8 @@ async def commit_change(
             if result.succeeded:
                 return result.revision, transaction
             await asyncio.sleep(random.uniform(0, CONFLICT_BACKOFF.delay_s(attempt)))  # nosec B311 # no secret
-        elif has_caught_up:  # even the up-to-date state needs no change
+        elif has_caught_up:
+            # There is nothing to write. That is trusted only once this replica is known to be up to date.
             return agent.consensus.store.revision, transaction
         # The conflict, or the apparent lack of changes, may be due to a stale replica: catch up.
         await agent.consensus.read_barrier()

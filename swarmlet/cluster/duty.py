@@ -289,7 +289,7 @@ class DutyRunner:
                 until_wake_s = max(wake_at - term.now(), SHORTEST_WAIT_S)
                 wait_s = min(until_wake_s, seconds_until_next_interval(duty.interval_s))
                 await asyncio.sleep(min(wait_s, duty.pause_s))
-                wait_after_pause_s = wait_s - duty.pause_s
+                wait_after_pause_s = wait_s - duty.pause_s  # negative, meaning no wait, if the pause has used it up
                 await wait_for_event(woken, wait_after_pause_s)
 
     async def _run_round(self, term: Term, step: Step) -> float | None:

@@ -139,7 +139,8 @@ class ClusterState:
 
         # The object is unreadable if it, or a shared object that it refers to, could not be fully decoded. The shared
         # object's error takes precedence.
-        problem = next(filter(None, map(self._reference_problem, referenced_keys)), decoded.problem)
+        reference_problems = filter(None, map(self._reference_problem, referenced_keys))
+        problem = next(reference_problems, "") or decoded.problem
         if problem:
             self.unreadable[key] = UnreadableObject(problem, _service_of(table.kind, name, value))
         else:

@@ -62,7 +62,7 @@ class ExclusiveLeases:
     async def run(self) -> None:
         """Renew leases and remove stale lease files until cancelled."""
         previous_task_ids: frozenset[TaskId] = frozenset()
-        are_stale_files_removed = False
+        may_have_stale_files = True
         with subscribe_to_signals(self._consensus.replica.changed) as state_changed:
             while True:
                 state_changed.clear()
@@ -78,9 +78,11 @@ class ExclusiveLeases:
                 task_ids = frozenset(task.id for task in tasks)
                 ended_task_ids = previous_task_ids - task_ids
                 if ended_task_ids:
-                    are_stale_files_removed = False
-                if has_renewed and not are_stale_files_removed:
-                    are_stale_files_removed = await self._remove_stale_leases()
+                    may_have_stale_files = True
+                # The removal may need the leader too, so it is not tried after a failed renewal.
+                if has_renewed and may_have_stale_files:
+                    are_removed = await self._remove_stale_leases()
+                    may_have_stale_files = not are_removed
                 previous_task_ids = task_ids
 
                 if not has_renewed:

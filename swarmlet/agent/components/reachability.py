@@ -129,7 +129,7 @@ class ReachabilityComponent(AgentComponent):
         record = NodeConnectivity(
             other_addresses=tuple(others),
             is_outbound_only=self._public == NO_ADDRESS,
-            relay_processes=cores if self.data_plane_needed.is_set() else 0,
+            relay_processes=cores if self.data_plane_needed.is_set() else 0,  # the data plane runs one process per core
             lacks_log=self._lacks_log(),
         )
         if record != self._published:
@@ -172,8 +172,8 @@ class ReachabilityComponent(AgentComponent):
             now = time.monotonic()
             cluster_size_factor = timeout_scale_factor(len(self._membership.members()))
             leaderless_s = 0.0 if self._cluster.consensus.has_recent_leader_contact else now - self._leader_heard_at
-            # Without a leader, test more often. The delay is half the outage so far, and at least longer than an
-            # ordinary election. It must have passed both since the leader was lost and since the last test.
+            # A silent leader may mean that this node has become unreachable, so extra tests run during the silence.
+            # The first waits out an ordinary election, and the pauses between them grow with the length of the silence.
             backoff_s = min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s)
             leaderless_delay_s = backoff_s * cluster_size_factor
             since_last_test_s = now - tested_at

@@ -99,7 +99,8 @@ class Authenticator:
         except Unauthenticated:
             # A failure gets status 401 until its source has exceeded the rate limit for failures, and 429 after that.
             # A forwarded request counts against the worker that forwarded it, since the worker could forge `source`.
-            if self._failure_limiter.try_acquire(caller.worker or caller.source, time.monotonic()):
+            is_within_limit = self._failure_limiter.try_acquire(caller.worker or caller.source, time.monotonic())
+            if is_within_limit:
                 raise
         raise web.HTTPTooManyRequests(
             text=f"too many requests from {caller.source} had no valid credential: {AUTHENTICATION_HINT}"
@@ -112,7 +113,7 @@ class Authenticator:
             caller.user is None
             and not caller.is_paced  # the agent paces the dashboard's watches itself
             and principal is not TOKEN_FILE_PRINCIPAL
-            and not principal.has_permission(Permission.ADMINISTER)
+            and not principal.has_permission(Permission.ADMINISTER)  # cluster-wide, so a stack's admin is limited
         )
         is_first_request = self.connections.is_unauthenticated(caller.descriptor)
         self.connections.assign_principal(caller.descriptor, principal.name, is_limited=is_limited)
@@ -232,7 +233,7 @@ class Authenticator:
         state = self._agent.consensus.replica.state
         matches = state.tables[CREDENTIALS].by["digest"].get(digest, {})
         stored = next(iter(matches.values()), None)  # a digest has at most one match
-        # `unreadable` has the keys of objects with unknown fields. It is usually empty, and then no key is needed.
+        # `unreadable` lists the objects with unknown fields. It is usually empty, which saves computing `stored.key`.
         if stored is None or (state.unreadable and stored.key in state.unreadable):
             return None
         credential: Credential = stored.value

@@ -137,7 +137,8 @@ class ApiTls:
         elif self._issuer is not None and root:
             # This check reads no file, so it runs for every connection and leaves `_checked_at` alone.
             # Host clock: only this process reads the time of the last renewal.
-            is_fresh = root == self._signing_root and 0 <= time.time() - self._signed_at < RENEW_AFTER_S
+            age_s = time.time() - self._signed_at  # negative if the clock was set back, which also causes a renewal
+            is_fresh = root == self._signing_root and 0 <= age_s < RENEW_AFTER_S
             if not is_fresh:
                 key = ec.generate_private_key(CURVE)
                 signing_root, chain = await self._issuer.obtain(key.public_key())

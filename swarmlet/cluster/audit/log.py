@@ -190,4 +190,5 @@ class AuditLog:
 
 
 def _sanitize(text: str) -> str:
+    # The first cut limits the work. The second is needed because escaping makes the text longer.
     return escape_unprintable(text[:TEXT_LENGTH_MAX])[:TEXT_LENGTH_MAX]

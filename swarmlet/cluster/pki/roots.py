@@ -90,6 +90,7 @@ def build_root_retirement(state: ClusterState, live_nodes: Collection[NodeId], n
     certificates = state.tables[NODE_CERTIFICATES].objects
     roots_in_use = {record.value.root for node, record in certificates.items() if node in live_nodes}
     for root in list_root_cas(state)[1:]:  # the first is the signing root
+        # An old root without a retirement time has no overlap to wait for.
         is_due = not root.value.retires_at or root.value.retires_at <= now
         if is_due and root.value.id not in roots_in_use:
             return root.build_delete(f"retire root CA {root.value.id}")

@@ -179,11 +179,12 @@ class Vault:
 
     def is_awaiting_data_key(self, state: ClusterState) -> bool:
         """Return whether another voter holds a data key that this node has not yet received."""
-        voters = {node.wrapping for node in _current_holders(state).nodes}
+        voter_public_keys = {node.wrapping for node in _current_holders(state).nodes}
         unavailable = (
             stored.value for id_, stored in _stored_data_keys(state).items() if self._get_key(state, id_) is None
         )
-        return any(not voters.isdisjoint(data_key.for_nodes) for data_key in unavailable)
+        # `for_nodes` is keyed by the public keys of the nodes that can unwrap a data key.
+        return any(voter_public_keys.intersection(data_key.for_nodes) for data_key in unavailable)
 
     def is_ready(self, state: ClusterState) -> bool:
         """Return whether this node is a voter and has received every data key that the other voters hold."""
@@ -206,12 +207,12 @@ class Vault:
         if not usable_keys and self.is_awaiting_data_key(state):
             return None
 
-        # Create a new data key if this vault has none, or if even its best key was wrapped for a party that is no
-        # longer a voter or backup recipient.
+        # The first usable key is the current one. Create a new key if there is none, or if the current key is known to
+        # a party that is no longer a voter or backup recipient.
         if not usable_keys or not usable_keys[0].holders.issubset(holders.public_keys):
             return self._plan_new_data_key(state)
 
-        # Otherwise share the keys with new holders, and then phase out all keys but the best.
+        # Otherwise share the keys with new holders, and then phase out all keys but the current one.
         if wrapping := self._wrap_for_holders(state, holders):
             return wrapping
         return self._retire_old_keys(state, usable_keys[0].id) if len(keys) > 1 else None

@@ -56,7 +56,8 @@ class ClusterTime:
     def needs_confirmation(self, wall: float, monotonic: float) -> bool:
         """Return whether the local clock has jumped, or has not been compared since the leader changed."""
         has_jumped = not _agree(self.from_local_time(wall), self._time_at_monotonic_zero + monotonic)
-        return has_jumped or self._next_comparison_at == -inf
+        is_new_term = self._next_comparison_at == -inf  # see `begin_term`
+        return has_jumped or is_new_term
 
     def begin_term(self) -> None:
         """Force a new comparison because the leader has changed."""

@@ -181,7 +181,7 @@ class Store:
             key = self._sorted_keys[position]
             if not key.startswith(prefix) or len(objects) == limit:
                 break
-            objects.append(StoredObject(key, *self._rows[key][:_DIGEST]))
+            objects.append(StoredObject(key, *self._rows[key][:_DIGEST]))  # all fields of the row except its digest
         return objects
 
     @property

@@ -102,9 +102,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """Return an estimate of the bytes that TLS holds, without the TCP transport's write buffer."""
         state_bytes = STATE_BYTES if self._is_established else HANDSHAKE_BYTES
         # OpenSSL's in-memory buffers (BIOs) never shrink, and allocate 4/3 of the most that they have held.
-        slice_bytes = min(self._largest_read_bytes, RECORD_BYTES_MAX) + min(self._largest_write_bytes, SLICE_BYTES)
+        # They get at most one record, or one slice of a write, at a time.
+        peak_bytes = min(self._largest_read_bytes, RECORD_BYTES_MAX) + min(self._largest_write_bytes, SLICE_BYTES)
+        # OpenSSL also keeps the parsed handshake, which is larger than its input, for the whole connection.
         input_bytes = self._handshake_input_bytes * HANDSHAKE_EXPANSION + len(self._partial_record)
-        return state_bytes + slice_bytes * 4 // 3 + input_bytes
+        return state_bytes + peak_bytes * 4 // 3 + input_bytes
 
     # Events of the TCP transport
 

@@ -188,7 +188,8 @@ def resolve_host_path(node: Node, source: str, context: ParseContext) -> str:
         raise compose_error_at(node, message)
     message = f"is relative and resolved against {base} on the node that runs the task, copy the files there"
     context.warn(node, message)
-    return normpath(join(base, source.removeprefix("~").lstrip("/") if is_in_home else source))
+    path_below_base = source.removeprefix("~").lstrip("/") if is_in_home else source
+    return normpath(join(base, path_below_base))
 
 
 def _check_target(node: Node, target: str) -> str:
@@ -278,7 +279,7 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
         """Build the mount, rejecting options that do not apply to its type."""
         kind = self.kind
         node = self.node_for_key("source")
-        source = DeclaredVolume("")
+        source = DeclaredVolume("")  # a tmpfs and an anonymous volume have no source
         if kind is MountKind.BIND:
             if node is None:
                 raise self.missing_key_error("has no 'source', write 'source: /path/on/the/node'")

@@ -246,7 +246,7 @@ class PrivilegeFields(ComposeMapping):
     sysctls = key(_read_sysctls, EMPTY, normalize=assignments_to_mapping)
     """Namespaced kernel parameters: a mapping or a list of name=value."""
     device_cgroup_rules = unsupported_key("write `devices`")
-    credential_spec = unsupported_key("remove it, it is for Windows", ".config .file .registry")
+    credential_spec = unsupported_key("remove it, it is for Windows", parts=".config .file .registry")
     use_api_socket = unsupported_key("remove it, a task gets no access to its node's engine")
 
     def security_options(self) -> SecurityOptions:

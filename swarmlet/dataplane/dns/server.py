@@ -258,14 +258,14 @@ class DnsServer:
     def _on_query(self, query: bytes, source: tuple[str, int]) -> None:
         """Answer an uncached UDP query at once if possible, or else start a background task for it."""
         task_ip = source[0]
-        client = self._discovery.directory.service_of_task_ip(task_ip)
+        client = self._discovery.directory.service_of_task_ip(task_ip)  # None if the task is not known yet
         result = None if client is None else self._resolve_locally(query, client, task_ip)
         stack = UNKNOWN_STACK if client is None else stack_of(client.id)
         if isinstance(result, bytes):
             self._send(truncate_for_udp(result, query), source)
         elif not self._slots.has_room(stack) or self._pending_query_counts[task_ip] >= PENDING_PER_TASK_MAX:
             self.refused += 1
-        elif result is not QueryAction.IGNORE:
+        elif result is not QueryAction.IGNORE:  # an invalid query is ignored
             # The client is not known yet, or the response must wait for an upstream server or for a waking service.
             self._pending_query_counts[task_ip] += 1
             self._slots.take(stack)
@@ -350,7 +350,8 @@ class DnsServer:
         result = resolve_query(query, client, discovery.directory, discovery.routes, task_ip)
         if not isinstance(result, bytes):
             return result
-        if int.from_bytes(result[ANSWER_COUNT]) > 1:  # not cached, so that the record order rotates
+        # A response with several records skips the cache below, so that their order can rotate between queries.
+        if int.from_bytes(result[ANSWER_COUNT]) > 1:
             discovery.notes.record_lookup(task_ip, query, result)
             return result
 

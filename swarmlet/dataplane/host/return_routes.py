@@ -79,6 +79,8 @@ def render_transparent_proxy_rules(subnet: str, container_range: str) -> str:
 
 def render_bridge_redirect(subnet: str, bridge: str) -> str:
     """Render the bridge chain that sends traffic between tasks through the host. `bridge` is its MAC."""
+    # The rule takes a frame that is meant for another container (`pkttype other`), and addresses it to the bridge
+    # itself. The host then routes it like any packet that it receives.
     return f"""
   chain to_the_host {{
     type filter hook prerouting priority -300;
@@ -121,10 +123,11 @@ def install_return_route(family: socket.AddressFamily = socket.AF_INET) -> None:
         f"route replace local default dev lo table {ROUTING_TABLE_ID}",
         f"rule add pref {RULE_PRIORITY} fwmark {MARK:#x} lookup {ROUTING_TABLE_ID}",
     ]
-    problem = "another routing rule on this host takes precedence"
     try:
         run_iproute_batch("ip -4" if family is socket.AF_INET else "ip -6", commands)
     except OSError as error:  # harmless if the rule exists already
-        problem = str(error)
+        likely_cause = str(error)
+    else:
+        likely_cause = "another routing rule on this host takes precedence"
     if not has_return_route(family):
-        raise OSError(problem)
+        raise OSError(likely_cause)

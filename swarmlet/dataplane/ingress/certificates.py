@@ -67,7 +67,8 @@ class Certificates:
             self._contexts.pop(host, None)
             self.by_host.pop(host, None)
             if certificate is not None:
-                self.by_host[host] = HostCertificate(*certificate)
+                pem, is_trusted = certificate
+                self.by_host[host] = HostCertificate(pem, is_trusted)
 
     def set_protocols(self, protocols: list[str]) -> None:
         """Set the ALPN protocols that new connections are offered."""
@@ -96,7 +97,7 @@ class Certificates:
         if host is None:
             return None
 
-        # Inserting the context again keeps the least recently used one first.
+        # `_contexts` is an LRU cache: each use moves an entry to the end, and the first entry is evicted.
         context = self._contexts.pop(host, None) or _build_context(self.by_host[host].pem, self._protocols)
         self._contexts[host] = context
         if len(self._contexts) > CONTEXTS_MAX:
@@ -128,7 +129,7 @@ class Certificates:
         if _ACME_ALPN_BYTES in data:
             self._acme_connections.add(id(connection))
         else:
-            self._acme_connections.discard(id(connection))
+            self._acme_connections.discard(id(connection))  # a closed connection may have had the same `id`
 
     def _select_certificate(
         self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext

@@ -61,7 +61,7 @@ def _list_urls(request: RequestHead, client: ClientInfo, host: bytes) -> list[by
     scheme = b"https://" if client.is_secure else b"http://"
     authority = request.authority if host == request.host else host + request.authority[len(request.host) :]
     # The canonical form keeps `/./admin` or `HOST.:80` from evading a pattern.
-    normalized_path = list_path_readings(request.path)[-1]
+    normalized_path = list_path_readings(request.path)[-1]  # the normalized reading comes last
     canonical = host + normalized_path + decode_unreserved(request.query)
     as_sent = authority + request.path + request.query
     return [scheme + rest for rest in dict.fromkeys((as_sent, canonical))]
@@ -102,4 +102,6 @@ def _substitute(pattern: str, replacement: str, text: bytes, budget: CpuBudget) 
     except ValueError as error:
         raise IngressGeneratedResponse(414, str(error)) from error
     finally:
-        budget.charge(max(time.thread_time() - started_s - FREE_CPU_S, 0.0), now)
+        # The first `FREE_CPU_S` of a match are free, so that ordinary patterns never exhaust the budget.
+        used_s = time.thread_time() - started_s
+        budget.charge(max(used_s - FREE_CPU_S, 0.0), now)

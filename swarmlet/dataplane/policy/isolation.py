@@ -83,7 +83,8 @@ def render_isolation_rules(
         network_address = subnet.partition("/")[0]  # the target of the probes that test links between nodes
         lines.append(f"{LINK_PROBE_SOURCE} ip daddr {network_address} accept")
         lines += [f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"]
-    lines += ["ip saddr @tasks drop", "ip daddr @tasks drop", "}"]
+    lines += ["ip saddr @tasks drop", "ip daddr @tasks drop"]
+    lines.append("}")  # closes the chain `passing`, which the preamble has opened
     return "\n".join(lines)
 
 
@@ -127,7 +128,8 @@ def _host_preamble(
     yield "}\nchain shut_in {"
     if isolated:
         yield f"ip saddr {nft_anonymous_set(isolated)} drop"
-    # Match only this host's containers: a neighbor's or router's MAC address may have the same prefix by chance.
+    # A container that is not a known task yet is recognized as isolated by the prefix of its MAC address. Its IP must
+    # be local too, because a neighbor's or router's MAC address may have the same prefix by chance.
     yield f"ether saddr {ISOLATED_MACS} ip saddr {local_networks} ip saddr != @tasks drop\n}}"
 
     # An isolated container may reach the host only through an address in `ranges`, which leads to a task.
@@ -137,12 +139,13 @@ def _host_preamble(
         yield f"ct status dnat ct original ip daddr {nft_anonymous_set(ranges)} accept"
     yield "jump shut_in\n}"
 
+    # Rules admit a packet with `goto let_in`. Unlike on the bridge, that chain has nothing to record here.
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
     # Drop the broadcast and multicast of tasks.
     yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in task_sources)
-    # Only replies are accepted early. Every packet from a calling task is checked, so that a connection cannot outlive
-    # its permission or reach the next container that gets the same IP.
+    # Accept replies, and established connections from outside. Every packet from a calling task on this host is
+    # checked, so that a connection cannot outlive its permission or reach the next container that gets the same IP.
     yield "ct direction reply accept"
     yield "ct state related accept"
     yield f"ip saddr != {local_networks} ct state established accept"

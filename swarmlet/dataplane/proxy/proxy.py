@@ -112,12 +112,13 @@ class Proxy:
         self.memory = memory or MemoryBudget()
         self._scope = TaskScope("proxy")
         self._routes: dict[PublishedAddress, Route] = {}
-        """Includes the service IP ports that clients have used, which have no listening socket."""
+        """The route of every port to serve: published ports, ingress ports, and the service IP ports in use."""
         self._published_routes: RoutesByPort = {}
+        """The part of the routing table for the ports that services publish on the node."""
         self._ingress_ports: Mapping[PublishedAddress, Callable[[], TcpPort]] = {}
         """The ingress ports, each with a factory for its listener."""
         self._service_ip_routes: dict[str, Route] = {}
-        """Routes by service IP."""
+        """The rest of the routing table: one route per service IP. A port of it enters `_routes` on first use."""
         self._service_ip_by_task_ip: Mapping[str, PublishedAddress] = {}
         """The service IP for each task IP."""
         self._inherited = dict(inherited or {})
@@ -179,8 +180,10 @@ class Proxy:
         """Serve a client that was accepted elsewhere. If its port is not yet known, the client waits for a route."""
         if published not in self._listeners:
             route = self._add_service_ip_route(published)
-            if route is None and self._resolve_cluster_address(published) is not None:
-                reject_connection(client)  # the service IP is known, but its stack has too many listeners
+            # A known service IP gets no route only if its stack has too many listeners.
+            is_over_limit = route is None and self._resolve_cluster_address(published) is not None
+            if is_over_limit:
+                reject_connection(client)
                 return
             self._listeners[published] = self._create_tcp_port(published, route or NO_ROUTE)
         listener = self._listeners[published]
@@ -190,8 +193,8 @@ class Proxy:
     def has_connection_limit(self, published: PublishedAddress) -> bool:
         """Return whether the service behind a port has a connection limit."""
         # The address is a published port, a service IP, or a task IP, which is mapped to its service IP.
-        service_ip = self._service_ip_by_task_ip.get(published.host_address, published)
-        route = self._routes.get(published) or self._service_ip_routes.get(service_ip.host_address)
+        address = self._service_ip_by_task_ip.get(published.host_address, published)
+        route = self._routes.get(published) or self._service_ip_routes.get(address.host_address)
         return route is not None and route.choice.connections_max > 0
 
     def forward_datagram(
@@ -250,7 +253,10 @@ class Proxy:
         if now >= self._next_eviction_at:
             self._next_eviction_at = now + RETRY_INTERVAL_S  # a full scan takes milliseconds
             for published, listener in list(self._listeners.items()):
-                if not listener.client_count and self._resolve_cluster_address(published) is not None:
+                if listener.client_count:
+                    continue
+                is_service_ip_port = self._resolve_cluster_address(published) is not None
+                if is_service_ip_port:
                     self._evict(published)
         return self._service_ip_slots.has_room(stack)
 
@@ -344,11 +350,14 @@ class Proxy:
         return any(_covers(host, address.host) for host in self._bind_hosts.get((protocol, address.port), ()))
 
     def _reconcile(self, rechecks_unchanged: bool) -> None:
-        """Open, update and drain listeners to match the routes."""
+        """Open, update and drain listeners to match the routes.
+
+        With `rechecks_unchanged`, ports whose routes have not changed are reconciled too.
+        """
         previous_routes = self._routes
         # A service that publishes a port takes it from the ingress.
         self._routes = {**dict.fromkeys(self._ingress_ports, INGRESS_ROUTE), **self._published_routes}
-        # The service IP ports that clients have used are not in the routing table.
+        # The routing table lists service IPs without ports, so add the ports for which clients have opened listeners.
         for published in self._listeners:
             if published not in self._routes and (route := self._resolve_cluster_address(published)) is not None:
                 self._routes[published] = route
@@ -405,7 +414,7 @@ class Proxy:
             # The ingress has its own kind of listener, so a port that moves between it and a service is opened again.
             has_changed_kind = (
                 existing is not None
-                and INGRESS_ROUTE.service in {existing.route.service, route.service}
+                and INGRESS_ROUTE.service in {existing.route.service, route.service}  # it was or becomes the ingress's
                 and existing.route != route
             )
             if has_changed_kind:
@@ -447,6 +456,7 @@ class Proxy:
         reservation = self._reserve_descriptor(route)
         address = self._bind_address(published)
         try:
+            # A port that is explicitly published on `::` is IPv6 only, while the default address also takes IPv4.
             bound_socket = self._inherited.pop(address, None) or open_listener(
                 address, leaves_ipv4_free=bool(published.host_address)
             )

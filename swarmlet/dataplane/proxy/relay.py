@@ -256,7 +256,8 @@ class RelayServer:
             if isinstance(error, OSError):
                 raise RelayRefused(task, f"{address}: {error.strerror or 'no response'}") from error
             raise
-        # The relay's end joins the task's end once it is connected. Only the task's end has a reservation to release.
+        # Return the pipe for the sending node's side, which is joined to `task_pipe` once the relay is accepted.
+        # Its callback for a lost connection does nothing, because only `task_pipe` holds a descriptor reservation.
         return Pipe(lambda _: None, self._memory, waits_for=task_pipe)
 
     def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:
@@ -299,7 +300,8 @@ class RelayServer:
         except BaseException:
             self._release_pipe(onward_pipe)
             raise
-        # This is the sender's end, which joins the onward end. Only the onward end has a reservation to release.
+        # Return the pipe for the sending node's side, which is joined to `onward_pipe` once the relay is accepted.
+        # Its callback for a lost connection does nothing, because only `onward_pipe` holds a descriptor reservation.
         return Pipe(lambda _: None, self._memory, waits_for=onward_pipe)
 
     def _release_pipe(self, pipe: Pipe) -> None:

@@ -76,6 +76,7 @@ class DatagramClient:
         """Create a client. `remove` removes it from its forwarder."""
         self.origin = origin
         self.reservation = reservation
+        # The allowance leaves room for the `unanswered` datagram besides the flow itself.
         self.account = memory.open_account(self, allowance_bytes=2 * FLOW_BYTES)
         self._remove = remove
         self.load: EndpointLoad | None = None
@@ -171,22 +172,25 @@ class UdpForwarder:
         if client is None:
             self._counters.datagrams_dropped += 1
             return
-        has_answered = client.unanswered is None
-        if client.load is not None and not self._should_keep_endpoint(client.load, has_answered):
+        has_task_replied = client.unanswered is None  # to the client's previous datagram
+        if client.load is not None and not self._should_keep_endpoint(client.load, has_task_replied):
             self._detach_endpoint(client)
         client.unanswered = data
         client.tried.clear()
         self._send(client)
         client.account.charge(FLOW_BYTES + len(data))
 
-    def _should_keep_endpoint(self, load: EndpointLoad, has_answered: bool) -> bool:
+    def _should_keep_endpoint(self, load: EndpointLoad, has_task_replied: bool) -> bool:
         """Return whether a client should stay with its endpoint.
 
         A node whose agent is unreachable may still run its tasks. Its clients therefore move only if their last
         datagram got no reply, and only if a ready endpoint exists on a reachable node.
         """
-        may_be_down = load.endpoint.is_unready or (load.endpoint.is_unconfirmed and not has_answered)
-        return load in self._balancer and not (may_be_down and self._balancer.has_ready_endpoint)
+        may_be_down = load.endpoint.is_unready or (load.endpoint.is_unconfirmed and not has_task_replied)
+        if load not in self._balancer:
+            return False  # the endpoint has left the route
+        has_better_endpoint = may_be_down and self._balancer.has_ready_endpoint
+        return not has_better_endpoint
 
     def _add_client(self, origin: DatagramOrigin, now: float) -> DatagramClient | None:
         """Create the state for a new client, or return None at the service's limit or without a free descriptor."""
@@ -211,12 +215,13 @@ class UdpForwarder:
             return
         if client.flow is None:
             self._connect_to_endpoint(client)
-        if client.flow is None and self.route.scales_to_zero and len(self._waiting) < WAITING_MAX:
-            self._waiting.setdefault(client, self._loop.time() + WAKE_TIMEOUT_S)
-        elif client.flow is None:
-            self._counters.datagrams_dropped += 1
-        else:
+
+        if client.flow is not None:
             client.flow.send(client.unanswered)
+        elif self.route.scales_to_zero and len(self._waiting) < WAITING_MAX:
+            self._waiting.setdefault(client, self._loop.time() + WAKE_TIMEOUT_S)
+        else:
+            self._counters.datagrams_dropped += 1
 
     def _connect_to_endpoint(self, client: DatagramClient) -> None:
         """Open a flow from the client to an endpoint that it has not tried yet, if there is one."""

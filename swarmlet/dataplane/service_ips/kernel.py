@@ -97,7 +97,8 @@ def render_redirect_rules(
     {"; ".join(f'iifname "{name}" accept' for name in TASK_INTERFACES)}
     drop
   }}"""
-    # `own` redirects the host's own connections to service IPs. A marked packet is a task's released SYN instead.
+    # `own` redirects the host's own connections to service IPs. A marked packet is a task's SYN that the data plane
+    # has sent again. If the handshake rules have not taken it, it is dropped, or it would get the node's rights.
     redirect_host = f"""
   chain own {{
     type nat hook output priority -110;
@@ -128,6 +129,7 @@ def render_handshake_rules(
     tcp flags & (syn | ack) == syn {connection} != @accepted log group {port} queue-threshold 1 drop
   }}"""
     # `arriving` picks what to hold: the local tasks' packets to static IPs, service IPs and other nodes' containers.
+    # The priority -116 puts it, like `released` below, before the redirects to the data plane (-110).
     select_syns = f"""
   chain arriving {{
     type nat hook prerouting priority -116;
@@ -263,7 +265,7 @@ class NftablesTable:
             self._parts = parts
             self._has_parts = bool(parts)
             self._expected_listing = self._list_table()
-        # If the rules are the same as before, the rewrite was needed because another program changed the table.
+        # Having to write the same rules again means that another program had changed the table, so return True then.
         return has_same_rules
 
     def exists(self) -> bool:

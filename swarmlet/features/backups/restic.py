@@ -100,7 +100,7 @@ class Restic:
         variables = {
             "RESTIC_REPOSITORY": access.url,
             "RESTIC_PASSWORD": access.password,
-            "RESTIC_PROGRESS_FPS": "0.1",
+            "RESTIC_PROGRESS_FPS": "0.1",  # one progress line every 10 s
             "AWS_ACCESS_KEY_ID": access.access_key,
             "AWS_SECRET_ACCESS_KEY": access.secret_key,
             "AWS_DEFAULT_REGION": access.region,
@@ -251,9 +251,10 @@ class Restic:
         restic detects stale locks by process id, which is meaningless across reboots and PID namespaces.
         """
         locks = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
+        # On S3 or SFTP, an earlier run may still be writing from another host, so each lock's host is checked.
         # A node that stores a repository (`rest:`) rejects writes from earlier runs, so all its locks are stale.
-        # On S3 or SFTP, an earlier run may still be writing from another host.
-        if not self._access.url.startswith("rest:"):
+        is_stored_by_node = self._access.url.startswith("rest:")
+        if not is_stored_by_node:
             for lock in locks:
                 details = json.loads(await self.run("cat", "lock", "--no-lock", "--quiet", lock))
                 host = details.get("hostname")
@@ -399,7 +400,8 @@ async def read_summary(read: Callable[[], Awaitable[bytes]]) -> tuple[str, int]:
         tail = (tail + chunk)[-ERROR_BYTES_MAX:]
     for line in reversed(tail.splitlines()):
         if b'"message_type":"summary"' in line:
-            summary = json.loads(line[line.index(b"{") :])
+            json_start = line.index(b"{")
+            summary = json.loads(line[json_start:])
             return summary.get("snapshot_id", ""), summary["total_bytes_processed"]
     return "", 0
 

@@ -85,10 +85,11 @@ class Watches:
             with subscribe_to_signals(watch.changed) as changed:
                 while True:
                     changed.clear()
-                    previous_version, sent_version = sent_version, watch.version
-                    if sent_version != previous_version:
+                    if watch.version != sent_version:
                         # A patch applies only to the preceding version. A tab that missed one gets the full response.
-                        await send(watch.update if sent_version == previous_version + 1 else watch.snapshot)
+                        is_next_version = watch.version == sent_version + 1
+                        sent_version = watch.version
+                        await send(watch.update if is_next_version else watch.snapshot)
                     await changed.wait()
         finally:
             # Stop the watch when its last tab has left.

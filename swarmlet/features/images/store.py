@@ -102,7 +102,7 @@ class BlobStore:
         try:
             return await self.run(self._touch, digest)
         except BlobMissing:
-            self.changed.notify()
+            self.changed.notify()  # tells the maintenance loop that a copy may be lost
             return None
 
     async def read(self, digest: str, start: int = 0, end: int | None = None) -> AsyncGenerator[bytes, None]:
@@ -117,7 +117,7 @@ class BlobStore:
             try:
                 chunk = await self.run(self._read_chunk, digest, index)
             except BlobMissing:
-                self.changed.notify()
+                self.changed.notify()  # tells the maintenance loop that a copy may be lost
                 raise
             stop = None if end is None else skip_bytes + end - start
             if piece := chunk[skip_bytes:stop]:
@@ -158,7 +158,9 @@ class BlobStore:
         quarantine = self.directory / "quarantine"
         stale = [uploads / name for name in await self.run(_list_files, uploads) if name not in self.uploads]
         quarantined = await self.run(_list_files, quarantine)
-        stale += [quarantine / name for name, at in quarantined.items() if time.time() - at > QUARANTINE_S]
+        for name, quarantined_at in quarantined.items():
+            if time.time() - quarantined_at > QUARANTINE_S:
+                stale.append(quarantine / name)
         for path in stale:
             await self.run(partial(path.unlink, missing_ok=True))
         return bool(self.uploads or quarantined)
@@ -199,7 +201,8 @@ class BlobStore:
             with self.lock, suppress(OSError):  # a read-only disk can still serve
                 os.utime(self.path_of(digest), (time.time(),) * 2)  # the access and modification times
             size_bytes = self.path_of(digest).stat().st_size
-            if _read_range(self.path_of(digest, "checksums"), 0, _SIZE_FIELD.size) != _SIZE_FIELD.pack(size_bytes):
+            recorded_size = _read_range(self.path_of(digest, "checksums"), 0, _SIZE_FIELD.size)
+            if recorded_size != _SIZE_FIELD.pack(size_bytes):
                 self._verify(digest)
         except FileNotFoundError:
             raise BlobMissing(digest) from None
@@ -209,7 +212,7 @@ class BlobStore:
         """Return one chunk of a blob after checking its CRC, or b"" beyond the blob's end. Raises `BlobMissing`."""
         path = self.path_of(digest)
         checksums_path = self.path_of(digest, "checksums")
-        chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
+        chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)  # None if the file is missing or unreadable
         # A chunk that starts beyond the blob's end has no CRC to check. `_touch` returns the blob's size.
         if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
             return b""
@@ -272,7 +275,7 @@ class Upload:
         """Covers the bytes that have been written to the file."""
         self._buffer: list[bytes] = []
         self._flushed_bytes = 0
-        """The bytes that have left the buffer for a write."""
+        """How many of `size_bytes` have been handed to background writes. The rest are in the buffer."""
         self._writing: asyncio.Task[StorageFailed | None] | None = None
         """The latest background write, which returns its error instead of raising it."""
 

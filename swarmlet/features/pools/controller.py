@@ -91,7 +91,8 @@ class PoolController:
         """Give the core the latest call results, let it decide, and carry out its decisions."""
         term = self._term
         while self._results:
-            self._core.record(*self._results.pop(0))
+            finished_call, call_result, ended_at = self._results.pop(0)
+            self._core.record(finished_call, call_result, ended_at)
         inputs = ReconcileInput(
             term.state.copy(),  # a copy, because the core reads it in a thread
             self._membership.observed(),
@@ -99,7 +100,7 @@ class PoolController:
             voters=self._consensus.raft.membership.voters,
             clock_jumped_at=term.clocks.clock_jumped_at,
         )
-        create_by = time.monotonic() + CREATE_START_S
+        create_by = time.monotonic() + CREATE_START_S  # the deadline for ordering a server that this pass decides on
         # The core simulates the scheduler, which is too slow for the event loop.
         result = await asyncio.to_thread(self._core.decide, inputs)
         term.require_current()

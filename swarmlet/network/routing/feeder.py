@@ -66,8 +66,10 @@ class RoutingTableSender:
         The data plane rejects a `state_version` older than its own, unless the agent `is_caught_up` with the cluster.
         """
         previous_routes, self._sent_routes = self._sent_routes, routes
-        changes: Mapping[PublishedAddress, Any] = routes
-        if previous_routes is not None and not in_full:
+        changes: Mapping[PublishedAddress, Any]
+        if previous_routes is None or in_full:
+            changes = routes
+        else:
             # A removed route is sent as None.
             changes = {port: routes.get(port) for port in diff_keys(previous_routes, routes)}
         update = RoutingUpdate(state_version, is_caught_up, is_full=previous_routes is None or in_full, routes=changes)

@@ -125,7 +125,7 @@ class DataPlaneSupervisor:
         if self._outdated_writer is None:
             return
         log.info("data_plane_handover_requested", version=self._config.version)
-        # A process that cannot start this release is told to exit instead, and the agent then starts a new one.
+        # If the process cannot start this release, `prepare_handover` sends it SIGTERM, and the agent starts a new one.
         can_start_successor = prepare_handover(self.pid)
         if can_start_successor:
             write_message(

@@ -88,9 +88,9 @@ def is_listening(port: int, is_container_pid: Callable[[int], bool]) -> bool:
                 has_seen_open_files = True
                 if link_target in socket_links:
                     return True
-    # No match was found. That proves nothing unless both the listeners and the processes' open files were visible.
-    is_certainly_not_listening = has_seen_open_files and bool(socket_links)
-    return not is_certainly_not_listening
+    # No match was found. If the listeners or the processes' open files were not visible, assume that it listens.
+    is_conclusive = has_seen_open_files and bool(socket_links)
+    return not is_conclusive
 
 
 def free_ports(targets: Iterable[int]) -> dict[int, int]:

@@ -86,10 +86,12 @@ class _LineParser:
                     at = datetime.fromisoformat(fields["iso_time"].decode()).timestamp()
             except ValueError:
                 continue  # a full disk has cut this record off
-            stream: Stream = "stdout" if (fields["supervisor_stream"] or fields["conmon_stream"]) == b"o" else "stderr"
+            stream_letter = fields["supervisor_stream"] or fields["conmon_stream"]  # "o" or "e"
+            stream: Stream = "stdout" if stream_letter == b"o" else "stderr"
             text = self._partial_lines.pop(stream, b"") + fields["text"]
             self._last_timestamp = at
-            if fields["completeness"] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
+            is_partial = fields["completeness"] == b"P"
+            if is_partial and len(text) <= LOG_LINE_CHARS_MAX:
                 self._partial_lines[stream] = text
             else:
                 yield LogLine(at, stream, text.decode(errors="replace"))
@@ -159,8 +161,8 @@ def _seek_tail(files: list[BinaryIO], lines_wanted: int) -> bool:
             # A long line is split into partial records and a full one. The log's last line may still lack its full one.
             ends_line = is_last_record or not _PARTIAL_RECORD.match(record)
             if ends_line:
-                if not lines_wanted:
-                    start = end
+                if lines_wanted == 0:
+                    start = end  # this line is one too many, so reading starts right after it
                     break
                 lines_wanted -= 1
             is_last_record = False
@@ -226,8 +228,8 @@ def _follows_gap(
     if created_ns is None:
         return False
     if previous_file is not None and unread_file_count > 1:
-        # `file` is the older of two unread files. The rotation that ended the previous file's direct successor also
-        # deleted the previous file, so a file that was written after that deletion is not the direct successor.
+        # Only two files are kept, so the previous file was deleted at the moment when the next one was full.
+        # If `file` was still written after that moment, it is not that next file, but a later one.
         return os.fstat(file.fileno()).st_mtime_ns > previous_file.st_ctime_ns
     if previous_file is not None:
         # A file that directly follows the previous file is created before it replaces that file. A later creation time

@@ -153,6 +153,7 @@ class EnsureImage(Struct, frozen=True):
     digest: str = ""
     """The digest to use, if the registry still has it."""
     signed_by: str = ""
+    """The public key that must have signed the image, or "" if no signature is required."""
 
 
 class CreateContainer(Struct, frozen=True):

@@ -116,10 +116,10 @@ def _claim_guards(review: AdmissionReview) -> tuple[tuple[RevisionPrecondition, 
         return (), ()
     claimant = min(review.change.services)  # any service of the change will do
     lock_write = build_write(PortClaimLock(by=claimant), review.state.port_claim_lock)
-    # A rollback that only takes back ports reserved for it checks the lock but does not rewrite it, so that concurrent
-    # rollbacks do not conflict with each other.
     if claims_routes_or_volumes or ports.new_port_claims(review, exclude_rollback_ports=True):
         return lock_write.compares, lock_write.operations
+    # This is a rollback that only takes back ports reserved for it. It checks the lock but does not rewrite it, so that
+    # concurrent rollbacks do not conflict with each other.
     return lock_write.compares, ()
 
 

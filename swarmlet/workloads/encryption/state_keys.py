@@ -70,8 +70,9 @@ def decrypt(state: ClusterState, vault: Vault, location: str, ciphertext: bytes)
     """
     key = state_key_of(state, ciphertext)
     if key is None or vault.is_data_key_missing(state, key.secret):
-        has_received_keys = vault.is_ready(state)
-        raise SecretUndecryptable if has_received_keys else NoDataKey
+        if vault.is_ready(state):  # this node has every key that the voters have, so the key is lost
+            raise SecretUndecryptable
+        raise NoDataKey
     try:
         return _cipher(vault.decrypt(state, key.secret)).decrypt(ciphertext[ID_BYTES:], [_encode_location(location)])
     except InvalidTag:
@@ -93,8 +94,9 @@ def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
     plaintext_keys = {}
     for stored in stored_keys.values():
         key = stored.value
-        if not vault.is_data_key_missing(state, key.secret):
-            plaintext_keys[key.id] = vault.decrypt(state, key.secret).hex()
+        if vault.is_data_key_missing(state, key.secret):
+            continue  # no voter can decrypt this key anymore
+        plaintext_keys[key.id] = vault.decrypt(state, key.secret).hex()
     return plaintext_keys
 
 

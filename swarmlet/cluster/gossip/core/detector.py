@@ -184,6 +184,7 @@ class FailureDetector(GossipComponent):
         for entry in self._members.live_peers_at_address(address):
             self._counters.refused_ports += 1
             probe = self._find_running_probe(entry.node_id)
+            # Many nodes may notice the closed port at once, so only a random few start a probe.
             if probe is None and self._members.is_randomly_selected(CLOSED_PORT_PROBERS):
                 probe = self._start_probe(entry, now)
             if probe is not None:
@@ -208,6 +209,7 @@ class FailureDetector(GossipComponent):
         elif outcome is TcpProbeOutcome.ACCEPTED:
             # The kernel accepted the connection, which shows that the host is up but not that the agent works.
             probe.is_connection_accepted = True
+            # The stall dates from this probe's start, unless an earlier probe has found it already.
             probe.stalled_since = min(probe.stalled_since, probe.started_at)
 
     def on_ack(self, sender: NodeId, ack: Ack, now: float) -> None:
@@ -253,7 +255,7 @@ class FailureDetector(GossipComponent):
             return
 
         entry.needs_stream = False
-        timely_s = max(settings.probe_timeout_max_s, entry.round_trip.response_time_s)
+        timely_round_trip_s = max(settings.probe_timeout_max_s, entry.round_trip.response_time_s)
         if round_trip_s is not None and not probe.is_interrupted:
             # Late acks are sampled too. Otherwise a distant peer, whose first acks are all late, would never be
             # measured.
@@ -267,8 +269,8 @@ class FailureDetector(GossipComponent):
             # In a small cluster one peer may simply be distant, which must not slow failure detection for the others.
             is_large_cluster = self._members.interval_scale_factor > 1
             self._local_health.apply(LATE_ACK_PENALTY if is_large_cluster else HEALTH_CREDIT)
-        elif round_trip_s <= timely_s:
-            # A slower ack earns no credit: it was in time only because this node has lengthened its timeouts.
+        elif round_trip_s <= timely_round_trip_s:
+            # The ack would have been in time even if this node had not lengthened its timeouts.
             self._local_health.apply(HEALTH_CREDIT)
 
     def _probe_next(self, now: float) -> None:
@@ -360,8 +362,8 @@ class FailureDetector(GossipComponent):
 
         # A host that accepts connections while its agent is silent has a stalled agent, which usually recovers.
         is_stalled = probe.is_connection_accepted and not probe.refused
-        # A false suspicion is costly in a large cluster, so a node that seems slow itself waits longer there. Squaring
-        # lifts the cap quickly: it is 1 in a small cluster, then 4, 9 and so on with each doubling of the size.
+        # If this node seems slow itself, it waits longer for the stalled agent, by a factor of at most `slowdown_max`.
+        # That limit grows with the cost of a false suspicion: 1 in a small cluster, 4 at twice the size, then 9, 16…
         slowdown_max = self._members.interval_scale_factor**2
         patience_s = self._settings.stall_patience_s * min(self._local_health.multiplier, slowdown_max)
         has_patience_left = now - probe.stalled_since < patience_s
@@ -396,8 +398,9 @@ class FailureDetector(GossipComponent):
 
         entry = self._members.get(request.target)
         settings = self._settings
-        timeout_s = settings.probe_timeout_max_s
-        if entry is not None:
+        if entry is None:  # no round trip to this target has been measured
+            timeout_s = settings.probe_timeout_max_s
+        else:
             timeout_s = entry.round_trip.timeout_s(settings.probe_timeout_min_s, settings.probe_timeout_max_s)
 
         sequence = self._next_sequence()

@@ -46,6 +46,7 @@ class HeartbeatRounds:
         """Return the number of the last round that a quorum has acknowledged."""
         # The quorum calculation for log indices works for round numbers too.
         confirmed = min(committed_index(self._server.membership, self._acked_rounds), self.current)
+        # Forget the earlier rounds, so that the first entry of `_began` is always the last confirmed round.
         while self._began[0].number < confirmed:
             self._began.popleft()
         return self._began[0].number

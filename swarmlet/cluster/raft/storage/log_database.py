@@ -169,7 +169,7 @@ class LogDatabase:
         """
         is_database_behind = in_file is not None and in_file.writes > in_database.writes
         acknowledged = in_file if in_file is not None and is_database_behind else in_database
-        lost = in_database.lost_tail
+        lost = in_database.lost_tail  # an earlier loss, if any, which stays on record unless there is a new one
         # Acknowledged entries are lost if the database lacks whole writes or the end of its log.
         if is_database_behind or loaded.last_index < in_database.last_index:
             # Assume the worst: the furthest log end in either record, including the end of an earlier loss.
@@ -184,7 +184,8 @@ class LogDatabase:
 
         self.lost_tail = lost
         self.lineage = acknowledged.lineage
-        # Restore the newest term and vote of either record. Within one term, the record with a vote is the newer.
+        # Take the term and vote from the loaded data or from the last acknowledged write, whichever is newer. Within
+        # one term, having voted is newer than not having voted.
         latest = max(loaded, acknowledged, key=lambda progress: (progress.term, progress.voted_for is not None))
         # Cap the commit index at the log's end. The entries that will replace a lost tail may never be committed, and a
         # restart must not apply them.
@@ -273,9 +274,11 @@ class LogDatabase:
             expected = last_index + len(entries) + 1
             if first_damaged is None and (entry is None or position != expected):
                 first_damaged = expected
-            if first_damaged is None and entry is not None:
+            if entry is None:
+                continue
+            if first_damaged is None:
                 entries.append(entry)
-            elif entry is not None:
+            else:
                 # A valid entry follows the damage, so truncating here could discard committed entries.
                 raise DamagedLog(
                     self._path, f"log entry {first_damaged}", f"is damaged or missing, before entry {position}"

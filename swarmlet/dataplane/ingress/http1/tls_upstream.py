@@ -121,9 +121,10 @@ class TlsUpstream(Http1Upstream):
 
         if chunks:
             super().data_received(b"".join(chunks))
-        # `eof_received` returns True if the connection must stay half open.
-        if has_peer_closed and not self.eof_received() and self.transport is not None and self.is_open:
-            self.transport.close()
+        if has_peer_closed:
+            stays_half_open = self.eof_received()
+            if not stays_half_open and self.transport is not None and self.is_open:
+                self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """End a pending handshake too."""

@@ -92,7 +92,7 @@ def build_response_block(head: ResponseHead) -> Fields:
     block = [(b":status", b"%d" % head.status), *head.fields]
     if head.is_final:
         block.append((b"date", head.date))
-        if head.body_bytes != UNKNOWN_LENGTH and head.status != 204:
+        if head.body_bytes != UNKNOWN_LENGTH and head.status != 204:  # "No Content" must not state a length
             block.append((b"content-length", b"%d" % head.body_bytes))
     return block
 

@@ -54,7 +54,8 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
         node for node in state.nodes.values() if node.value.status is not NodeStatus.DOWN and not node.value.drain
     )
     available = sum(state.nodes[node].value.status is not NodeStatus.DOWN for node in holders)
-    desired = len(list(islice(possible_holders, PUSHED_COPIES)))  # `PUSHED_COPIES`, or fewer if there are too few nodes
+    # This is `min(PUSHED_COPIES, number of possible holders)`, without going through all nodes.
+    desired = len(list(islice(possible_holders, PUSHED_COPIES)))
     return ImageCopies(available, desired, holders)
 
 

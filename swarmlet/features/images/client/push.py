@@ -201,9 +201,10 @@ class ArchivePusher:
 
         with self._archive.open(file_name) as source, tempfile.TemporaryFile(prefix="swarmlet-layer-") as compressed:
             is_compressed = source.read(len(GZIP_MAGIC)) == GZIP_MAGIC
-            # `_compress` returns the digest of the uncompressed content, which must be the diff id.
-            if not is_compressed and _compress(source, compressed, partial(self._progress, diff_id)) != diff_id:
-                raise BadArchive(f"the layer {file_name} is damaged, or compressed with something other than gzip")
+            if not is_compressed:
+                uncompressed_digest = _compress(source, compressed, partial(self._progress, diff_id))
+                if uncompressed_digest != diff_id:
+                    raise BadArchive(f"the layer {file_name} is damaged, or compressed with something other than gzip")
 
             file = source if is_compressed else compressed
             hasher = hashlib.sha256()
@@ -230,8 +231,10 @@ def needs_docker_listing(archive: ImageArchive) -> bool:
     If the archive has both, Docker's listing is used unless an image has several platforms, because that listing has
     only one platform of each image.
     """
-    if not (archive.has(DOCKER_LISTING) and archive.has(OCI_LISTING)):
-        return archive.has(DOCKER_LISTING)
+    if not archive.has(DOCKER_LISTING):
+        return False
+    if not archive.has(OCI_LISTING):
+        return True
     for entry in _list_saved(archive, archive.read_json(OCI_LISTING)):
         children = _list_saved(archive, archive.read_json(blob_path(entry["digest"])))
         # BuildKit's attestations have the OS "unknown", and are not platforms.

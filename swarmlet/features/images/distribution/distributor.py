@@ -73,15 +73,15 @@ class Distributor:
 
         If the local copy is missing or turns out to be corrupt, the read continues once it has been fetched.
         """
-        for attempts_left in reversed(range(READ_ATTEMPTS_MAX)):
+        for attempt in range(1, READ_ATTEMPTS_MAX + 1):
             await self.ensure(repository, digest)
             try:
                 async with aclosing(self.store.read(digest, start, end)) as chunks:
                     async for chunk in chunks:
-                        start += len(chunk)
+                        start += len(chunk)  # so that another attempt resumes here
                         yield chunk
             except BlobMissing:
-                if not attempts_left:
+                if attempt == READ_ATTEMPTS_MAX:
                     raise
             else:
                 return
@@ -171,8 +171,8 @@ class Distributor:
 
         `repository` is "" for a blob that some node already stores, as during replication.
         """
-        # This node needs its own copy first if the blob may still be upstream, or if the receiver is a worker, since
-        # only this node grants the worker access.
+        # This node needs its own copy first in two cases: no node may have the blob yet, or the receiver is a worker.
+        # The grant below lets a worker read the blob from this node only.
         may_be_only_upstream = repository != ""
         if may_be_only_upstream or self.calls.state.role_of(node) is not NodeRole.VOTER:
             await self.ensure(repository, digest)
@@ -187,7 +187,7 @@ class Distributor:
         failure_reasons = []
         for node in nodes[:CANDIDATES_MAX]:
             try:
-                await self.copy_to(node, "", digest)
+                await self.copy_to(node, repository="", digest=digest)
                 confirmed_nodes.append(node)
             except SwarmletError as error:
                 failure_reasons.append(f"{self.calls.name_of(node)}: {error}")
@@ -210,7 +210,8 @@ class Distributor:
         for _ in range(WRITE_ATTEMPTS_MAX):
             state = self.calls.state
             stored = state.image_blobs.get(digest)
-            if (previous := stored.value if stored else initial_record) is None:
+            previous = stored.value if stored else initial_record
+            if previous is None:
                 return None
             blob = previous.model_copy(update=change(previous))
 

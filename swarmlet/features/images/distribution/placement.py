@@ -62,7 +62,8 @@ def find_stable_nodes(state: ClusterState, now: float) -> set[NodeId]:
     for stored in state.nodes.values():
         node = stored.value
         is_restarting = node.status is NodeStatus.LEFT and now - node.status_since < RESTART_GRACE_S
-        if node.drain or not (node.status is NodeStatus.UP or is_restarting):
+        is_available = node.status is NodeStatus.UP or is_restarting
+        if node.drain or not is_available:
             stable.discard(node.id)
     return stable
 

@@ -103,6 +103,7 @@ class BlobServer:
         may_fetch = request.may_fetch and is_voter and is_upstream(repository)
         if await self._downloads.find_local(repository, digest) is None and not may_fetch:
             raise BlobMissing(digest)
+        # `is_fetcher` makes this node ask the upstream registry itself, rather than pass that on to another voter.
         async with aclosing(self._downloads.follow(repository, digest, request.offset, is_fetcher=True)) as chunks:
             async for chunk in chunks:
                 yield chunk

@@ -78,7 +78,7 @@ async def _find_bundles(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes,
     try:
         index = await _fetch_manifest(fetch, "referrers", digest)
     except UpstreamUnavailable:
-        raise
+        raise  # an outage must not be mistaken for a missing referrers API below
     except (UpstreamError, ImageUnverified):  # registries without this API respond in many ways
         index = _OciManifest()
     # Without the referrers API, the referrers are listed in an index at the tag `sha256-…`.

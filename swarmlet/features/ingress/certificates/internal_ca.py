@@ -53,9 +53,9 @@ class IngressCa:
 
         It has the root's name and key, so it verifies the same certificates (RFC 5280, 4.2.1.10).
         """
-        # The constraints permit the domains and exclude all IP addresses.
-        no_addresses = [x509.IPAddress(ip_network(everything)) for everything in ("0.0.0.0/0", "::/0")]
-        constraints = x509.NameConstraints([x509.DNSName(domain) for domain in domains], no_addresses)
+        all_ip_addresses = [x509.IPAddress(ip_network(cidr)) for cidr in ("0.0.0.0/0", "::/0")]
+        dns_names = [x509.DNSName(domain) for domain in domains]
+        constraints = x509.NameConstraints(permitted_subtrees=dns_names, excluded_subtrees=all_ip_addresses)
         root = _root_builder(self._name, self._key).add_extension(constraints, critical=True).sign(self._key, SHA256())
         return root.public_bytes(Encoding.PEM).decode()
 

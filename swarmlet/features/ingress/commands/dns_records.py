@@ -16,20 +16,21 @@ def describe_dns(hosts: Sequence[str], ingress_addresses: Sequence[str]) -> Iter
     resolved = resolve_hosts(hosts)
     for host in hosts:
         addresses = resolved.get(host)  # None if the lookup failed, and empty if the name does not exist
-        if not ingress_addresses:
-            advice = "no ingress node has a public address: point its DNS records to what forwards to the nodes"
-        elif addresses and addresses <= set(ingress_addresses):
+        if addresses and addresses <= set(ingress_addresses):
             yield f"{host}: DNS is correct: it resolves to {_join(addresses)} (the ingress has {records})"
             continue
+
+        if not ingress_addresses:
+            advice = "no ingress node has a public address: point its DNS records to what forwards to the nodes"
         else:
             advice = f"it needs the DNS records {records}" + (", unless a proxy forwards to those" if addresses else "")
 
         if addresses is None:
             yield f"{host}: {advice}; its current records are unknown (no answer from DNS)"
+        elif addresses:
+            yield f"{host}: {advice}; it resolves to {_join(addresses)}"
         else:
-            yield f"{host}: {advice}; " + (
-                f"it resolves to {_join(addresses)}" if addresses else "it does not resolve yet"
-            )
+            yield f"{host}: {advice}; it does not resolve yet"
 
 
 def resolve_hosts(hosts: Sequence[str]) -> dict[str, set[str]]:

@@ -55,9 +55,9 @@ def build_script_containers(
     `volumes` maps each mount path to the name of the pod volume to mount there.
     """
     containers = []
-    programs_directory = "/bin"
-    has_all_programs = PROGRAMS.issubset(member.image.programs)
-    if not has_all_programs:
+    if PROGRAMS.issubset(member.image.programs):
+        programs_directory = "/bin"
+    else:
         member.notes.add("image", f"is not known to have a shell, so its init containers also pull {TOOLS_IMAGE}")
         install_busybox = f"cp /bin/busybox {TOOLS_PATH} && {TOOLS_PATH}/busybox --install -s {TOOLS_PATH}"
         containers.append(
@@ -73,7 +73,7 @@ def build_script_containers(
         "workingDir": TARGET_PATH,
         "env": [
             {"name": "PATH", "value": f"{programs_directory}:/usr/bin"},
-            build_field_variable("POD", "metadata.uid"),
+            build_field_variable("POD", "metadata.uid"),  # `SEED_SCRIPT` names its temporary directory after the pod
         ],
     }
     return [*containers, _build_root_container(name, name_target_image(member), command, volumes) | settings]

@@ -140,6 +140,7 @@ def host_namespace_fields(options: ContainerOptions, notes: ExportNotes) -> Docu
     )
     notes.add_if(Namespace.USER in shared, "userns_mode", "is Kubernetes' default: users are the node's")
     notes.add_if(Namespace.CGROUP in shared, "cgroup", "has no Kubernetes equivalent")
+    # `or None` turns False into None, which `omit_empty` leaves out.
     return omit_empty(
         hostNetwork=options.network is NetworkMode.HOST or None,
         dnsPolicy="ClusterFirstWithHostNet" if options.network is NetworkMode.HOST else None,

@@ -79,7 +79,7 @@ class ReleaseDownloads:
         # The greeting contains a nonce, so a proof is valid only on this connection.
         expected_proof = hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
         if not hmac.compare_digest(proof, expected_proof):
-            return "the token is unknown"
+            return "the token is unknown"  # the same answer as above, which does not reveal that the ID exists
 
         now = self._distributor.calls.clocks.now()
         if reason := token_rejection_reason(token.value, state, TrustedNodes.from_state(state), now):

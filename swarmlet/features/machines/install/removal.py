@@ -167,8 +167,9 @@ def _find_processes(command_line: re.Pattern[bytes]) -> set[int]:
         with suppress(FileNotFoundError, ProcessLookupError):
             if (
                 command_line.match((process / "cmdline").read_bytes())
+                # It runs as root or as the data plane's user.
                 and re.search(rf"(?m)^Uid:\s+(0|{DATA_PLANE_UID})\s", (process / "status").read_text())
-                and (process / "ns/net").readlink() == own_network_namespace
+                and (process / "ns/net").readlink() == own_network_namespace  # so it is not in a container
             ):
                 pids.add(int(process.name))
     return pids
@@ -250,8 +251,10 @@ def _delete_data(directory: Path) -> None:
         _run("find", str(pool), *subvolumes, "-exec", "btrfs", "subvolume", "delete", "{}", "+")
 
     _run("find", f"{directory}/", "-mindepth", "1", "-delete")
-    # The directory is itself a mount point if it is among the mounts below its parent.
-    if not directory.is_symlink() and str(directory.resolve()) not in _list_mounts(directory.parent):
+    if directory.is_symlink():
+        return
+    is_mount_point = str(directory.resolve()) in _list_mounts(directory.parent)
+    if not is_mount_point:
         directory.rmdir()
 
 

@@ -121,6 +121,7 @@ def _read_code(package: Path) -> dict[str, bytes]:
     paths = {path.relative_to(package).as_posix(): path for path in package.rglob("*")}
     code = {}
     for name, path in sorted(paths.items()):
+        # Matches hidden files and directories, `__pycache__`, backups that end in `~`, and the frontend's source.
         is_excluded = re.search(r"(^|/)(\.|__pycache__)|~$|^features/dashboard/frontend/", name)
         if not is_excluded and path.is_file():
             code[f"swarmlet/{name}"] = path.read_bytes()
@@ -129,6 +130,7 @@ def _read_code(package: Path) -> dict[str, bytes]:
 
 def _read_constant(source: bytes, name: str) -> str:
     """Read a constant from a module's source, since importing the module could need dependencies."""
+    # Matches a line such as `NAME = "1.2"` or `NAME: Final = 3`, and captures the value without quotes.
     match = re.search(rf'(?m)^{name}\b.* = "?([\w.+]+)', source.decode())
     assert match is not None, name
     return match[1]

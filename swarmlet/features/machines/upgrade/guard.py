@@ -85,6 +85,7 @@ def _stage(request: GuardRequest) -> None:
         _run(STAGE_TIMEOUT_S, python, "-P", "-m", "swarmlet.features.machines.upgrade.units", NEW_UNITS)
         status = replace(status, phase=Phase.STAGED, new=release.id)
     except (OSError, SwarmletError, subprocess.TimeoutExpired) as error:
+        # Nothing was activated, so the host is in the same state as after a revert.
         status = replace(status, phase=Phase.REVERTED, failure=f"the release cannot be installed: {error}")
     shutil.rmtree(unpacked, ignore_errors=True)
     _save_status(status)
@@ -97,7 +98,7 @@ def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
     _copy_units(units, layout.SYSTEM_UNITS, OLD_UNITS)
     _run(STAGE_TIMEOUT_S, "sync", "--file-system", DIRECTORY)  # the new directories must survive a power cut
     _link_to_release(layout.PREVIOUS, status.old)  # the installer never prunes the release with this link
-    _link_to_release(FALLBACK, status.old)
+    _link_to_release(FALLBACK, status.old)  # while this link exists, an interrupted guard is restarted and reverts
     status = _save_status(status, phase=Phase.SWITCHED, ready_tasks=switch.ready_tasks)
     trial = Trial(switch, status.new, time.monotonic())
     # The guard's own units are not replaced until the new release is confirmed.

@@ -62,7 +62,8 @@ class ProjectPaths:
         except FileNotFoundError:
             return PathKind.MISSING
         except OSError:
-            return PathKind.DIRECTORY  # unreadable is not empty; `describe` reports the cause
+            # An unreadable path must not pass for a missing or empty one. `describe` reports the error later.
+            return PathKind.DIRECTORY
         return PathKind.FILE if stat.S_ISREG(mode) else PathKind.SPECIAL
 
     def describe(self, key: str) -> Bundle:
@@ -126,7 +127,9 @@ class ProjectPaths:
             # The name's hash acts as a repeatable random number. The chance that a piece ends after a file is then
             # proportional to its size, which gives one boundary per `CHUNK_BYTES_AVERAGE` on average.
             is_boundary = zlib.crc32(entry.path.encode()) % CHUNK_BYTES_AVERAGE < entry.size_bytes
-            while len(pending) >= (CHUNK_BYTES_MIN if is_boundary else CHUNK_BYTES_MAX):
+            # At a boundary, a piece ends unless it would be too small. Elsewhere it ends only when it is full.
+            piece_bytes_min = CHUNK_BYTES_MIN if is_boundary else CHUNK_BYTES_MAX
+            while len(pending) >= piece_bytes_min:
                 yield bytes(pending[:CHUNK_BYTES_MAX])
                 del pending[:CHUNK_BYTES_MAX]
         if pending:
@@ -215,8 +218,13 @@ class ProjectPaths:
             raise _CannotSend(f"contains {name}, which is a socket, pipe or device")
 
         # None stands for the deploying user's own id, so that one checkout gives the same bundle for everyone.
-        uid = status.st_uid if self._user and status.st_uid != self._user[0] else None
-        gid = status.st_gid if self._user and status.st_gid != self._user[1] else None
+        if self._user:
+            own_uid, own_gid = self._user
+            uid = None if status.st_uid == own_uid else status.st_uid
+            gid = None if status.st_gid == own_gid else status.st_gid
+        else:  # owners are sent only from Linux
+            uid = None
+            gid = None
         return Entry(name, signature, size_bytes, status.st_mode & mode_mask, uid, gid, max(status.st_mtime_ns, 0))
 
 
@@ -241,5 +249,6 @@ def _summarize(listing: Listing) -> Bundle:
         file_count=sum(Path(entry.path).name not in PLACEHOLDERS for entry in files),
         size_bytes=sum(entry.size_bytes for entry in files),
         disk_bytes=sum(entry.disk_bytes for entry in listing.entries),
+        # The root's path is "", which would mean that there is no database.
         database=next((entry.path or "." for entry in listing.entries if entry.is_database), ""),
     )

@@ -126,10 +126,11 @@ def import_database(
         partial(client.latest.call, GET_VULNERABILITY_DATABASE), None, progress, SCAN_TIMEOUT_S
     ):
         # The upload stays the candidate until grype has checked it. Then it is either in use or rejected.
-        if view.candidate != digest and view.digest == digest:
+        is_checked = view.candidate != digest
+        if is_checked and view.digest == digest:
             print_result(view, _format_database(view))
             return
-        if view.candidate != digest:
+        if is_checked:
             raise ActionFailed("BadDatabase", f"{file} was rejected: {view.database_problem or 'another replaced it'}")
         if view.scanner_problem:
             raise ActionFailed("NoScanner", f"{file} is stored but not yet in use, as {view.scanner_problem}")

@@ -88,9 +88,9 @@ class Assignments:
         for name, volume in replicas_by_name.items():
             if volume.id in groups:
                 continue
-            names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
+            names_in_placement_group = usage.group_of(volumes=(name,)).volumes if usage else (name,)
             members = []
-            for member_name in names:
+            for member_name in names_in_placement_group:
                 member = replicas_by_name.get(member_name)
                 if member and member.node == volume.node:
                     members.append(member)
@@ -102,7 +102,8 @@ class Assignments:
     def _is_received_as_replica(self, volume: Volume) -> bool:
         """Return whether this node receives btrfs snapshots of a volume, as a replica or as an operation's target."""
         operation = self._operation_of(volume)
-        # This node takes part in the operation, as its source or its target. The source is the volume's primary.
+        # `_operation_of` finds only operations of which this node is the source or the target. The source is the
+        # volume's primary (`volume.node`), so any other node is the target.
         is_target = operation is not None and operation.kind is not OperationKind.RESTORE and volume.node != self._node
         return volume.volume_class is VolumeClass.BTRFS and (self._node in volume.replica_nodes or is_target)
 

@@ -93,7 +93,7 @@ class VolumeStore:
 
     async def find_copy(self, volume: VolumeId) -> Copy | None:
         """Describe the copy of a volume, or return None if this node has nothing of it."""
-        marker = Marker(id=volume)
+        marker = Marker(id=volume)  # stays empty if the real one cannot be read
         try:
             marker = await self._disk.read(volume)
             if current := _find_current(marker):
@@ -109,12 +109,13 @@ class VolumeStore:
         await self._disk.tidy(volume)
         marker = await self._disk.read(volume)
         tree = _find_current(marker) or marker.find(TreeKind.INCOMING)
-        path = self.directory
-        used_bytes = 0
         if tree:
             with self._disk.using(tree):
                 path = await self._disk.require_files(volume, tree)
                 used_bytes = await self._disk.measure(volume, tree)
+        else:
+            path = self.directory
+            used_bytes = 0
         space = await self._disk.call(shutil.disk_usage, path)
         return Usage(used_bytes, space.free, space.total)
 
@@ -253,7 +254,8 @@ class VolumeStore:
         async with self._fill_incoming(volume, operation) as tree:
             if tree:
                 # An empty directory was synced when it was created.
-                if await self._disk.call(lambda: any(self._disk.path_of(volume, tree).iterdir())):
+                has_files = await self._disk.call(lambda: any(self._disk.path_of(volume, tree).iterdir()))
+                if has_files:
                     await self.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._disk.locate(volume, tree))
                 await self._mark_complete(volume, tree)
 
@@ -317,7 +319,7 @@ class VolumeStore:
         async with self._open_for_reading(origin, snapshot) as source, self._fill_incoming(ref.id, operation) as tree:
             if tree is None:
                 return  # the incoming copy is complete already
-            shares_blocks = source.is_btrfs and tree.is_btrfs
+            shares_blocks = source.is_btrfs and tree.is_btrfs  # such a copy needs no extra space
             if snapshot and not shares_blocks:
                 await self._require_space_to_grow(ref.id, tree, await self._disk.measure(origin.id, source))
             await self._copy_tree(origin.id, source, ref.id, tree, is_final, progress)
@@ -547,7 +549,7 @@ class VolumeStore:
                 yield tree
 
     async def _mark_complete(self, volume: VolumeId, tree: Tree | None, *, is_from_replica: bool = False) -> None:
-        if tree:
+        if tree:  # None if the copy is complete already
             # Host clock: a node expires its snapshots by its own clock, even while it is cut off.
             changes = {"created_at": time.time(), "is_from_replica": is_from_replica}
             await self._disk.update(volume, lambda marker: marker.with_completed(tree, **changes))

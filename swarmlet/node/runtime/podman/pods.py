@@ -41,7 +41,7 @@ class PodManager:
         self._cluster = cluster
         self._node_id = node_id
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._are_empty_pods_removed = False
+        self._may_have_empty_pods = True
         self._infra_id_by_pod: dict[str, str] = {}
         """Infra container id by pod id, for pods seen with running members."""
 
@@ -84,7 +84,7 @@ class PodManager:
                 async with self._lock(pod.name):
                     await self._remove_if_empty(pod.name)
         except ContainerRuntimeError as refused:
-            self._are_empty_pods_removed = False
+            self._may_have_empty_pods = True
             log.info("empty_pod_removal_failed", pod=pod_id, reason=str(refused))
 
     async def remove_empty_pods(self) -> None:
@@ -92,7 +92,7 @@ class PodManager:
 
         A refused removal is logged and retried on the next call.
         """
-        if self._are_empty_pods_removed:
+        if not self._may_have_empty_pods:
             return
         labels = [f"{POD_CLUSTER_LABEL}={self._cluster}", f"{POD_NODE_LABEL}={self._node_id}"]
         try:
@@ -102,7 +102,7 @@ class PodManager:
         except EngineRefused as refused:
             log.warning("empty_pod_cleanup_failed", reason=str(refused))
         else:
-            self._are_empty_pods_removed = True
+            self._may_have_empty_pods = False
 
     async def find_disconnected_members(self, members: Sequence[ContainerObservation]) -> list[ContainerObservation]:
         """Return the running members whose pod network namespace is gone or was replaced. Raises `EngineRefused`."""
@@ -180,6 +180,7 @@ def _is_disconnected(member: ContainerObservation, infra_id: str, infra_state: C
     infra_namespace = _network_namespace_id(ContainerId(infra_id), infra_state.pid)
     if member_namespace and infra_namespace:
         return member_namespace != infra_namespace
+    # The namespaces cannot be read. An infra container that started after the member has created a new one.
     return (member.started_at or 0.0) < (infra_state.started_at or 0.0)
 
 

@@ -245,12 +245,12 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
         if not is_data_path(finding.host_path):
             rules_by_service[finding.service].add(finding.rule)
 
-    # Collect those data directories. If the service needs an exception from the host path rule anyway, that exception
-    # covers its data directories too.
+    # A mounted data directory is allowed by its path instead, unless the service already needs an exception from the
+    # host path rule for another mount.
     paths_by_stack: dict[str, set[str]] = defaultdict(set)
     for finding in findings:
-        needs_exception = finding.rule in rules_by_service[finding.service]
-        if not needs_exception:
+        is_covered_by_exception = finding.rule in rules_by_service[finding.service]
+        if not is_covered_by_exception:
             paths_by_stack[stack_of(finding.service)].add(finding.host_path)
 
     for finding in findings:
@@ -283,6 +283,7 @@ def policy_store_keys(review: AdmissionReview) -> set[str]:
 def _services_to_check(review: AdmissionReview) -> dict[ServiceId, ServiceSpec]:
     """Return the services that are new, changed or scaled up."""
     change = review.change
+    # A restart or a secret's rotation replaces the tasks, but changes nothing that a policy looks at.
     if change.restarts or change.rotates_to or not change.services:
         return {}
     desired_specs = dict(change.services)

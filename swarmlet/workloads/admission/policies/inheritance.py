@@ -66,11 +66,9 @@ def add_inherited_restrictions(
         own: The policy stored under the copy's name. Its limits override inherited ones, so an admin can raise them.
         inherited: The original's restrictions.
     """
-    # The inherited level applies, if there is one, unless the copy already has the strictest level. The weakest level,
-    # `privileged`, is never inherited.
-    level = policy.level
-    if level is not SecurityLevel.RESTRICTED:
-        level = inherited.level or level
+    # The stricter level wins. `restricted` is the strictest, and the weakest, `privileged`, is never inherited.
+    keeps_own_level = policy.level is SecurityLevel.RESTRICTED or inherited.level is None
+    level = policy.level if keeps_own_level else inherited.level
     return SecurityPolicy(
         scope=policy.scope,
         level=level,

@@ -99,8 +99,10 @@ class MessageRule(TaskDiagnosisRule):
         is_confirmed_only_by_exit = fact_by_check.keys() == {_check_exit}
         score = clue.weight if is_confirmed_only_by_exit else score_measurement(clue)
         hypothesis = self.build_hypothesis(case, score, self.summary, *fact_by_check.values(), clue=clue)
-        # A ready task's error is latent (reported only if a caller fails), unless the task is unable to write its data.
-        return replace(hypothesis, is_latent=not case.is_failing and self.cause is not RootCause.READ_ONLY_PATH)
+        # An error matters by itself if the task fails or cannot write its data. Any other error is latent, which means
+        # that it is reported only if a caller of the task fails.
+        matters_by_itself = case.is_failing or self.cause is RootCause.READ_ONLY_PATH
+        return replace(hypothesis, is_latent=not matters_by_itself)
 
 
 def _check_exit(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
@@ -108,8 +110,10 @@ def _check_exit(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
     end = case.run.end
     if end is None or end.by is not TerminationCause.EXIT or end.signal or not end.exit_code:
         return ""
-    if case.run.at - clue.at > EXIT_DELAY_S_MAX or normalize_line(clue.text) in (case.healthy_output or ()):
-        return ""
+    if case.run.at - clue.at > EXIT_DELAY_S_MAX:
+        return ""  # the program ran on after the error
+    if normalize_line(clue.text) in (case.healthy_output or ()):
+        return ""  # healthy runs print this line too
     return f"it exited with status {end.exit_code} right after that error"
 
 
@@ -211,7 +215,9 @@ class ClockSkewRule(TaskDiagnosisRule):
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the task reports a time mismatch on a node with clock skew."""
         ahead_s = case.host.clock_ahead_s
-        clue = case.clues.get(self.cause) or (case.clues.get(RootCause.CERTIFICATE_EXPIRED) if ahead_s > 0 else None)
+        clue = case.clues.get(self.cause)
+        if clue is None and ahead_s > 0:
+            clue = case.clues.get(RootCause.CERTIFICATE_EXPIRED)
         if clue is None or abs(ahead_s) < CLOCK_SKEW_THRESHOLD_S:
             return None
         hypothesis = self.build_hypothesis(case, score_measurement(clue), describe_clock_skew(ahead_s), clue=clue)

@@ -60,7 +60,8 @@ class ImageReplacer:
                 continue
             for token in instruction.words:
                 name, equals, default = token.partition("=")
-                if name in args or equals:
+                has_default = bool(equals)
+                if name in args or has_default:  # otherwise the variable stays unset
                     self._variables[name] = args.get(name, self._expand(default))
 
         # Start at the target stage, which defaults to the last one.
@@ -106,6 +107,7 @@ class ImageReplacer:
         if "$" in name:
             raise ActionFailed("BuildFailed", f"from={name} has a variable: add 'FROM {name} AS NAME', and use NAME")
         stage = int(name) if name.isdecimal() else self._find_stage(name, len(self._stage_starts))
+        # A number may be beyond the last stage, and an additional context overrides a stage of the same name.
         if stage is not None and stage < len(self._stage_starts) and name not in self.contexts:
             return self._use_stage(stage)
         return name if name == "scratch" else self.replace(name, self.platforms.target)

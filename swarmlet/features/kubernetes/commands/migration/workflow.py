@@ -182,7 +182,8 @@ class Migration:
         requested = list(documents)
         # Before the commit, check the objects of later steps too, so that a conflict is found while a rollback is still
         # possible.
-        names = list(map(name_of, requested if self._record.is_committed else self._documents))
+        documents_to_check = requested if self._record.is_committed else self._documents
+        names = list(map(name_of, documents_to_check))
         if names and (problems := list(find_foreign_objects(self._kubectl.get(*names), self._record))):
             raise ActionFailed("CannotMigrate", "\n".join(problems))
         self._kubectl.apply(requested)
@@ -264,7 +265,8 @@ class Migration:
 
     def _roll_back(self, lock: Lock) -> None:
         """Stop the workloads and unlock the source, unless the migration may be committed or was taken over."""
-        # Until the stored record has been read, assume that an attempted commit succeeded, even if its reply was lost.
+        # The source may be unlocked only if the migration is certainly not committed. This first value applies if the
+        # stored record cannot be read: a commit that was attempted then counts as successful.
         may_unlock = not self._record.is_committed
         try:
             _warn("rolling back")

@@ -92,11 +92,11 @@ def print_run_logs(
     def lines(crash: TaskSnapshotView, after: float) -> Iterator[LogLineView]:
         """Yield a run's lines after the Unix time `after`: from its container's log, else from its crash record."""
         after = max(after, options.since or 0.0)
-        incomplete_reason = "it was rotated"
         run_options = replace(options, since=after, until=min(options.until, crash.record.at))
         try:
             for line in _fetch_lines(client, crash.task, run_options):
                 if line.at > crash.record.at:  # only a notice of missing lines passes the `until` filter this late
+                    incomplete_reason = "it was rotated"
                     break
                 after = line.at
                 yield line
