@@ -116,7 +116,8 @@ def _query_parameters(model: type[Query]) -> Iterator[tuple[str, Json]]:
     """Yield the name and schema of each parameter. A query string has no null: the parameter is omitted instead."""
     for name, field in model.model_json_schema()["properties"].items():
         # An optional field's schema is `anyOf: [TYPE, null]`. Keep only TYPE.
-        schema = field | field.get("anyOf", [{}])[0]
+        non_null_schema = field["anyOf"][0] if "anyOf" in field else {}
+        schema = field | non_null_schema
         parameter = {}
         for key, value in schema.items():
             if key not in ("anyOf", "title") and value is not None:

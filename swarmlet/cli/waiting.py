@@ -44,7 +44,7 @@ def poll_until_timeout(
     """
     last_response_s = progress.elapsed_s
     limit_s = math.inf if timeout_s is None else timeout_s
-    # A new object always counts as progress, which restarts the stall timer for this wait.
+    # Restart the stall timer: `measure` does so for any quantity that it has not seen before, such as a new object.
     progress.measure(object())
     with heartbeat(progress.status or "the cluster is working on it"):
         while True:

@@ -199,6 +199,7 @@ class FailoverAttempts:
 
 def interrupted_response_error(request: ApiRequest, address: str, error: Exception) -> SwarmletError:
     """Return the error for a response that was interrupted."""
+    # Only a request that is unsafe to repeat has `shown_by`: the command that shows whether it was applied.
     if request.shown_by is not None:
         return OutcomeUnknown(address, "its response was interrupted", request.shown_by)
     return ConnectionLostError(address, _describe_error(error))

@@ -39,8 +39,10 @@ def build_environment() -> dict[str, str]:
     The agent's other variables may hold credentials. They are inherited only with `LD_PRELOAD`, since a preloaded
     library may need any of them.
     """
-    prefixes = "" if "LD_PRELOAD" in os.environ else INHERITED_ENV_PREFIXES  # every name starts with ""
-    inherited_variables = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+    inherits_all = "LD_PRELOAD" in os.environ
+    inherited_variables = {
+        name: value for name, value in os.environ.items() if inherits_all or name.startswith(INHERITED_ENV_PREFIXES)
+    }
     return {**inherited_variables, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
 
 

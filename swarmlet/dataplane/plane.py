@@ -81,7 +81,7 @@ class DataPlane:
     def __init__(self, start: StartupState, hooks: DataPlaneHooks) -> None:
         self.hooks = hooks
         self._setup = start.setup
-        main_process_sockets = start.helps  # only a worker has them
+        main_process_sockets = start.helps  # a worker's connections to the main process, which itself has None
         is_main_process = main_process_sockets is None
         self._shared_udp_ports = frozenset(Address(*address) for address in start.shared)
         host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -132,7 +132,7 @@ class DataPlane:
         # The listener for DNS and service IPs is not in the routing table. It is removed from `inherited`, because the
         # proxy closes the inherited sockets that it has no route for.
         dns_address = Address(ALL_ADDRESSES, self._redirect_port)
-        has_service_discovery = bool(start.setup.virtual)  # the service IP range
+        has_service_discovery = bool(start.setup.virtual)  # `virtual` is the service IP range, or empty
         self._dns_listener = inherited.pop(dns_address, None) if has_service_discovery else None
         handshake_sockets = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
 
@@ -351,11 +351,11 @@ class DataPlane:
                 for node, address in self._relay_addresses.items()
             ),
             listeners=tuple((*address, listener.fileno()) for address, listener in listening.items()),
-            # The state of service discovery and of the ingress, and the rules on which peers may connect.
+            # `names` is the state of service discovery, and `rules` that of the ingress.
             names=self._task_network.handover_state if self._task_network is not None else (),
             rules=self._ingress.handover_state if self._ingress is not None else (),
             host_certificates=(self._ingress.certificates.by_host,) if self._ingress is not None else (),
-            gate=self._tls_contexts.gate,
+            gate=self._tls_contexts.gate,  # which peers may connect
             guarded=self._relay_restrictions,
             **others,
         )
@@ -419,7 +419,8 @@ class DataPlane:
         now = time.monotonic()
         if now >= self._next_dead_connection_check_at:
             self._next_dead_connection_check_at = now + DEAD_CONNECTION_CHECK_INTERVAL_S
-            # Stale rules are removed at the first check, since at startup the previous process may still maintain them.
+            # Once, remove the nftables rules that an earlier configuration may have left. This is not done at startup,
+            # when the previous process may still maintain them.
             if self._may_have_stale_rules:
                 self._may_have_stale_rules = False
                 await asyncio.to_thread(remove_nftables_rules, self._redirect_port)

@@ -172,7 +172,10 @@ def list_container_texts(template: TaskTemplate) -> set[str]:
 
 
 def decrypt_container_texts(template: TaskTemplate, stack: str, find: Callable[[str], str | None]) -> TaskTemplate:
-    """Return a template with its container options and mount options decrypted, as far as `find` has plaintexts."""
+    """Return a template with its container options and mount options decrypted.
+
+    `find` returns the plaintext of a ciphertext, or None if it is unknown. Such a text stays encrypted.
+    """
     options = decrypt_texts(template.options, stack, find)
     mounts = tuple(_decrypt_mount(mount, find) for mount in template.mounts)
     return template.model_copy(update={"options": options, "mounts": mounts})

@@ -76,11 +76,12 @@ class _ReferenceBuilder:
         has_guarded_referrer = not self._guarded_keys.isdisjoint(referrers)
         if key in self.puts or has_guarded_referrer:
             return True
-        if referrers:
-            referrer = min(referrers)  # any one will do, and `min` makes the choice deterministic
-            self._guarded_keys.add(referrer)
-            self.compares.append(RevisionPrecondition(referrer, self._state.revision_of(referrer)))
-        return bool(referrers)
+        if not referrers:
+            return False
+        referrer = min(referrers)  # any one will do, and `min` makes the choice deterministic
+        self._guarded_keys.add(referrer)
+        self.compares.append(RevisionPrecondition(referrer, self._state.revision_of(referrer)))
+        return True
 
 
 def _locate_parts(kind: ObjectKind, plain: Any) -> Iterator[tuple[str, Any, Any]]:

@@ -117,8 +117,8 @@ class HostPortsLoop:
                 # A port must be seen in two scans in a row, so that a port that was just released is not reported.
                 persistent_unallocated = sorted(unallocated & previous_unallocated)
 
-                # The ports above are for the scheduler. The tasks' egress policy needs a wider set: all ports on which
-                # anything but the data plane (this node's proxy process) listens, even if allocated to a service.
+                # The unallocated ports are for the scheduler. The "foreign" ports are for the tasks' egress policy: all
+                # ports on which anything but the data plane (this node's proxy process) listens, allocated or not.
                 foreign = await asyncio.to_thread(foreign_ports, self._proxy_uid)
                 # Most ephemeral ports belong to short-lived UDP clients, so they count only if seen in two scans.
                 persistent_foreign = sorted(

@@ -385,8 +385,8 @@ class PeerNetwork:
 
     def can_relay_to(self, peer: NodeId) -> bool:
         """Return whether `open_relay` can reach a peer: the peer has an address, or has opened connections for it."""
-        accepts_no_connections = self._resolve(peer) == NO_ADDRESS
-        return not accepts_no_connections or self._relays.has_offers(peer)
+        may_accept_connections = self._resolve(peer) != NO_ADDRESS
+        return may_accept_connections or self._relays.has_offers(peer)
 
     def stop_accepting(self) -> None:
         """Take no new connections or relays, while active ones continue. Call it repeatedly while draining."""

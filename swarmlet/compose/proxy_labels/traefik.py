@@ -181,9 +181,7 @@ class TraefikTranslator:
         # the highest rank and is marked with a problem below, so that its requests are denied.
         priority = text_option(router.options, "priority") or "0"
         is_number = re.fullmatch(r"-?(0|[1-9][0-9]{0,18})", priority)
-        rank = math.inf
-        if is_number:
-            rank = int(priority) or len(rule.encode())
+        rank = (int(priority) or len(rule.encode())) if is_number else math.inf
         has_tls = text_option(router.options, "tls") in TRUE or any(name.startswith("tls.") for name in router.options)
         entry_points = router.entry_points or all_entry_points
         is_http_only = all(ENTRY_POINTS.get(name) is Exposure.HTTP for name in entry_points)
@@ -205,7 +203,7 @@ class TraefikTranslator:
         """Translate an HTTP router's middlewares and backend, but not its rule. Raises `UnsupportedLabelError`."""
         option_names = list(router.options)
         if "tls.options" in router.options and router.options["tls.options"].value == "default":
-            option_names.remove("tls.options")
+            option_names.remove("tls.options")  # naming the default options is the same as naming none
         reject_unknown_options(router.name, option_names, _ROUTER_OPTIONS)
 
         # A router that names no entry point gets the middlewares of all entry points, because any of them might be the
@@ -247,7 +245,8 @@ class TraefikTranslator:
                 names += filter(None, value.replace(" ", "").split(","))
                 continue
             # TLS options may demand client certificates, and a specific address hides a normally public entry point.
-            has_tls_options = option != "address"  # the only other option that `_STATIC_OPTION` collects
+            # The option is now either `http.tls.options` or `address`.
+            has_tls_options = option != "address"
             if has_tls_options or (name in ENTRY_POINTS and not _PUBLIC_ADDRESS.fullmatch(value)):
                 raise UnsupportedLabelError(f"Traefik's entry point {quote_for_message(name)} has its own '{option}'")
         return list(dict.fromkeys(names))
@@ -362,9 +361,11 @@ def _list_listeners(entry_point: str, *, has_tls: bool, is_http_only: bool) -> l
     if exposure is Exposure.HTTP:
         # A router with other entry points gets its routes there, so this unusual listener is left out.
         return [with_tls] if is_http_only else []
-    # If an HTTPS entry point enables TLS for all its routers, those without `tls` compete with this router too. The
-    # labels do not show whether it does, so the router joins both listeners.
-    return [Listener(entry_point, exposure), with_tls] if exposure is Exposure.HTTPS else [with_tls]
+    if exposure is Exposure.HTTPS:
+        # The entry point may enable TLS for all its routers, so that those without `tls` compete with this router too.
+        # The labels do not show whether it does, so the router joins both listeners.
+        return [Listener(entry_point, exposure), with_tls]
+    return [with_tls]
 
 
 def _warn_about_unused_labels(labels: Sequence[Label], warn: Warn, *, has_routers: bool) -> None:

@@ -175,11 +175,14 @@ def _parse_host_pattern(pattern: str) -> list[RuleMatch]:
 
 def _intersect(left: RuleMatch, right: RuleMatch) -> RuleMatch | None:
     """Return the narrower host with the narrower path of two matches (`&&`), or None if they do not overlap."""
-    # Order the hosts from wide to narrow: any host, then an inexact pattern, then a name or wildcard. Two names are not
-    # ordered by this, so both orders are tried.
-    hosts = sorted(
-        (left.url_scope.host, right.url_scope.host), key=lambda host: (bool(host), not host.startswith(SOME_HOSTS))
-    )
+
+    def narrowness(host: str) -> int:
+        if not host:
+            return 0  # any host
+        return 1 if host.startswith(SOME_HOSTS) else 2  # an inexact pattern, or else a name or wildcard
+
+    # Two hosts may be equally narrow by this measure, so the reverse order is tried too.
+    hosts = sorted((left.url_scope.host, right.url_scope.host), key=narrowness)
     for wide, narrow in (hosts, hosts[::-1]):
         # An inexact pattern (`SOME_HOSTS`) may match any host, so it is assumed to cover the other.
         if wide.startswith(SOME_HOSTS) or HostAndPath(wide).covers_host(narrow):

@@ -192,6 +192,7 @@ def _encode_route(route: Route | None) -> tuple[Any, ...] | None:
     """Convert a route to nested tuples without trailing defaults. None stands for a removed route."""
     if route is None:
         return None
+    # The endpoints and the balancing options are named tuples too, and are trimmed in the same way.
     service, _endpoints, *others = trim_default_fields(route)
     others = [trim_default_fields(field) if isinstance(field, BalancingOptions) else field for field in others]
     return service, tuple(map(trim_default_fields, route.endpoints)), *others
@@ -259,7 +260,7 @@ class RoutingTable:
         if not is_accepted:
             return False
 
-        # `routes` is copied, because caches notice a change by its identity.
+        # Build the new routes in a new dict, because caches notice a change by the identity of `self.routes`.
         routes = {} if update.is_full else dict(self.routes)
         service_ip_by_task_ip = {} if update.is_full else self.service_ip_by_task_ip
         for published, route in update.routes.items():
@@ -300,7 +301,8 @@ def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route
     """
     if previous is None or not received.unheard:
         return received
-    unreported = [
+    # `unheard` lists the tasks whose nodes have not reported yet.
+    previously_ready = [
         endpoint for endpoint in previous.endpoints if endpoint.task in received.unheard and not endpoint.is_unready
     ]
 
@@ -308,7 +310,7 @@ def _keep_unreported_endpoints(previous: Route | None, received: Route) -> Route
     addresses = {endpoint.task: endpoint.own_address for endpoint in received.endpoints if endpoint.own_address}
     unreported = [
         endpoint
-        for endpoint in unreported
+        for endpoint in previously_ready
         if endpoint.task not in addresses or addresses[endpoint.task] == endpoint.own_address
     ]
 

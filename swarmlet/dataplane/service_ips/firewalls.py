@@ -67,7 +67,7 @@ def _evaluate_chain(chains: Mapping[str, str], name: str, packet: _Packet, jumps
         verdict = rule[2]
         target = rule[3]
         # An `accept` counts only if it seems meant for tasks: the rule has no condition, or one on source addresses,
-        # ports or the tasks' interfaces. For a jump, the target chain's rules are put to this test instead.
+        # ports or the tasks' interfaces. A jump to a `target` chain passes, as the recursion tests that chain's rules.
         is_for_tasks = (
             target or not conditions or re.search(f'ip6? saddr|dport|iifname !=|"{TASK_BRIDGE_PREFIX}', conditions)
         )

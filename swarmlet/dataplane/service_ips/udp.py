@@ -94,7 +94,7 @@ class ServiceIpUdpListener:
         if client is not None or ip_address(origin.destination_host).is_loopback:  # loopback means the node itself
             if self._discovery.is_connection_allowed(service, destination.port, host, client):
                 self._forward(destination, data, origin, send)
-        elif len(self._scope) < WAITING_MAX:
+        elif len(self._scope) < WAITING_MAX:  # the scope has one asyncio task for each waiting datagram
             self._scope.spawn(self._wait_for_new_task(destination, data, origin, send))
 
     async def _wait_for_new_task(

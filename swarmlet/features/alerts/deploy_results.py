@@ -87,4 +87,5 @@ class DeployResultSender:
             with suppress(SwarmletError, TimeoutError):
                 if (await self._consensus.submit(change)).succeeded:
                     return
+            # The commit has failed or met a conflict. Pause, and try again with the current record.
             await asyncio.sleep(RECORD_RETRY_S)

@@ -70,6 +70,7 @@ class AlertDispatcher:
 
     async def process_conditions(self, conditions: Collection[AlertCondition], unix_now: float) -> None:
         """Update the incidents from the conditions, and start the due deliveries. Raises `SwarmletError`."""
+        # Write through the current term's store, which stops writing when this node's leadership ends.
         store = self._term_store
         before = {incident.id: incident for incident in self._store.all()}
         changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), unix_now)

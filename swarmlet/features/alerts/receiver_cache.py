@@ -31,6 +31,7 @@ class AlertReceiverCache:
         self._path = data_dir / FILE
         self._consensus = consensus
         self._saved: StoreEntries = []
+        """The file's present content."""
         self._revision = 0
         self.problems: list[str] = []
         try:

@@ -90,7 +90,7 @@ class AlertNotification(Struct, frozen=True):
     @property
     def label(self) -> str:
         """The severity, or the status of a resolution or a deploy."""
-        is_outcome = self.status in APPRISE_TYPE_BY_LABEL  # resolved, succeeded or failed, but not firing or test
+        is_outcome = self.status in (RESOLVED, SUCCEEDED, FAILED)
         return self.status if is_outcome else self.severity
 
     @property

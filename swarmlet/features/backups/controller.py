@@ -133,8 +133,8 @@ class BackupController:
         if list_encrypted_texts(policy):  # some texts are still encrypted
             raise BackupFailed(f"the hooks of volume {volume.name} cannot be decrypted: deploy its stack again")
 
-        # Find the service that dumps or loads the data. Within the backup's own stack, the target may be a new volume
-        # that no service mounts, so use the backed-up volume. In a copy of the stack, the target has its own service.
+        # Find the service that dumps or loads the data. A restore within the backup's own stack may go to a new volume
+        # that no service mounts, so take the service of the backed-up volume. In a copy of the stack, take `volume`'s.
         mounted_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
         service, target = require_writer(state, mounted_volume, policy)
         template = decrypt_spec(state, vault, service.id, service.spec).template
@@ -206,7 +206,8 @@ class BackupController:
         # A new backup changes the repository's record. If that happened during the save, the state is outdated again.
         outdated_at = 0.0 if current.revision == stored.revision else started_at  # 0 means up to date
         success_fields = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
-        await term.commit(current.build_update(**(failure_fields or success_fields)))
+        outcome_fields = failure_fields or success_fields  # `failure_fields` is empty if the save has succeeded
+        await term.commit(current.build_update(**outcome_fields))
 
     async def _save_state(self, repository: BackupRepository) -> None:
         """Store a backup of the cluster state and its image files in a repository. Raises `BackupFailed`."""

@@ -127,8 +127,9 @@ async def save_images(
     stored_images = _select_image_snapshots(await restic.list_snapshots(), cluster)
     if images_id not in {image.value_of(HOLDS_IMAGES_TAG) for image in stored_images}:
         snapshot, _ = await restic.store_stream(IMAGES_FILE, f"{cluster}.images", produce)
-        # An incomplete set gets a different id, so that the next save does not reuse it and tries again.
-        images_id = snapshot[:32] if missing else images_id
+        if missing:
+            # Name an incomplete set after its snapshot. The next save then finds no set to reuse, and tries again.
+            images_id = snapshot[:32]
         await restic.run("tag", f"--add={HOLDS_IMAGES_TAG}={images_id}", snapshot)
     return images_id, missing
 

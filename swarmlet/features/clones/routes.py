@@ -54,7 +54,9 @@ def list_clones(snapshot: ClusterSnapshot, _call: Call) -> list[CloneView]:
 @routes.handle(endpoints.CLONE_STACK)
 async def clone_stack(call: Call[CloneRequest]) -> CloneView:
     """Deploy an isolated copy of a stack with a copy of its data. Poll the clones until its step is `created`."""
-    agent, parent, request = call.agent, StackName(call.path["stack"]), call.body
+    agent = call.agent
+    parent = StackName(call.path["stack"])
+    request = call.body
     check_permission(call.principal, Permission.DEPLOY, request.name)
     key = None if call.is_dry_run else await ensure_state_key(agent.consensus, agent.vault)
     await call.commit_in_thread(CloneBuilder(agent, key, call.principal, parent, request).build)
@@ -80,11 +82,14 @@ async def set_clone_lifetime(call: Call[CloneLifetime]) -> WriteReply:
 @routes.handle(endpoints.REHEARSE_RELEASE)
 async def rehearse_release(call: Call[DeployRequest]) -> DeployReply:
     """Deploy a stack's next release on its rehearsal's clone. The stack itself does not change."""
-    agent, parent, name = call.agent, StackName(call.path["stack"]), StackName(call.path["name"])
+    agent = call.agent
+    parent = StackName(call.path["stack"])
+    name = StackName(call.path["name"])
     await call.catch_up()
     _require_rehearsal(call.state, parent, name)
     deployment = await load_deployment(call, call.body)
     reply = DeployReply(revision=0, changed=[])  # filled in by `build_copy`, and after the commit
+    # The key encrypts the specs. A dry run goes without it, since it may have to be created first.
     key = None if call.is_dry_run else await ensure_state_key(agent.consensus, agent.vault)
     context = replace(agent.admission_context(), is_copy=True)
 
@@ -100,6 +105,7 @@ async def rehearse_release(call: Call[DeployRequest]) -> DeployReply:
         reply.images = {service: spec.template.image for service, spec in specs.items()}
         reply.revisions = dict(revisions_after_deploy(state, name, copy).items())
         reply.stack_revision = state.stacks[parent].value.revision_number
+        # Keep the release's images and bundles from being garbage-collected while the transaction commits.
         return deployment.images.protect(state, StackSpec(name=name, services=specs), copy, deployment.bundles.uploads)
 
     async def build(state: ClusterState) -> Transaction:
@@ -109,14 +115,17 @@ async def rehearse_release(call: Call[DeployRequest]) -> DeployReply:
         return await call.run_in_thread(partial(build_copy, deploy))
 
     await call.commit(build)
-    reply.revision, reply.missing_bundles = call.revision, deployment.bundles.missing
+    reply.revision = call.revision
+    reply.missing_bundles = deployment.bundles.missing
     return reply
 
 
 @routes.handle(endpoints.RUN_REHEARSAL)
 async def run_rehearsal(call: Call[RehearsalRequest]) -> web.StreamResponse:
     """Try a release, and a rollback of it, on a temporary clone. Stream the progress and then the report."""
-    request, stack, runs = call.request, StackName(call.path["stack"]), call.request.app[REHEARSAL_RUNS]
+    request = call.request
+    stack = StackName(call.path["stack"])
+    runs = call.request.app[REHEARSAL_RUNS]
     await call.catch_up()
     require_stack(call.state, stack)
     # An invalid file needs no clone, and gets the usual error with its lines.
@@ -133,6 +142,7 @@ async def run_rehearsal(call: Call[RehearsalRequest]) -> web.StreamResponse:
 
 
 def _require_rehearsal(state: ClusterState, parent: StackName, name: StackName) -> Clone:
+    """Return the clone `name` if it is a fully created rehearsal of `parent`, or raise `AdmissionError`."""
     stored = state.clones.get(name) if is_rehearsal(name) and name in state.stacks else None
     if stored is None or state.find_parent(stored.value) != parent or stored.value.step is not CloneStep.CREATED:
         raise refuse(name, f"{parent} has no such rehearsal: use 'swarmlet deploy --rehearse'", RefusalKind.UNKNOWN)

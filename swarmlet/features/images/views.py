@@ -68,7 +68,8 @@ class VisibleImages:
         """Yield the tags, except those of attached artifacts, and the images in use that have no tag."""
         for repository, manifests in sorted(self._state.image_manifests.items()):
             is_internal = repository == RELEASE_REPOSITORY or is_bundle_repository(repository)
-            if is_internal or stack not in (None, owning_stack(repository)):
+            is_of_other_stack = stack is not None and stack != owning_stack(repository)
+            if is_internal or is_of_other_stack:
                 continue
 
             # Each row is a digest and a tag, or "" for an image in use without a tag. `sha256-…` tags are signatures.
@@ -98,6 +99,7 @@ class VisibleImages:
 
     def _is_visible(self, image: ImageManifest) -> bool:
         """Return whether the caller may read an image's stack, or a service that uses the upstream image."""
+        # If no stack owns the image, this asks for the cluster-wide permission.
         if self._principal.has_permission(Permission.READ, owning_stack(image.repository)):
             return True
         return not is_pushed(image.repository) and any(self._users_of(image))

@@ -77,10 +77,11 @@ class LogCollector:
 
         # A new reader continues at the archive's cursor, or else starts at the task's creation.
         if container not in self._readers:
-            first_cursor = None
             if task:
                 source = Source(stack_of(task.service), task.service, task.id, task.slot)
-                first_cursor = Cursor(source, task.created_at)
+                first_cursor: Cursor | None = Cursor(source, task.created_at)
+            else:
+                first_cursor = None  # the task is unknown, so its log is read only if the archive has a cursor
             has_log = task is None or task.template.options.logging.driver != "none"
             if has_log and (cursor := self._archive.cursors.get(container, first_cursor)):
                 self._reader_by_task[task_state.task_id] = self._add_reader(container, cursor)
@@ -121,6 +122,7 @@ class LogCollector:
     async def run(self) -> None:
         """Write batches and delete expired lines, until cancelled."""
         while True:
+            # Wait until there is something to write or to expire. Then let more lines gather, unless it is urgent.
             await wait_for_event(self._flush_requested, EXPIRY_S if self._archive.has_file else inf)
             await wait_for_event(self._flush_is_urgent, FLUSH_S)
             self._flush_requested.clear()
@@ -133,16 +135,18 @@ class LogCollector:
         """Record a gap for each container that was removed while the agent was down."""
         # A container has vanished if it has a saved cursor, but neither exists nor has a reader. A reader that is ended
         # at once fails to read its log, and records the gap.
-        while saved_cursors := dict(self._archive.cursors):  # repeats only if the listing fails
-            with suppress(SwarmletError, TimeoutError):
+        while saved_cursors := dict(self._archive.cursors):
+            try:
                 async with asyncio.timeout(LAST_LINES_S):
                     existing = {container.id for container in await self._runtime.list()}
                 vanished = self._archive.cursors.keys() - existing - self._readers.keys()
                 # A cursor that was added during the listing may belong to a container that is newer than the list.
                 for container in saved_cursors.keys() & vanished:
                     self._add_reader(ContainerId(container), saved_cursors[container]).end()
+            except (SwarmletError, TimeoutError):
+                await asyncio.sleep(FLUSH_S)  # the listing has failed, so try again
+            else:
                 return
-            await asyncio.sleep(FLUSH_S)
 
     async def close(self) -> None:
         """Stop the readers. The next agent continues from their saved cursors."""
@@ -173,6 +177,7 @@ class LogCollector:
     def _refresh_metadata(self, reader: LogReader) -> None:
         """Give a reader the current stack revisions and secrets of its task, for labeling and redacting lines."""
         if reader.task is not None:
+            # If the history no longer has any revision with this task's version, keep the ones that were found earlier.
             reader.revisions = list_revisions(self._state(), reader.task) or reader.revisions
             reader.add_secrets(self.read_secrets(reader.task))
 

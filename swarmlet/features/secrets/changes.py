@@ -118,9 +118,10 @@ class SecretWrites:
         steps += [build_write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._new_values]
         for secret in self._secrets.values():
             stored = self._originals[secret.id]
+            is_new_or_changed = stored is None or stored.value != secret
             # When the change writes anything, unchanged secrets are written too. The transaction then fails if one of
             # them was modified after it was read.
-            if change.operations or stored is None or stored.value != secret:
+            if change.operations or is_new_or_changed:
                 steps.append(build_write(secret, stored))
 
         for step in steps:

@@ -23,11 +23,13 @@ class NodeFactsPublisher:
         self._allocatable = allocatable_resources(config)
         self._membership = membership
         self._cache: CacheKeys = ()
+        """The hashed names of the images that this node has."""
         self._prepulls: dict[str, str] | None = {} if config.runtime.kind == "podman" else None
         """The result of pulling each upcoming image in advance. None for a runtime that pulls no images."""
         self._is_new = True
         """Whether the agent has just started, and may not have reported all of its running tasks yet."""
         self._vips: dict[str, FloatingIpStatus] = {}
+        """The status of each floating IP, by address."""
 
     def update_config(self, config: Config) -> None:
         """Publish the facts that follow from the cluster's settings."""

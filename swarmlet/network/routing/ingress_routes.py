@@ -139,10 +139,12 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     users = rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:
         allowed_ranges = intersect_ranges(rule.allow_from, middleware.allow_from)
-        denial = denial if allowed_ranges else NO_CLIENT_ALLOWED
+        if not allowed_ranges:
+            denial = NO_CLIENT_ALLOWED
     if rule.users and middleware.users:
         users = _intersect_users(rule.users, middleware.users)
-        denial = denial if users else NO_COMMON_USER
+        if not users:
+            denial = NO_COMMON_USER
 
     # The stricter rate limit and body size limit apply.
     rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]

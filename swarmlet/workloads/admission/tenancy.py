@@ -70,7 +70,7 @@ class SharedResource(NamedTuple):
 
 def check_tenant_isolation(state: ClusterState, principal: Principal, transaction: Transaction) -> Transaction:
     """Return the transaction unchanged, or raise `AdmissionError` if it uses resources of another tenant's stacks."""
-    if principal.has_permission(Permission.DEPLOY):
+    if _is_cluster_wide_deployer(principal):
         return transaction
     tenancy = _Tenancy(state, principal)
     refusals = []
@@ -94,8 +94,7 @@ def check_certificate_hosts(
     state: ClusterState, principal: Principal, stack: StackSpec, names: Collection[str]
 ) -> None:
     """Raise `AdmissionError` unless every certificate host in `names` belongs to this stack alone."""
-    # Without a stack argument, this asks for the cluster-wide permission.
-    if principal.has_permission(Permission.DEPLOY) or not names:
+    if _is_cluster_wide_deployer(principal) or not names:
         return
     tenancy = _Tenancy(state, principal)
     own_hosts = set()
@@ -117,7 +116,7 @@ def may_create_volume(state: ClusterState, principal: Principal, stack: str, nam
 
     A volume with a name that another stack is going to use would receive that stack's data.
     """
-    if principal.has_permission(Permission.DEPLOY):
+    if _is_cluster_wide_deployer(principal):
         return True
     declared_name, _, _ = name.partition("~")  # `shop_data~2` is the second replica's copy of `shop_data`
     return not _Tenancy(state, principal).denial_reason(stack, SharedResource(VOLUME, declared_name))
@@ -126,10 +125,14 @@ def may_create_volume(state: ClusterState, principal: Principal, stack: str, nam
 def may_pull_image(principal: Principal, stack: str, name: str) -> bool:
     """Return whether a deployer of `stack` may run an image. It does not depend on whether the image exists."""
     image = ImageReference.parse(name)
-    if image is None or not is_pushed(image.repository) or principal.has_permission(Permission.DEPLOY):
+    if image is None or not is_pushed(image.repository) or _is_cluster_wide_deployer(principal):
         return True
     owner = owning_stack(image.repository)
     return owner == stack or principal.has_permission(Permission.INSPECT, owner)
+
+
+def _is_cluster_wide_deployer(principal: Principal) -> bool:
+    return principal.has_permission(Permission.DEPLOY)  # without a stack, this asks about the whole cluster
 
 
 class _Tenancy:

@@ -96,11 +96,12 @@ def _data_warnings(before: ClusterState, after: ClusterState, old: Service, new:
     # Only replicas that exist both before and after the change are compared. A replica is identified by its slot
     # (replica number) or, in a global service, by its node.
     common_count = min(count_concurrent_tasks(old.spec), count_concurrent_tasks(new.spec))
-    replicas = [(slot, NO_NODE) for slot in range(1, max(1, common_count) + 1)]
     if ServiceMode.GLOBAL in (old.spec.mode, new.spec.mode):
         nodes = {task.value.node for task in before.tasks_of(old.id)}
         # The node selects the volumes of a global spec. Slot 1 selects those of a replicated one, if the mode changes.
         replicas = [(1, node) for node in sorted(nodes)]
+    else:
+        replicas = [(slot, NO_NODE) for slot in range(1, max(1, common_count) + 1)]
 
     for slot, node in replicas:
         # A claim is one mount of a replica, with the name of the volume behind it.
@@ -176,11 +177,12 @@ def _describe_switch(
     elif _has_data(state, new):
         yield f"{service.id} switches from the volume {old.name} to {new.name} at {target}. Both keep their data"
     else:
-        command = f"swarmlet volume import {new.name} - --stack {service.stack} --replace --yes"
-        command = f"swarmlet volume export {old.name} - | {command}"
         if old.volume_class in (VolumeClass.HOST, VolumeClass.NETWORK):
             source = shlex.quote(old.path or "DIRECTORY")
             command = f"swarmlet volume import {new.name} {source} --stack {service.stack} --replace"
+        else:
+            import_command = f"swarmlet volume import {new.name} - --stack {service.stack} --replace --yes"
+            command = f"swarmlet volume export {old.name} - | {import_command}"
         yield (
             f"{service.id} starts on a NEW VOLUME at {target}, WITHOUT ITS DATA, which stays in the volume {old.name}. "
             f"To carry the data over: {command}"

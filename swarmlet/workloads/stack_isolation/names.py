@@ -134,7 +134,7 @@ def _label_hosts(stack_label: str, hosts: Iterable[str]) -> dict[str, str]:
         labels[host] = full_label[:NAME_CHARACTERS_MAX].rstrip("-")
 
     # `a.b-c` and `a-b.c` get the same label, and so can two long names that were cut. Such labels get a hash suffix.
-    counts = Counter([stack_label, *labels.values()])
+    counts = Counter([stack_label, *labels.values()])  # the copy's main host has `stack_label` itself
     for host, host_label in labels.items():
         if counts[host_label] > 1:
             digest = sha256(host.encode()).hexdigest()[:DIGEST_CHARACTERS]

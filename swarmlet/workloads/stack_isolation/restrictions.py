@@ -125,7 +125,8 @@ class RouteRecorder:
             if middleware is not None and (middleware.regex_redirects or middleware.forward_auth):
                 depends_on_host = True
         original_hosts = policy.original_hosts
-        if depends_on_host and self._hosts.get(route.host) != route.host:
+        copy_has_other_host = self._hosts.get(route.host) != route.host
+        if depends_on_host and copy_has_other_host:
             original_hosts += (self._choose_example_host(route.host),)
 
         # An empty value removes that header from the client's request, and the service may rely on that for security.
@@ -301,12 +302,12 @@ def _restrict_callers(
 
 def _intersect_callers(first: AllowedSource, second: AllowedSource) -> list[AllowedSource]:
     """Return entries of `allow_from` for the clients and ports that two entries both allow."""
-    # An empty list of ports allows all ports.
-    ports = first.ports or second.ports
     if first.ports and second.ports:
         ports = tuple(port for port in first.ports if port in second.ports)
         if not ports:
             return []
+    else:
+        ports = first.ports or second.ports  # an empty list allows all ports, so the other list decides
     if first.addresses and second.addresses:
         ranges = intersect_ranges([first.addresses], (second.addresses,))
         return [AllowedSource(addresses=addresses, ports=ports) for addresses in ranges]

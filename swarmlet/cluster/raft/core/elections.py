@@ -61,8 +61,8 @@ class Candidate:
         """Count a vote response from the current term, or a granted pre-vote for the next term."""
         match message:
             case PreVoteResponse(term, granted) if self._pre_vote:
-                # A rejection carries the responder's term. A grant for any term but the next is from an earlier
-                # attempt.
+                # A grant counts only if it is for the next term, since any other is from an earlier attempt. A
+                # rejection carries the responder's own term instead, so its term is not compared.
                 if not granted or term == self._server.term + 1:
                     return self._count(sender, granted)
             case VoteResponse(granted=granted) if not self._pre_vote:
@@ -114,7 +114,10 @@ class Candidate:
 
 
 def handle_pre_vote_request(server: RaftState, sticks_to_leader: bool, sender: NodeId, request: PreVoteRequest) -> bool:
-    """Respond to a pre-vote request without changing any state, and return whether it was granted."""
+    """Respond to a pre-vote request without changing any state, and return whether it was granted.
+
+    `sticks_to_leader` means that this server believes a leader to be alive, and so refuses to help replace it.
+    """
     granted = (
         request.term > server.term
         and server.lost_tail is None  # a server whose disk has lost entries must not vote

@@ -88,7 +88,8 @@ class SendScheduler:
     def _send_quantum(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
         """Append one turn's frames of a stream to `output`, and return how many bytes of the window they use."""
         queue = stream.queue
-        # The peer's window is charged per frame, but the queue per chunk, which may be split into several frames.
+        # `used_bytes` counts against the peer's window, with an overhead for each frame. `dequeued_bytes` counts
+        # against the queue, with one overhead for each chunk. They differ if a chunk is split into several frames.
         used_bytes = 0
         dequeued_bytes = 0
         window_bytes = min(window_bytes, stream.send_window_bytes)

@@ -53,6 +53,7 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
         # Only a task that provokes control replies, but does not read them, can fill the write buffer this far.
         if self.transport is not None and self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()
+        # The data may now be queued for a client, so tell the memory budget that its connection may have grown.
         for account in accounts:
             account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
@@ -64,9 +65,9 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
         if is_answered and not self.session.is_finished and self.session.last_stream_id < STREAM_ID_MAX:
             self._pool.release_connection(self)
         elif is_answered:
-            self.close()
+            self.close()  # the response is complete, but the connection can carry no further stream
         else:
-            self.reset()
+            self.reset()  # the task has not finished its response
 
     def _fail_streams(self, error: Exception | None) -> None:
         """Fail the open stream, and penalize the task if it never sent a frame."""

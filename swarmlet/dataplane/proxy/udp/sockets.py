@@ -43,6 +43,7 @@ class DatagramOrigin(NamedTuple):
     @property
     def destination_host(self) -> str:
         """The local address to which the datagram was sent. Valid only for IPv4 clients, on any kind of socket."""
+        # The address is in the packet info, at a position that depends on the socket's family.
         level, _, info = self.asked[0]
         return socket.inet_ntoa(info[MAPPED_IPV4_ADDRESS if level == socket.IPPROTO_IPV6 else IPV4_INFO])
 
@@ -103,9 +104,9 @@ class UdpListenSocket:
     def release_port(self) -> None:
         """Release the port. If it is shared, pending replies can still be sent for a short time."""
         if not self._is_shared:
-            self.close()
+            self.close()  # this also ends the listening
         if not self._is_listening:
-            return  # closed just above, or released earlier
+            return
         self._is_listening = False
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._socket)

@@ -93,6 +93,7 @@ class IncidentTracker:
 
         `now` is monotonic time, and `unix_now` is Unix time. One key may have conditions with different hold times.
         """
+        # Nothing is known about the conditions during a long gap between evaluations, so the timers start again.
         if now - self._evaluated_at > EVALUATION_GAP_MAX_S:
             self._active_timers = ConditionTimers()
             self._quiet_timers = ConditionTimers()
@@ -124,7 +125,7 @@ class IncidentTracker:
         quiet_s = self._quiet_timers.update_durations(open_by_key.keys() - active_keys, now)
         for key, incident in open_by_key.items():
             doublings = 2 * incident.flaps  # each flap quadruples the period
-            required_quiet_s = QUIET_PERIOD.delay_s(1 + doublings)
+            required_quiet_s = QUIET_PERIOD.delay_s(1 + doublings)  # `delay_s(1)` is the initial period
             if quiet_s.get(key, 0.0) >= required_quiet_s:
                 changes.changed.append(incident.model_copy(update={"resolved_at": unix_now}))
         return changes

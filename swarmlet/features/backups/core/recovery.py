@@ -64,9 +64,10 @@ def plan_cluster_restore(
         reachable = _list_reachable_backups(record, repository, node, local_paths)
         backups = tuple(backup for backup in reachable if backup.set_id not in broken_sets)
 
-        newest = None
         if volume and record.name in backup_by_volume:
             newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id)
+        else:
+            newest = None  # there is no volume to restore
         if newest:
             backup_by_volume[record.name] = newest
 

@@ -92,6 +92,7 @@ def _describe_observed(service: ServiceFacts) -> str:
 
 def _describe_past_errors(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str]:
     """Yield remarks on a service's errors that are too rare or too old to produce a finding."""
+    # If `describe_traffic_failures` returns a text, the errors are frequent and recent enough for a finding.
     if service.requests.server_errors and not requests.describe_traffic_failures(facts, service):
         yield f"{service.id}: {requests.describe_outcomes(service.requests, 'through the ingress')}"
     for port in service.ports:
@@ -110,7 +111,7 @@ def _describe_past_errors(facts: DiagnosisFacts, service: ServiceFacts) -> Itera
     # Report the latest OOM kill only if it is old. A recent kill produces a finding instead.
     oom_kill_ages_s = []
     for task in service.tasks:
-        live_snapshot = task.now
+        live_snapshot = task.now  # its current state, as opposed to the snapshots of its crashes
         if live_snapshot and live_snapshot.oom_killed_at:
             oom_kill_ages_s.append(live_snapshot.at - live_snapshot.oom_killed_at)
     age_s = min(oom_kill_ages_s, default=0)
@@ -121,7 +122,7 @@ def _describe_past_errors(facts: DiagnosisFacts, service: ServiceFacts) -> Itera
 def _describe_ignored_stop_signal(service: ServiceFacts) -> Iterator[str]:
     """Yield one remark if a replaced task had to be killed because it ignored its stop signal."""
     for task in service.tasks:
-        last_run = next(iter(task.crashes), None)
+        last_run = next(iter(task.crashes), None)  # the records of its exits, the newest first
         grace_s = task.template.stop_grace_s
         if (
             not task.is_desired

@@ -54,9 +54,10 @@ def is_failing(outcomes: RequestOutcomes) -> bool:
     if no_request_succeeded:
         return errors > 0 or outcomes.client_errors >= CLIENT_ERRORS_MIN
 
-    # The errors have stopped if the requests since the last error would have produced `MISSED_ERRORS_MIN` errors at the
-    # earlier error rate. The comparison is multiplied out to avoid a division.
-    has_recovered = requests_since_error * errors >= MISSED_ERRORS_MIN * (outcomes.requests - requests_since_error)
+    # At the earlier rate, `requests_since_error * errors / earlier_requests` more errors were to be expected. If that
+    # is at least `MISSED_ERRORS_MIN`, the errors have stopped. Both sides are multiplied by `earlier_requests`.
+    earlier_requests = outcomes.requests - requests_since_error
+    has_recovered = requests_since_error * errors >= MISSED_ERRORS_MIN * earlier_requests
     return errors >= max(SERVER_ERRORS_MIN, SERVER_ERROR_SHARE_MIN * outcomes.requests) and not has_recovered
 
 
@@ -85,6 +86,7 @@ def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> s
             clock_ahead_s = facts.hosts[task.node].clock_ahead_s if task.node in facts.hosts else 0
             ready_times.append(task.status.changed_at - clock_ahead_s)
 
+    # Failed requests count only if the last one came after the first task became ready.
     last_error_at = facts.at - service.requests.last_error_age_s
     first_ready_at = min(ready_times, default=0)
     if is_failing(service.requests) and first_ready_at <= last_error_at:
@@ -102,8 +104,8 @@ def _is_port_failing(port: PortOutcomes) -> bool:
     """Return whether connections to a port fail frequently, and the failures have not stopped."""
     failures = port.unserved + port.reset
     connections_since_failure = port.connections_since
-    # The failures have stopped if the later connections would have produced `MISSED_FAILURES_MIN` at the earlier rate.
-    # That rate is `failures / earlier_connections`, and the comparison is multiplied out to avoid a division.
+    # At the earlier rate, `connections_since_failure * failures / earlier_connections` more failures were to be
+    # expected. If that is at least `MISSED_FAILURES_MIN`, they have stopped. Both sides are multiplied by the divisor.
     earlier_connections = port.connections - connections_since_failure
     has_recovered = connections_since_failure * failures >= MISSED_FAILURES_MIN * earlier_connections
     return failures >= max(FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN * port.connections) and not has_recovered

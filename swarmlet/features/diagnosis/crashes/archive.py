@@ -99,7 +99,7 @@ class CrashArchive:
                 return evidence
 
             evidence = _merge_records(evidence, [crash])
-            self._unwritten[task.id] = evidence
+            self._unwritten[task.id] = evidence  # until `_write` succeeds
             body = evidence.model_dump_json(exclude_defaults=True).encode()
             has_failure_in_unreadable_file = not is_complete and old_entry is not None and old_entry.has_failed
             has_failed = has_failure_in_unreadable_file or any(record.is_failure for record in evidence.crashes)
@@ -189,5 +189,5 @@ def _merge_records(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> Tas
     crashes += evidence.crashes
     # Keep the latest records and the very first, whose crash often caused the others. The list is newest first.
     latest_count = CRASHES_PER_TASK_MAX - 1
-    del crashes[latest_count:-1]
+    del crashes[latest_count:-1]  # everything between the latest records and the first
     return evidence.model_copy(update={"crashes": tuple(crashes)})

@@ -65,22 +65,25 @@ async def build_image(call: Call[BuildRequest]) -> web.Response:
     agent = call.agent
     await call.catch_up()
     snapshot = agent.take_snapshot()
-    for name in request.images:
-        _check_base(snapshot.state, call.principal, stack, name)
+    for base_image in request.images:
+        _check_base(snapshot.state, call.principal, stack, base_image)
 
     builders = {snapshot.node_name(node): node for node in list_builders(snapshot)}
-    if (name := request.node or agent.name) not in builders:
-        raise web.HTTPConflict(text=f"{name} is not a live voter with Podman: use Docker or Podman on your machine")
+    node_name = request.node or agent.name
+    if node_name not in builders:
+        raise web.HTTPConflict(
+            text=f"{node_name} is not a live voter with Podman: use Docker or Podman on your machine"
+        )
     order = _BuildOrder(repository=repository, request=request)
 
     async def relay(client: Channel) -> None:
         """Connect the client's session to the building node."""
         try:
-            await call.request.app[NETWORK].duplex(builders[name], BUILD_RPC, order, _AcceptedChannel(client))
+            await call.request.app[NETWORK].duplex(builders[node_name], BUILD_RPC, order, _AcceptedChannel(client))
         except RemoteError as error:
             raise SessionFailed(str(error)) from None
 
-    return await run_transfer(call, f"build of {repository} on {name}", relay)
+    return await run_transfer(call, f"build of {repository} on {node_name}", relay)
 
 
 async def serve_build(

@@ -160,7 +160,8 @@ class RepositoryLocation:
 
         # The challenge names a token service, which exchanges the login for a bearer token.
         realm = URL(challenge.get("realm", ""), encoded=True)
-        if realm.scheme == "http" and self._source.tls is not None and realm.host != refusal.url.host:
+        requires_tls = self._source.tls is not None  # False for a registry that is marked as insecure
+        if requires_tls and realm.scheme == "http" and realm.host != refusal.url.host:
             raise UpstreamError(f"{self.registry} asks for a login on another host without TLS")
         parameters = [("service", challenge["service"])] if challenge.get("service") else []
         if needs_repository_scope:

@@ -60,8 +60,9 @@ class CertificateController:
         order_manager = await manager_holder.switch_to(self._make_ordering)
         state = term.state
         can_decrypt = self._vault.is_ready(term.state)
+        # A pass commits one change at most, and the next pass then follows at once.
         change = self._vault.plan_key_maintenance(state)
-        if not change and can_decrypt:  # a pass commits one change at most, and the next pass follows at once
+        if not change and can_decrypt:
             change = self._plan_internal_ca(state)
         if change:
             return StepResult([change], AT_ONCE)

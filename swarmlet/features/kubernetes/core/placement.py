@@ -167,10 +167,12 @@ def _convert_toleration(toleration: model.Toleration, notes: ExportNotes) -> Doc
     key = toleration.key
     effect = toleration.effect
     value = toleration.value if key else None
-    message = f"the value {toleration.value!r} is not supported without a key: taints with any value are tolerated"
+
     is_value_dropped = value != toleration.value
-    notes.add_if(is_value_dropped, _TOLERATIONS_KEY, message)
-    message = f"{key}={value or ''} is not a valid Kubernetes taint"
-    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS_KEY, message, BREAKS)
+    dropped_note = f"the value {toleration.value!r} is not supported without a key: taints with any value are tolerated"
+    notes.add_if(is_value_dropped, _TOLERATIONS_KEY, dropped_note)
+    invalid_note = f"{key}={value or ''} is not a valid Kubernetes taint"
+    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS_KEY, invalid_note, BREAKS)
+
     operator = "Exists" if value is None else "Equal"
     return omit_empty(key=key or None, operator=operator, value=value, effect=_EFFECTS[effect] if effect else None)

@@ -87,9 +87,9 @@ class Autoscaler:
             self._stable_since = None
         elif self._stable_since is None:
             self._stable_since = inputs.now
-        run.may_remove = self._stable_since is not None and run.has_elapsed(self._stable_since, STABLE_S)
-        if state.upgrade and state.upgrade.value.is_active:
-            run.may_remove = False  # an upgrade already restarts nodes; do not also remove any
+        is_stable = self._stable_since is not None and run.has_elapsed(self._stable_since, STABLE_S)
+        is_upgrading = state.upgrade is not None and state.upgrade.value.is_active
+        run.may_remove = is_stable and not is_upgrading  # an upgrade already restarts nodes; do not also remove any
 
         for pool in pools:
             _advance_and_report(run, pool, outage)
@@ -184,7 +184,7 @@ class Autoscaler:
         # is about to change, so a new drain or purchase waits for the next pass.
         for pool, stored in draining:
             advance_drain(planning_pass, pool, stored, demand)
-        # The tasks that must leave a machine but fit on no other node.
+        # `start_drain` returns the tasks that must leave a machine but fit on no other node.
         displaced = [] if planning_pass.transactions else start_drain(planning_pass, demand, drain_candidates)
         for pool in run.pools:
             record_unsatisfied(planning_pass, pool, demand, displaced)

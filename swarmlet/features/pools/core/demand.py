@@ -66,7 +66,7 @@ class Demand(Struct, frozen=True):
         """Return the tasks that a drain would have to place on other nodes."""
         requests = dict[object, PlacementRequest]()
         for allocation in self.allocations:
-            record = allocation.task
+            record = allocation.task  # the stored task (`record.task`) together with its observed status
             # The request is for a new node, so it must not keep the devices that the task was assigned on this one.
             request = replace(allocation.request, allocated={})
             if allocation.node != node or request.is_global or record.readiness is TaskReadiness.ENDED:
@@ -181,7 +181,7 @@ def _build_pending_request(
     service = vacancy.service
     pod = vacancy.pod
     # A new node is of no use to a task that must run on a given node, or whose pod already runs on one and stays there.
-    is_pod_placed = pod in view.pods.anchors
+    is_pod_placed = pod in view.pods.anchors  # a pod's anchor is its oldest task
     is_pod_staying_on_node = is_pod_placed and pod not in view.pods.leaving
     if vacancy.node or is_pod_staying_on_node:
         return

@@ -79,7 +79,7 @@ def _attach(client: ApiClient, run: OneOffView, name: str, request: AttachReques
 
 def _wait_for_end(client: ApiClient, service: str, name: str, timeout_s: float | None = None) -> OneOffView:
     """Poll until the command has ended or the timeout has passed, and return its latest state."""
-    return _wait(client, service, name, lambda _view: False, timeout_s)
+    return _wait(client, service, name, until=lambda _view: False, timeout_s=timeout_s)  # no other condition ends it
 
 
 def _wait(

@@ -68,8 +68,8 @@ def report_conflicts_on_failure(client: ApiClient, stack: str, reply: DeployRepl
 
 def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
     """Print a warning if a volume has not taken all changes, and return whether there was one."""
-    remove = f"swarmlet run --no-deps --entrypoint rm {path.service}"
-    restart = "then deploy again, or restart the service if that changes nothing"
+    remove_command = f"swarmlet run --no-deps --entrypoint rm {path.service}"
+    next_step = "then deploy again, or restart the service if that changes nothing"
     if result.conflicts:
         more = result.conflict_count - CONFLICTS_SHOWN_MAX
         names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX])
@@ -78,11 +78,11 @@ def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
         remote_file = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
         local_file = shlex.quote(posixpath.join(path.path, result.conflicts[0]))
         _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")
-        _report(f"  to use yours: {remove} {remote_file}; {restart}")
+        _report(f"  to use yours: {remove_command} {remote_file}; {next_step}")
         _report(f"  to keep it: swarmlet task cp {path.service}:{remote_file} {local_file}; then deploy")
     if result.held_back:
         _report(f"warning: {path.path} lacks most of the files sent earlier, so {result.held_back} are NOT deleted")
-        _report(f"  if that was intended: {remove} {shlex.quote(path.target)}/FILE; {restart}")
+        _report(f"  if that was intended: {remove_command} {shlex.quote(path.target)}/FILE; {next_step}")
     return bool(result.conflicts or result.held_back)
 
 

@@ -138,6 +138,7 @@ def remove(
     if volumes and detach:
         raise typer.BadParameter("--volumes has to wait for the tasks to stop, so omit --detach")
     client = connect()
+    # Whether it is a clone matters only for --volumes and for the confirmation question. Otherwise skip the request.
     is_clone = False
     if volumes or (is_interactive() and not yes):
         is_clone = any(view.parent for view in client.latest.call(LIST_STACKS) if view.name == stack)
@@ -219,8 +220,8 @@ def _check_files(
 
     # Findings should name the first file by the path that the user gave.
     first, *others = given.sources
-    named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
-    checked = check_stack(stack, named)
+    renamed_first = ComposeSource(names[0], first.text)
+    checked = check_stack(stack, replace(given, sources=(renamed_first, *others)))
     errors = checked.errors or _check_admission(checked, applies_policy)
     findings = [_make_finding(Severity.ERROR, error) for error in errors]
     findings += [_make_finding(Severity.WARNING, warning) for warning in checked.warnings]

@@ -224,7 +224,8 @@ def cp(
     limit = parse_size_bytes(max_size)
     path = posixpath.join("/", remote_path)
     task = resolve_task(client, resolve_name(target))
-    if task_path.group() == source:
+    is_download = task_path.group() == source
+    if is_download:
         copied = SessionsApi(client).download(task, path, destination, limit)
         direction = "from"
     else:
@@ -258,7 +259,7 @@ def port_forward(
     client = connect()
     pairs = [_parse_port_pair(mapping) for mapping in ports]
     # Fail early on an unknown name. For STACK.SERVICE only the service must exist, since it may have no task now.
-    if target.count(".") == 1:
+    if target.count(".") == 1:  # STACK.SERVICE. Both requests serve only to raise if the name is unknown.
         client.call(GET_SERVICE, target)
     else:
         client.call(GET_TASK, resolve_task(client, target))

@@ -80,7 +80,7 @@ def wait_for_conversion(client: ApiClient, name: str, timeout_s: float | None, p
     cause = ""
     poll = partial(client.latest.call, GET_VOLUME, name)
     for volume in poll_until_timeout(poll, timeout_s, progress, STALL_TIMEOUT_S):
-        if volume.volume_class != "local":
+        if volume.volume_class != "local":  # a plain volume has the class `local` until it is converted
             return
         if (operation := volume.operation) is not None and operation.kind == "move":
             if operation.step == "failed":

@@ -94,7 +94,8 @@ def _start_failover(
     next_step = f"bring {node_name(state, first.node)} back, or see 'swarmlet volume inspect {first.name}'"
 
     for volume in volumes:
-        # The services need all these volumes on one node, so the group fails over as a whole or not at all.
+        # The services need all these volumes on one node, so the group fails over as a whole or not at all. A volume
+        # holds it back if it has no replica, or if its own primary is still usable.
         if not volume.replica_nodes or not _needs_failover(inputs, volume):
             return f"it must stay beside volume {volume.name}: {next_step}"
 

@@ -134,8 +134,8 @@ def build_restore(
         if volume.node != existing[0].node:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
 
-    # A volume with intact data decides the target node, if there is one (False sorts first). Otherwise a single lost
-    # volume could take the others away from a node that is up.
+    # Let a volume with intact data decide the target node, so that a single lost volume cannot take the others away
+    # from a node that is up. `min` prefers such a volume, because False sorts before True.
     deciding_volume = min(existing, key=lambda volume: _is_data_lost(inputs, volume), default=volumes[0])
     target = _choose_restore_target(inputs, deciding_volume, node)
     created = [volume.model_copy(update={"node": target}) for volume in volumes if not volume.epoch]
@@ -248,7 +248,8 @@ def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str |
 
     for stored in stack_volumes:
         volume = stored.value
-        # A locked volume always gets the new token. An unlocked one is locked only if no other stack uses it.
+        # A locked volume always gets the new token, which unlocks it if that is empty. An unlocked volume is locked
+        # only if all services that use it belong to this stack.
         if volume.lock or (lock and all(user.stack == stack for user in usage.services_of(volume))):
             transaction = transaction.merge(stored.build_update(lock=lock))
     return transaction
@@ -331,8 +332,9 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
     services.update(task.service for task in users.tasks if task.may_start)
     if services:
         is_lost_data = volume.volume_class is not VolumeClass.NETWORK and _is_data_lost(inputs, volume)
-        gives_up_lost_data = force and is_lost_data and not is_prune
-        if not gives_up_lost_data:
+        # A volume that is in use may be deleted only by force, and only if its data is lost anyway.
+        may_delete = force and is_lost_data and not is_prune
+        if not may_delete:
             remedy = "pass --force to start them WITHOUT the data" if is_lost_data else "remove it from them first"
             raise _refusal(name, f"it is used by {format_name_list(sorted(services))}: {remedy}")
     if is_prune and not is_prunable(volume, is_used=bool(users.tasks)):

@@ -74,11 +74,11 @@ def select_for_space(snapshots: Sequence[SnapshotInfo], free_bytes: int, capacit
     """
     deploy_snapshots = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
     reserve_bytes = compute_reserve_bytes(capacity_bytes)
-    others = sorted([*list_points(snapshots), *deploy_snapshots[:-1]], key=lambda info: info.created_at)
-    names_in_drop_order = [info.name for info in (*others, *deploy_snapshots[-1:])]
+    all_but_last_deploy = sorted([*list_points(snapshots), *deploy_snapshots[:-1]], key=lambda info: info.created_at)
+    names_in_drop_order = [info.name for info in (*all_but_last_deploy, *deploy_snapshots[-1:])]
     if free_bytes < reserve_bytes:
-        # The disk is full. One snapshot is spared, unless it is the only one left to drop.
-        return names_in_drop_order[:-1] or names_in_drop_order
+        # The disk is full. The last snapshot in the order is spared, unless it is the only one left to drop.
+        return names_in_drop_order[:-1] if len(names_in_drop_order) > 1 else names_in_drop_order
     if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes:
         # The disk is nearly full, so the older half goes.
         return names_in_drop_order[: len(names_in_drop_order) // 2]

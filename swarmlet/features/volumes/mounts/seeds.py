@@ -62,6 +62,7 @@ class SeedMerger:
         directory = await self._store.mount_path(volume.ref)
         # A new or empty volume gets all files. Any other gets a three-way merge, which needs the earlier versions.
         if last_delivery is None and (not volume.is_provisioned or await asyncio.to_thread(_is_empty, directory)):
+            # If the files bring no owner of their own, a new volume belongs to the task's user.
             if listing.owner is None and not volume.is_provisioned:
                 await give_to_user(directory)
             steps = planner.plan_first(listing, is_unused=not volume.is_provisioned)
@@ -75,6 +76,7 @@ class SeedMerger:
                         version_listing,
                         is_last=last_delivery is not None and id_ == last_delivery.value,
                     )
+            # A delivery's `value` is the id of the version that it merged.
             delivered_seed = versions.get(last_delivery.value) if last_delivery else None
             is_rollback = delivered_seed is not None and seed.version < delivered_seed.version
             conflicts = last_delivery.conflicts if last_delivery else ()

@@ -95,7 +95,7 @@ def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[
 def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
     """Return the ids of the backups that a restore or a test reads, or is about to.
 
-    The set may also contain "", which stands for no backup. So `any(ids)`, not `bool(ids)`, tells if one is in use.
+    If no restore is pending, the set also contains an empty id. Use `any(ids)` to test whether a backup is in use.
     """
     ids = {record.pending_restore}
     for test in tests_of(state).values():

@@ -169,7 +169,8 @@ async def remove_snapshot(call: Call) -> WriteReply:
     if call.is_dry_run:
         call.end_dry_run(f"delete the snapshot {snapshot} of volume {', '.join(snapshot_by_volume)}")
 
-    # The requested snapshot is the first entry. Delete it last, so that a request that fails halfway can be repeated.
+    # Look up all volumes before deleting anything. The order is reversed so that the requested snapshot, which is the
+    # first entry, goes last: a request that fails halfway can then be repeated.
     deletions = []
     for member, member_snapshot in reversed(snapshot_by_volume.items()):
         deletions.append((inputs.state.volumes[member].value.ref, member_snapshot))
@@ -284,6 +285,7 @@ async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
                 if len(builders.find_snapshot_set(inputs, volume, name, node)) >= set_size:
                     return volume, node
             await wait_for_event(changed, deadline - time.monotonic())
+    # There was nothing to wait for, or the time is up. This lookup raises if no node has reported the snapshot.
     return volume, builders.find_snapshot_node(agent.take_snapshot().reconcile_input, volume, name)
 
 

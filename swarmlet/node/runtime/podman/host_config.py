@@ -58,12 +58,11 @@ def needs_task_profile() -> bool:
     container's processes then cannot signal each other.
     """
     is_apparmor_enabled = strict_paths.exists(APPARMOR_ENABLED) and APPARMOR_ENABLED.read_text().startswith("Y")
-    # Rootless containers have no profile.
     return (
         is_apparmor_enabled
-        and os.geteuid() == 0
+        and os.geteuid() == 0  # rootless containers have no profile
         and strict_paths.exists(CRUN_PROFILE)
-        and "apparmor_profile" not in read_engine_settings()
+        and "apparmor_profile" not in read_engine_settings()  # a profile that the operator has chosen stays
     )
 
 

@@ -75,6 +75,7 @@ class PulledImages:
         for image_id in sorted(pulled_ids, key=lambda image_id: self._images[image_id].used_at):
             record = self._images[image_id]
             image = local_images.get(image_id)
+            # Images expire sooner on a nearly full disk. It is checked for each image, since removals free space.
             unused_s_max = UNUSED_S_MIN if await asyncio.to_thread(_is_nearly_full, storage_dir) else UNUSED_S_MAX
             # Forget an image that is gone, mark an image that is needed as used, and remove an expired image.
             if image is None:

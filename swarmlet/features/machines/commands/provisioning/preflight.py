@@ -70,7 +70,8 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
     finally:
         run_on_all(probing.stop_listening, [hosts[peer.name] for peer in new_peers])
 
-    # Only new hosts run a listener. For a probe to a member, the sender's report decides.
+    # A probe to a new host has arrived if that host's listener got its token. A member runs no listener, so a probe
+    # to it has arrived if the sender reports its token as connected.
     sender_report_lines: set[str] = set()
     for lines in sender_reports:
         sender_report_lines.update(lines)
@@ -134,4 +135,4 @@ def _resolve(destination: str) -> list[IpAddress]:
                 if address := parse_ip(str(endpoint[0])):
                     addresses.append(address)
             return addresses
-    return []
+    return []  # ssh uses a ProxyCommand, or a lookup has failed

@@ -7,7 +7,6 @@ They belong to an ordinary stack with a constant name, so the next run removes t
 import json
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 
@@ -61,6 +60,7 @@ def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]
         _retry(partial(_check_links, client))
         if testable_nodes:
             progress.update("testing containers")
+            # The ring of containers includes one of the cluster's other nodes, if any can run a container.
             if refusal := _check_containers(client, [*testable_nodes, *partners[:1]]):
                 for node in testable_nodes:
                     untested[node.name] = f"the cluster refused the test's containers: {refusal}"
@@ -83,10 +83,13 @@ def _find_obstacle(node: NodeView) -> str:
 def _retry(check: Callable[[], None]) -> None:
     """Call `check` up to `ATTEMPTS` times, and let only the last attempt's error propagate."""
     for _ in range(ATTEMPTS - 1):
-        with suppress(SwarmletError):
-            return check()
-        time.sleep(PAUSE_S)
-    return check()
+        try:
+            check()
+        except SwarmletError:
+            time.sleep(PAUSE_S)
+        else:
+            return
+    check()
 
 
 def _check_links(client: ApiClient) -> None:

@@ -10,7 +10,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from http import HTTPStatus
 
 from swarmlet.api.common_endpoints import GET_TASK
@@ -73,6 +72,7 @@ def follow_task_logs(
             if isinstance(message, LogLineView) and options.matches(message):
                 merger.add(message, time.monotonic())
 
+            # A message is either a log line, or a list of new tasks from `_poll_new_tasks`.
             new_tasks = message if isinstance(message, list) else []
             for task in new_tasks:
                 if threads.running > TASKS_MAX:
@@ -103,14 +103,15 @@ class _ReaderThreads:
 
     def take(self) -> LogLineView | list[TaskView] | None:
         """Return the next message, or None after a short timeout. Re-raises a reader thread's exception."""
-        with suppress(queue.Empty):
+        try:
             arrived = self._arriving.get(timeout=REORDER_WINDOW_S / 3)
-            if isinstance(arrived, Exception):
-                raise arrived
-            if arrived is None:  # a reader has ended
-                self.running -= 1
-            return arrived
-        return None
+        except queue.Empty:
+            return None
+        if isinstance(arrived, Exception):
+            raise arrived
+        if arrived is None:  # a reader has ended
+            self.running -= 1
+        return arrived
 
     def _enqueue_all(self, source: Iterator[ReaderMessage]) -> None:
         """Put a source's messages into the queue, then any exception that it raises, and finally None."""
@@ -175,8 +176,9 @@ class _FollowedLog:
 
             if self._stop_event.wait(RECONNECT_S):
                 return
+            # Give up if the task is gone, or if it was told to stop and its log cannot be read.
             if not self._is_still_known() or (self._failures > FAILURES_MAX and task.desired != "run"):
-                if last_read is None:
+                if last_read is None:  # the last read has failed
                     yield make_missing_output_notice(task, "the rest of its log is missing: the task is gone")
                 return
 
@@ -202,7 +204,7 @@ class _FollowedLog:
             # A missing log is normal before the task's first line, and an error afterwards.
             if not has_no_log_yet(error) or cursor.at is not None:
                 raise
-        cursor.tail = None
+        cursor.tail = None  # `--tail` limits only the first read
 
     def _handle_error(self, error: SwarmletError) -> Iterator[LogLineView]:
         """Count a failed read, and yield a notice at the second failure in a row. Raise an error that is permanent."""
@@ -225,7 +227,7 @@ class _FollowedLog:
                 self._task = client.call(GET_TASK, self._task.id)
             except SwarmletError as error:
                 if _http_status(error) == HTTPStatus.NOT_FOUND:
-                    continue
+                    continue  # let the linearizable read confirm it, unless this was that read
             return True  # the task was found, or another error leaves open whether it exists
         return False
 

@@ -81,12 +81,11 @@ def _fill_cache(tree: Path, previous_cache: dict[str, str]) -> None:
 
 
 def walk_tree(
-    root: Path, *, is_live: bool, is_included: Callable[[bytes], bool] = bool
+    root: Path, *, is_live: bool, is_included: Callable[[bytes], bool] = lambda _path: True
 ) -> Iterator[tuple[bytes, os.stat_result]]:
     """Yield the path and status of every included entry, in an order that depends only on the names.
 
-    With `is_live`, programs may be changing the tree, so an entry that cannot be read is skipped instead of raising. By
-    default, `is_included` accepts every path.
+    With `is_live`, programs may be changing the tree, so an entry that cannot be read is skipped instead of raising.
     """
     pending = [os.fsencode(root)]
     while pending:

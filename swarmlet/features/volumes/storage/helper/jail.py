@@ -129,7 +129,7 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
             _bind_read_only(Path(host_path))
 
     # Drop all privileges. Root becomes the sandbox's user, and any other user stays the same.
-    user = os.geteuid() or SANDBOX_UID
+    user = SANDBOX_UID if os.geteuid() == 0 else os.geteuid()
     _write_files({"etc/passwd": f"sandbox:x:{user}:{user}::{DATA}:/bin/sh\n"})  # ssh needs an account
     _change_root(capabilities=())
     resource.setrlimit(resource.RLIMIT_DATA, (SANDBOX_MEMORY_BYTES, SANDBOX_MEMORY_BYTES))

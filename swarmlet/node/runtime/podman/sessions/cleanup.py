@@ -127,7 +127,7 @@ class SessionCleaner:
             try:
                 if (session := await self._engine.inspect_exec(record.exec_id)) is not None and session.pid:
                     known_pids.append(session.pid)
-            finally:
+            finally:  # kill the tagged processes even if the engine has not responded
                 await asyncio.to_thread(_kill_session_processes, record.tag, record.container, known_pids)
         self._execs.schedule_cleanup(record.exec_id)
 
@@ -135,7 +135,7 @@ class SessionCleaner:
         """Remove a debug container. It shares the task's PID namespace, so its processes are killed explicitly."""
         with suppress(NoSuchContainer):
             container = (await self._engine.inspect_container(record.container)).id
-            # Every process in the container belongs to the session. The callee selects them from all pids.
+            # Every process in the container belongs to the session. `_kill_session_processes` ignores the other pids.
             all_pids = (process.pid for process in iter_processes())
             await asyncio.to_thread(_kill_session_processes, record.tag, container, all_pids)
             await self._engine.remove_container(container)
