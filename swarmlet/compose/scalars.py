@@ -182,8 +182,9 @@ def file_mode(node: Node) -> int:
     # Five digits already exceed the largest mode, so a longer number need not be converted whole.
     if is_decimal and int(raw[:5]) <= _FILE_MODE_MAX:
         octal = f"{int(raw[:5]):04o}"
-        # For 440, suggest 0440: the author probably meant octal. 288 cannot be octal, so suggest its value, 0440 too.
-        suggestion = octal.lstrip("0") if set(raw) & set("89") else raw
+        # Octal digits only lack the zero (440 becomes 0440). A number with an 8 or 9 is converted (288 becomes 0440).
+        has_only_octal_digits = set(raw).isdisjoint("89")
+        suggestion = raw if has_only_octal_digits else octal.lstrip("0")
         raise compose_error_at(node, f"{raw} is decimal for {octal}, write 0{suggestion}")
     digits = raw.removeprefix("0o")
     if not re.fullmatch("[0-7]{1,5}", digits) or int(digits, 8) > _FILE_MODE_MAX:

@@ -435,12 +435,17 @@ def config_or_secret_reader(
                 message = "is not a valid name, write letters, digits and _ . - (a letter or digit first)"
                 raise compose_error_at(entry, message)
             stack_scoped_name = context.stack + OWNER_SEPARATOR + entry.key
-            # The parser cannot read content that the client sends encrypted, so zero bytes of the same size stand in
-            # for it. An unused declaration gets empty content, so that its file or variable need not exist.
             encrypted_size = context.inputs.encrypted_sizes.get(secret_id(fields_class.kind, stack_scoped_name))
-            placeholder = None if encrypted_size is None else _encode_base64("\0" * encrypted_size)
             is_used = (f"{fields_class.kind}s", entry.key) in context.used_contents
-            fields = fields_class(entry.value, replace(context, placeholder_content=placeholder if is_used else ""))
+            placeholder: str | None
+            if not is_used:
+                placeholder = ""  # so that the file or variable of an unused declaration need not exist
+            elif encrypted_size is not None:
+                # The parser cannot read content that the client sends encrypted, so zero bytes stand in for it.
+                placeholder = _encode_base64("\0" * encrypted_size)
+            else:
+                placeholder = None  # the real content is read
+            fields = fields_class(entry.value, replace(context, placeholder_content=placeholder))
             declared = fields.to_declared_file(entry.key, stack_scoped_name)
 
             # Record where the client finds the content. Builds need that even for a secret that no service mounts.
@@ -451,7 +456,7 @@ def config_or_secret_reader(
                 )
                 context.content_sources[secret_id(fields_class.kind, stack_scoped_name)] = source
                 if fields_class is SecretFields:
-                    context.secret_sources[entry.key] = source
+                    context.secret_sources[entry.key] = source  # builds name a secret by its key in the file
             if not is_used and fields.external is None:
                 # No deployed service uses this content, so the client does not send it.
                 context.encryptable_contents.pop(secret_id(fields_class.kind, stack_scoped_name), None)

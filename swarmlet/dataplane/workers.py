@@ -133,8 +133,9 @@ class WorkerPool:
         """Pass a client's socket to the next worker in turn. Return False if the main process must serve it."""
         # The index after the last worker stands for the main process.
         self._next_index = (self._next_index + 1) % (len(self._ready) + 1)
-        # It also keeps all clients of a service with a connection limit, since one process must count them.
-        if self._next_index == len(self._ready) or self._plane.proxy.has_connection_limit(published):
+        is_main_process_turn = self._next_index == len(self._ready)
+        # The main process serves all clients of a service with a connection limit, since one process must count them.
+        if is_main_process_turn or self._plane.proxy.has_connection_limit(published):
             return False
         try:
             socket.send_fds(self._ready[self._next_index].clients, [msgpack.packb(published)], [client.fileno()])
@@ -175,6 +176,7 @@ class WorkerPool:
                 if worker in self._ready:
                     self._ready.remove(worker)
                 writer.close()
+                # The worker may still be draining. Keep polling it and earlier ones, so that they leave no zombies.
                 self._disconnected = [child for child in (*self._disconnected, process) if child.poll() is None]
         log.warning("data_plane_worker_exited", pid=process.pid, hint="starting a replacement")
 
@@ -214,8 +216,9 @@ class WorkerPool:
 
 async def run_worker(directory: Path, start: StartupState) -> None:
     """Run a worker process until it has drained."""
-    assert start.helps is not None
-    control, clients = (socket.socket(fileno=number) for number in start.helps)
+    inherited_descriptors = start.helps  # of the two sockets that lead to the main process
+    assert inherited_descriptors is not None
+    control, clients = (socket.socket(fileno=number) for number in inherited_descriptors)
     clients.setblocking(False)
     reader, main_process = await asyncio.open_unix_connection(sock=control)
     forward_logs(lambda *event: write_message(main_process, ControlKind.LOG, *event))
@@ -244,6 +247,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
     while True:
         now = time.monotonic()
         has_main_process = not receiver.done()
+        # `can_be_found` is false because a restarted main process does not reconnect to old workers.
         stage = lifecycle.tick(now, has_agent=has_main_process, can_be_found=False, connections=plane.connections)
         if stage is LifecycleStage.OVER:
             break

@@ -126,6 +126,7 @@ class BundleIndex(FrozenModel):
 
     Later deploys of a path reuse it, so that unchanged chunks encrypt the same and are not sent again.
     """
+    # The chunks of the `Listing`, which names the bundle's entries, and those of the files' contents.
     listing: tuple[Chunk, ...] = Field(max_length=2)
     contents: tuple[Chunk, ...] = Field(default=(), max_length=500)
     repository: str = ""

@@ -320,7 +320,8 @@ class NodeReconciler:
             self._runners[task_id].assign(None, self._restriction_of(task_id))
         self._block_on_host_ports()
 
-        # A volume may have become available. Notify the tasks that wait for a volume or may be checking one now.
+        # A volume may have become available. Notify the tasks whose volume check has failed, and those whose running
+        # operation may include such a check.
         for runner in list(self._runners.values()):
             state = runner.task_state
             is_busy_with_volumes = state.pending_operation is not None and runner.task and runner.task.volumes
@@ -400,7 +401,8 @@ class NodeReconciler:
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable_tasks:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
-                self._start_runner(task_id, has_no_container=False).assign(None, self._restriction_of(task_id))
+                runner = self._start_runner(task_id, has_no_container=False)
+                runner.assign(None, self._restriction_of(task_id))  # a runner without a task removes its container
 
         if not self._table.is_listed:
             self._table.mark_listed()
@@ -454,7 +456,8 @@ class NodeReconciler:
         else:
             has_changed = previous is None or _status_key(previous) != _status_key(status)
             changed_at = self._wall_clock() if previous is None or has_changed else previous.changed_at
-            # `pull_s` is the total time that the task has spent pulling its image.
+            # `pull_s` is the total time that the task has spent pulling its image. `changed_at` moves only when the
+            # status changes, so an unchanged status adds nothing.
             pull_s = previous.pull_s if previous else 0
             if previous is not None and previous.phase is Phase.PULLING:
                 pull_s += max(0, int(changed_at - previous.changed_at))

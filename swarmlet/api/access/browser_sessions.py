@@ -163,6 +163,7 @@ class BrowserSessions:
             # The dict is in the order of the logins, so the first match is the oldest.
             oldest_key = next(key for key, record in records.items() if record.owner == busiest_owner)
             del records[oldest_key]
+        # A slow disk delays the request only until the timeout. The file is then written in the background.
         await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
 
     async def remove(self, secret: str) -> str | None:

@@ -64,6 +64,7 @@ class SecretEnvelope:
 
     def has_same_plaintext(self, other: "SecretEnvelope") -> bool:
         """Return whether two envelopes contain the same plaintext, by comparing fingerprints."""
+        # `value_key` is the AES key, followed by the fingerprint.
         return hmac.compare_digest(self.value_key[KEY_BYTES:], other.value_key[KEY_BYTES:])
 
     def wrap_key_for(self, public: str, secret: str) -> str:

@@ -89,13 +89,14 @@ class StateMachine:
         for entry in entries:
             if entry.kind is EntryKind.NORMAL and entry.index > self.applied_index:
                 transaction = self._get_transaction(entry)
+                # `_get_transaction` leaves nothing in the cache, and `apply` will need the transaction again.
                 self.cache_transaction(entry.index, entry.term, transaction)
                 if any(operation.key.startswith(CLUSTER_KEY_PREFIXES) for operation in transaction.operations):
                     return True
         return False
 
     def _get_transaction(self, entry: Entry) -> Transaction:
-        """Return an entry's transaction from the cache, or decode it."""
+        """Take an entry's transaction out of the cache, or decode it."""
         # A new leader may have replaced the cached entry. Only index and term together identify it (Raft §5.3).
         cached_term, cached = self._decoded_transactions.pop(entry.index, (0, None))
         if cached is not None and cached_term == entry.term:

@@ -142,7 +142,7 @@ def _read_verified(file: BinaryIO, take_state: Take, take_images: Take) -> Backu
 
     size_bytes = 0
     kind, content = _read_frame(file, digest)
-    while kind in (PIECE, IMAGES):
+    while kind in (PIECE, IMAGES):  # a chunk of the cluster state, or of the image files
         size_bytes += len(content)
         if kind == PIECE:
             take_state(content)

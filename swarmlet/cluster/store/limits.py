@@ -181,7 +181,10 @@ def _adds_user_data(store: Store, transaction: Transaction) -> bool:
             continue  # a deletion
         kind = kind_of(key)
         is_new = store.size_bytes_of(key) == 0
-        if kind is None or kind.prefix == STACKS or (kind.is_user_data and is_new):
+        if kind is None:
+            return True  # a user's own key
+        is_deploy = kind.prefix == STACKS
+        if is_deploy or (kind.is_user_data and is_new):
             return True
     return False
 

@@ -267,7 +267,8 @@ class HttpExchange:
     @property
     def client_connection(self) -> Downstream | None:
         """The connection or stream of the client, or None if a proxy may share it among several clients."""
-        return self._downstream if self.client is self._peer else None
+        is_directly_connected = self.client is self._peer
+        return self._downstream if is_directly_connected else None
 
     @property
     def wants_http2(self) -> bool:
@@ -377,7 +378,7 @@ class HttpExchange:
             self._avoid_silent_task(time.monotonic(), ABANDONED_AFTER_S)
         upstream, self._upstream = self._upstream, None
         connecting = self._connecting
-        # Both values are still 0 if no response has started.
+        # If no response has started, `status` and `took_s` are still 0, so fill them in for the metrics and the log.
         self.status = self.status or CLIENT_CLOSED_STATUS
         self.took_s = self.took_s or time.monotonic() - self.started_at
         self._finish()
@@ -408,7 +409,7 @@ class HttpExchange:
 
         # A safe request is retried once on another task if its task has stopped responding to all requests.
         upstream = self._upstream
-        is_task_unresponsive = self._avoid_silent_task(now, wait_s=0.0)
+        is_task_unresponsive = self._avoid_silent_task(now, wait_s=0.0)  # this also penalizes such a task
         is_first_attempt = not self._tried_endpoints
         is_repeatable = self.request.method in SAFE_METHODS and not self._has_sent_body and is_first_attempt
         if (
@@ -502,16 +503,18 @@ class HttpExchange:
         assert self.rule is not None and self._upstream is not None
         self._tried_endpoints += (self._upstream.load,)
         # Canary analysis counts the failure against this task now, because a retry on another task would hide it.
-        if self.status != SWITCHING_PROTOCOLS and unprocessed is None:
+        may_have_been_processed = unprocessed is None
+        if self.status != SWITCHING_PROTOCOLS and may_have_been_processed:
             self._context.canaries.count(self.task, status=502, took_s=0.0)
             self.task = None  # so that the request is not counted against it again
         self._upstream = None
 
         # A retry is possible only if no response has started and sending the request again is harmless.
         has_response = self.status != 0
-        is_repeatable = True
-        if unprocessed is None:  # the task may have acted on the request
+        if may_have_been_processed:
             is_repeatable = self.request.method in IDEMPOTENT_METHODS and not self._has_sent_body
+        else:
+            is_repeatable = True
         if self.status == SWITCHING_PROTOCOLS:
             self._finish()
             _close_or_reset(self._downstream, is_clean=error is None)
@@ -551,6 +554,7 @@ class HttpExchange:
         for authorize in self._dispatcher.authorizers:
             if not self.is_finished:
                 for field in await authorize(self, forwarded):
+                    # An auth service's cookies go to the client, and its other headers to the task.
                     if field[0].lower() == b"set-cookie":
                         self._auth_cookies.append(field)
                     else:
@@ -596,7 +600,8 @@ class HttpExchange:
 
     def _end_upstream_request(self, upstream: Upstream) -> None:
         """End the request to the task, and start the response timeout unless the response has begun."""
-        if self.rule is not None and self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS:
+        awaits_response = self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS
+        if self.rule is not None and awaits_response:
             self._sent_at = time.monotonic()
             self._response_deadline = self._sent_at + (self.rule.rule.response_timeout_s or NEVER)  # 0 disables it
         trailers = self.rule.edit_trailers(self._trailers) if self._trailers and self.rule is not None else []

@@ -40,6 +40,7 @@ def render_ipv6_rules(subnet: str, tasks: Mapping[str, ServiceEntry], *, is_open
     reject_between_tasks = f"ip6 saddr {task_subnet} ip6 daddr {TASK_IPV6_RANGE} reject"
     accept_replies = f"ip6 daddr {task_subnet} ct direction reply accept"
     drop_other_inbound = f"ip6 daddr {task_subnet} drop"
+    # Lower priorities run first. Connection tracking is at -200 in prerouting, so `arriving` precedes it.
     return f"""
   {nft_named_set("isolated", "ipv6_addr", isolated)}
   chain arriving {{
@@ -80,6 +81,7 @@ def render_path_rules(subnet: str) -> str:
     clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"
     # Matches a packet that was not redirected, is not for this host, and has no route to its destination.
     unroutable = "ct status ! dnat fib daddr type != local fib daddr . mark oif missing"
+    # The last rule resets a task's unroutable connection attempts (SYN without ACK) that exceed 12 a minute.
     return f"""
   chain clamp {{
     type filter hook forward priority -150;

@@ -127,6 +127,7 @@ class NftablesReconciler:
         self.forwarding_problem = ""
         """Set if the host blocks forwarding, so that tasks reach only what the proxy serves."""
         self.ipv6_problem = ""
+        """Set if the host blocks forwarding over IPv6."""
 
     def reconcile(self, desired: DesiredRules) -> bool:
         """Reconcile the kernel's rules, and return whether another program had changed them."""
@@ -141,15 +142,17 @@ class NftablesReconciler:
             self._are_bridges_filtered = are_bridges_filtered()
             self._bridge_mac = read_mac_address(desired.subnet) if desired.subnet else ""
 
-        # The kernel changes its generation ID with every rule change. Listing all tables is skipped while neither the
-        # inputs nor that ID have changed. An empty ID means "unknown", and never counts as verified.
+        # Checking all tables is skipped while neither the inputs nor the kernel's rules have changed. The kernel's
+        # generation ID shows the latter, since it changes with every rule. `_generation` is the ID at the last
+        # successful check, or empty to force a check.
         current_generation = b""
         have_inputs_changed = (desired, self._bridge_mac, self._are_bridges_filtered, self._has_ipv6) != previous_inputs
         if have_inputs_changed:
             self._generation = b""
         else:
             with suppress(OSError):
-                current_generation = read_ruleset_generation()  # waits for the kernel to clean up earlier writes
+                # This can be slow, because it waits until the kernel has cleaned up after earlier writes.
+                current_generation = read_ruleset_generation()
         was_changed = False
         is_verified = self._generation != b"" and self._generation == current_generation
         if not is_verified:
@@ -240,9 +243,9 @@ class NftablesReconciler:
         subnet = desired.subnet
         tasks = desired.tasks
         port = self._port if desired.is_listening else 0
-        # Until this process has learned the subnet, keep the rules of a predecessor that knew it. Only such a process
-        # creates the table `_foreign`.
-        is_subnet_unknown = not subnet and not desired.knows_all
+        # Until this process has learned the subnet, keep the rules of a predecessor that knew it. The table `_foreign`
+        # shows that there was such a predecessor, because it is written only for a known subnet.
+        is_subnet_unknown = not subnet and not desired.knows_all  # with `knows_all`, the node really has no subnet
         if is_subnet_unknown and self.table("ip", "_foreign").exists():
             return
 
@@ -264,7 +267,8 @@ class NftablesReconciler:
 
         # Existing isolation rules are replaced only once all local tasks are known. If there are no rules, as after a
         # boot, partial isolation is better than none.
-        self._writes_isolation = self._writes_isolation or desired.knows_all or not self.table("ip", "_tasks").exists()
+        if not self._writes_isolation:  # once set, it stays set
+            self._writes_isolation = desired.knows_all or not self.table("ip", "_tasks").exists()
         if self._writes_isolation:
             yield from self._isolation_tables(desired, tasks)
         if self._writes_isolation and desired.egress is not None:
@@ -280,6 +284,7 @@ class NftablesReconciler:
         if desired.egress is not None:
             egress = ""
             if self._has_ipv6:
+                # The ports are 0, because these rules redirect only IPv4 to the data plane.
                 egress = render_egress_rules(desired.egress, subnet, desired.tasks, port=0, udp_port=0, ip="ip6")
             yield IPV6_PROBLEM, "ip6", "_egress", egress, NO_PARTS
         is_open = self._has_ipv6 and self.table("ip6", "_egress").exists()

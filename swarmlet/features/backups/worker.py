@@ -142,7 +142,7 @@ class BackupWorker:
         """Return the backup runs in progress that are assigned to this node, by run id."""
         own_runs = {}
         for id_, parts in find_runs(self._state).items():
-            _, run = parts[0]
+            _, run = parts[0]  # a run has one part for each volume, all on the same node
             if run.node == self._network.node_id:
                 own_runs[id_] = parts
         return own_runs
@@ -150,9 +150,10 @@ class BackupWorker:
     async def _request_grant(self, volume: str) -> Grant:
         """Ask the leader for a volume's repository credentials, with retries. The last attempt's error is raised."""
         for _ in range(GRANT_ATTEMPTS):
-            with suppress(SwarmletError):
+            try:
                 return await self._consensus.leader_calls.call(GRANT_RPC, GrantRequest(volume))
-            await asyncio.sleep(RETRY_PAUSE_S)
+            except SwarmletError:
+                await asyncio.sleep(RETRY_PAUSE_S)
         return await self._consensus.leader_calls.call(GRANT_RPC, GrantRequest(volume))
 
     @asynccontextmanager

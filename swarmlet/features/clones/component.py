@@ -78,7 +78,7 @@ class _ParentFollower:
         term = self._term
         if _compute_version(term.state) == self._handled_version and term.now() < self._result.wake_at:
             return self._result
-        # The passwords of parent and clone are compared in plaintext. Without the keys, equal ones would differ.
+        # The vault's keys are needed to compare the passwords of parent and clone: their ciphertexts would differ.
         if not agent.vault.is_ready(term.state):
             raise NoDataKey
         key = await ensure_state_key(agent.consensus, agent.vault)

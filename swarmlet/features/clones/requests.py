@@ -76,6 +76,7 @@ def plan_clone(
     for volume in parent_volumes:
         if volume.name in snapshots or volume.name in backups:
             continue
+        # A single file, such as `nginx.conf`, is shared with the parent, unless it is a database such as `app.sqlite`.
         if FILE_NAME_PATTERN.search(volume.path) and not DATABASE_FILE_PATTERN.search(volume.path):
             warnings.append(f"the clone reads the file {volume.path} of {parent}, and cannot write to it")
         elif volume.volume_class not in MANAGED_CLASSES or request.from_backup:
@@ -153,7 +154,9 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     # A task left from an earlier stack of this name would be in the clone's network, and could read unsanitized data.
     if request.sanitizer and any(stack_of(task.value.service) == name for task in state.tasks.values()):
         raise refuse(name, "a stack of that name still has tasks: wait until they have stopped, or choose another name")
-    if is_test_copy(name) or (is_rehearsal(name) and find_governing_stack(name) != parent):
+    # A rehearsal is named `rehearsal--PARENT-TOKEN`, and gets the permissions and policy of the parent in its name.
+    is_rehearsal_of_other_stack = is_rehearsal(name) and find_governing_stack(name) != parent
+    if is_test_copy(name) or is_rehearsal_of_other_stack:
         raise refuse(name, "that name is reserved: choose another", RefusalKind.INVALID)
     if is_rehearsal(name) and (request.allowances or request.has_routes):
         raise refuse(name, "a rehearsal is always isolated, and has no routes", RefusalKind.INVALID)
@@ -187,10 +190,12 @@ def _select_held(clone: StackName, specs: Mapping[str, ServiceSpec], sanitizer: 
         # `ingress_ports` covers a forward-auth service. It has no route, but clients see the refusals that it sends.
         return bool(spec.template.ports or spec.unlisted_networks or spec.served_routes or spec.template.ingress_ports)
 
+    # Collect the services that must run for the sanitizer: its dependencies, the databases, and what those depend on.
     needed = set[str]()
     pending = [*specs[sanitizer[0]].depends_on, *(name for name, spec in specs.items() if looks_like_database(spec))]
     while pending:
-        if (name := pending.pop()) in specs.keys() - needed:
+        name = pending.pop()
+        if name in specs and name not in needed:
             needed.add(name)
             pending += specs[name].depends_on
     if reachable := sorted(name for name in needed if is_reachable(specs[name])):

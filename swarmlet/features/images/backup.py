@@ -72,6 +72,7 @@ class FileStreamParser:
             if not self._digest:
                 line, newline, chunk = chunk.partition(b"\n")
                 self._header_line += line
+                # An overlong line is parsed without waiting for its end, so that it cannot fill the memory.
                 if newline or len(self._header_line) > LINE_BYTES_MAX:
                     self._start_file()
             if self._digest:

@@ -101,8 +101,8 @@ class LogsComponent(AgentComponent):
         await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
 
         # A removed node took its lines with it. Report that only if it was removed within the period that the reply
-        # covers, which `trim` returns.
-        period_start, _ = findings.trim(query)
+        # covers. That period is shorter than the requested one if `trim` had to drop matches.
+        period_start, _period_end = findings.trim(query)
         since = max(period_start, cluster.clocks.now() - RETENTION_S)
         removed = []
         for identity in cluster.state.identities.values():

@@ -101,14 +101,13 @@ class LogShipper:
             return True
 
         if rejection:
-            # The rejected lines are skipped, and the sink gets a gap for each task instead. The gaps have the current
-            # time, since a sink may reject old lines. If the sink rejects the gaps too, it is misconfigured, so the
-            # position does not advance.
+            # Skip the rejected lines, and instead send a notice for each task that lines are missing (a gap). The gaps
+            # have the current time, since a sink may reject old lines.
             reason = f"lines from {format_time(min(block.first_at for block in blocks))} on may be missing: {rejection}"
             sources = dict.fromkeys(block.source for block in blocks[:sent_count])
             gap_blocks = [Block(source, 0.0, time.time(), reason) for source in sources]
             _, gap_rejection = await self._send(gap_blocks)
-            if gap_rejection:
+            if gap_rejection:  # the sink is misconfigured, so do not advance
                 raise RequestFailed(self.url, rejection)
 
         self._record_outcome(rejection)
@@ -125,7 +124,7 @@ class LogShipper:
         url = self.url
         count, body = await asyncio.to_thread(encode_request, blocks, self._node)
         headers = {**secret_headers, "Content-Type": "application/json", "Content-Encoding": "gzip"}
-        # Secret headers may travel without TLS only to this host.
+        # Secret headers may travel without TLS only over the loopback interface.
         allows_plain_http = not secret_headers or URL(url).host in ("127.0.0.1", "::1")
         outbound = self._outbound.trust_configured_url(url)
         status, reply = await fetch(outbound, url, "", body, headers, or_plain=allows_plain_http, timeout_s=TIMEOUT_S)

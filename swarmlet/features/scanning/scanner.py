@@ -182,6 +182,7 @@ class Scanner:
         elif step.scan is not None:
             reason = f"the scan failed ({reason}): try again with 'swarmlet image scan IMAGE'"
             failure = count_failure(step.scan.failure, reason, now)
+            # `requested_by` lists the stacks that wait for this scan. They need not wait any longer.
             failed_scan = step.scan.model_copy(update={"failure": failure, "requested_by": ()})
             await self._commit(lambda _: Transaction((), (put(failed_scan.key, failed_scan),)))
         # A database step has failed. If another candidate has been imported meanwhile, the failure is obsolete.
@@ -355,7 +356,7 @@ class Scanner:
                         await asyncio.to_thread(file.write, chunk)
 
     async def _update_scanner_state(self, **fields: FieldOf[ScannerState]) -> None:
-        await self._commit(lambda state: build_scanner_update(state, "", **fields))
+        await self._commit(lambda state: build_scanner_update(state, reason="", **fields))
 
     async def _commit(self, build: Callable[[ClusterState], Transaction]) -> None:
         """Build and submit a transaction, building it again from the latest state after each conflict."""
@@ -378,7 +379,8 @@ def _build_result(
     # The first scan's record is gone. Its findings are the previous findings, minus those that were marked as new.
     original_names = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
     new_names = []
-    if previous.database:  # in an image's first scan, no finding counts as new
+    was_scanned_before = bool(previous.database)  # the digest of the database that the previous scan used
+    if was_scanned_before:  # in an image's first scan, no finding counts as new
         new_names = [name for name in list_vulnerabilities(groups) if name not in original_names]
     return ImageScan(
         repository=previous.repository,

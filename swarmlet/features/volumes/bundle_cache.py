@@ -102,7 +102,8 @@ class BundleCache:
                 value_and_boot = tuple(path.name.split("-")[:-1])
                 if value_and_boot not in needed_bundles:
                     # Rename first, so that a partly removed directory cannot be taken for a complete bundle.
-                    # The new name ends with a size of 0, so that a later call lists it if this removal is interrupted.
+                    # `_list_directories` sees only names that end with a size. With the suffix `-0`, a later call still
+                    # finds this directory if its removal is interrupted.
                     trash = await asyncio.to_thread(path.rename, self._folder / f"{secrets.token_hex(8)}-0")
                     await asyncio.to_thread(remove_tree, trash)
 
@@ -157,6 +158,7 @@ def _create_mount_points(source: Path, bundle: FileMount, template: TaskTemplate
     """
     is_directory_by_target = {}
     for mount in template.mounts:
+        # A mount does not say whether it is a file, so guess that from a name such as `nginx.conf`.
         is_directory_by_target[mount.target] = not FILE_NAME_PATTERN.search(mount.target)
     for file in template.files:
         is_directory_by_target[file.target] = file.is_directory
@@ -165,8 +167,10 @@ def _create_mount_points(source: Path, bundle: FileMount, template: TaskTemplate
     for target, is_directory in is_directory_by_target.items():
         remaining_names = relpath(target, bundle.target).split("/")
         is_inside_bundle = bundle.is_directory and remaining_names[0] not in (".", "..")
+        if not is_inside_bundle:
+            continue
         path = source
-        while is_inside_bundle and remaining_names:
+        while remaining_names:
             path /= remaining_names.pop(0)
             if strict_paths.is_symlink(path) or strict_paths.is_file(path):  # a link must not be followed on the host
                 break

@@ -41,7 +41,8 @@ class FloatingIpsComponent(AgentComponent):
     def loops(self) -> list[Loop]:
         loops: list[Loop] = [vip.run for vip in self._vips]
         if self._config.ingress.vip:
-            # Open connections shorten an election, which must end before a floating IP's lease does.
+            # Only a leader renews a floating IP's short lease, so a new leader must be elected quickly. That is faster
+            # if the voters are already connected to each other.
             loops.append(partial(keep_voters_connected, self._cluster.consensus, self._cluster.network))
         return loops
 

@@ -84,8 +84,11 @@ class NodeRoutes:
         previous_local_route = self.local_tasks_route
         self._update_local_tasks(state, observed, statuses, is_serving)
         # An unchanged table is the same object, so identity avoids most comparisons of content.
-        has_changes = self.table is not previous_table
-        if not has_changes and self.local_tasks_route is not previous_local_route:
+        if self.table is not previous_table:
+            has_changes = True
+        elif self.local_tasks_route is previous_local_route:
+            has_changes = False
+        else:
             has_changes = self.local_tasks_route != previous_local_route
         return RoutesUpdate(has_changes, completes_full_pass=bool(batch) and not self._full_pass_queue)
 
@@ -103,4 +106,5 @@ class NodeRoutes:
         if has_service_discovery:
             service_by_ip, is_complete = map_local_task_ips(state, statuses, node)
             subnet = get_node_subnet(state, node, self._config.containers)
-            self.local_task_ips = service_by_ip, is_complete and is_serving, subnet
+            knows_all_tasks = is_complete and is_serving
+            self.local_task_ips = service_by_ip, knows_all_tasks, subnet

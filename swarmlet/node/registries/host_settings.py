@@ -61,7 +61,7 @@ class HostSettings:
         # Some mirrors are configured to serve only pulls by digest, so a pull by tag must skip them.
         if not image.digest:
             mirrors = [mirror for mirror in mirrors if mirror.get("pull-from-mirror") != "digest-only"]
-            if registry_table.get("mirror-by-digest-only"):
+            if registry_table.get("mirror-by-digest-only"):  # the same setting, for all mirrors of the registry
                 mirrors = []
 
         locations = []

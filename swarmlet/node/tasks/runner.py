@@ -79,7 +79,7 @@ class TaskHooks(Struct, frozen=True):
     is_proven: Callable[[Task], bool]
     """Returns whether a new task may skip being watched for crashes, as when a proven revision wakes from zero."""
     observation_s: Callable[[Task], float]
-    """Returns the length of a task's observation window."""
+    """Returns for how long a newly ready task is watched for crashes before it counts as available."""
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
     """Returns a task's template with its encrypted fields decrypted."""
     provide_probe: Callable[[Task, Probe], Awaitable[Probe]]
@@ -178,6 +178,7 @@ class TaskRunner:
         if task is None:
             self.handle_event(events.TaskAssigned(None, restriction=self._restriction))
         else:
+            # A ready task is watched for crashes for `observation_s`, which a proven task may skip.
             is_proven = context.hooks.is_proven(task)
             observation_s = context.hooks.observation_s(task)
             self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction))
@@ -323,7 +324,7 @@ class TaskRunner:
                 request.run, ProbeVerdict.INCONCLUSIVE, f"{type(error).__name__}: {error}", request.readiness
             )
 
-        # Drop the result if a newer probe of the same kind has replaced this one.
+        # Drop the result if a newer probe of the same kind (readiness or not) has replaced this one.
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
             self.handle_event(result)
@@ -368,9 +369,10 @@ class TaskRunner:
                 self._local_image_name = local_image.name
                 return events.ImageReady(local_image.digest)
             case events.CreateContainer():
-                if (problem := self._context.unreadable(operation.task.id)) != "":
+                # A newer agent may have written a part of the task that this version cannot read.
+                if (unreadable_part := self._context.unreadable(operation.task.id)) != "":
                     raise ContainerFailed(
-                        f"it uses a feature that this version doesn't support: upgrade swarmlet ({problem})"
+                        f"it uses a feature that this version doesn't support: upgrade swarmlet ({unreadable_part})"
                     )
                 return await self._create(operation.task)
             case events.StartContainer():
@@ -404,7 +406,7 @@ class TaskRunner:
         # The task's identity is passed as environment variables, and fills placeholders in its environment and host
         # name.
         task_variables = build_task_variables(task.id, task.service, task.slot, context.node_id, context.node_name)
-        if task.run:
+        if task.run:  # the id of the job run that the task belongs to, if any
             task_variables |= {"SWARMLET_RUN": task.run}
         environment = {name: expand_placeholders(value, task_variables) for name, value in template.environment.items()}
         hostname = expand_placeholders(template.options.hostname, task_variables)
@@ -422,8 +424,10 @@ class TaskRunner:
             files_dir=await context.hooks.provide_files(task),
         )
         # Only a replica that stores data gets a stable host name. A task without data may run at the same time as its
-        # replacement, so the two must not share a name. Tasks of a job run (`task.run`) get none either.
-        if (template.writes_data or image_details.volumes) and not task.run:
+        # replacement, so the two must not share a name.
+        stores_data = template.writes_data or bool(image_details.volumes)
+        is_service_replica = not task.run  # and not the task of a job run
+        if stores_data and is_service_replica:
             _stack, _, service_name = task.service.partition(".")
             name = replica_host_name(service_name, task.slot, context.node_name)
             spec = replace(spec, replica_host_name=name)

@@ -127,6 +127,6 @@ class MetricMeter:
 
 def _growth(before: Mapping[Labels, float], series: Mapping[Labels, float]) -> float:
     """Return the total increase of a counter's series between two scrapes. A new series contributes nothing."""
-    pairs = ((value, before.get(labels, value)) for labels, value in series.items())
+    current_and_previous = ((value, before.get(labels, value)) for labels, value in series.items())
     # A counter that has fallen was reset, so all of its value is growth.
-    return sum(value - last if value >= last else value for value, last in pairs)
+    return sum(current - previous if current >= previous else current for current, previous in current_and_previous)

@@ -67,9 +67,9 @@ def _complete_mount(
         # The volume's settings come from the stack that owns it, not from this one.
         options = stored.value.options
     is_replicated = options is not None and options.replicas > 1
-    # Such a service has only one task, because `check_volume_mode` refuses several writers without a `volume_mode`.
+    # Without a `volume_mode` there is only one writing task, because `check_volume_mode` refuses several.
     is_single_writer = spec.volume_mode is None and spec.mode is ServiceMode.REPLICATED and spec.pin_to_data
-    # A writer needs a lease if a task on another node could take its data over.
+    # A writer needs a lease if a task on another node could take its data over: from a replica, or on a network share.
     needs_lease = not mount.read_only and (is_replicated or (mount.is_shared and is_single_writer))
     return mount.model_copy(update={"needs_lease": needs_lease}), options
 
@@ -248,7 +248,8 @@ def _find_volume_problems(
     # A volume's settings come from the stack that owns it, so different settings in this stack would have no effect.
     options = spec.volume_options.get(mount.source)
     for volume in existing_volumes:
-        if volume.stack != stack and options not in (None, volume.options):
+        declares_other_settings = options is not None and options != volume.options
+        if volume.stack != stack and declares_other_settings:
             problem = f"the volume {volume.name} has its settings from another stack: remove its 'x-swarmlet'"
             yield "volume-conflict", problem
             break
@@ -261,6 +262,7 @@ def _conflicts_with_tmpfs_volume(state: ClusterState, mount: Mount) -> bool:
     """
     for stored in state.services.values():
         for deployed in stored.value.spec.template.mounts:
+            # Among volumes, only a tmpfs has no class.
             is_in_memory = deployed.kind is MountKind.VOLUME and deployed.volume_class is None
             if is_in_memory and deployed.source == mount.source and deployed.driver_options != mount.driver_options:
                 return True

@@ -113,7 +113,8 @@ class FollowerProgress(Struct):
         self.match_index = max(self.match_index, match_index)
         while self._in_flight and self._in_flight[0].last_index <= self.match_index:
             self._in_flight_bytes -= self._in_flight.popleft().size_bytes
-        # The match point is now known, so pipelining can begin, unless this response is outdated.
+        # The match point is now known, so pipelining (REPLICATE) can begin. The exceptions are an outdated response,
+        # and a follower that still needs the snapshot that it is being sent.
         is_outdated = match_index < self.match_index
         if self.sending is not ReplicationMode.REPLICATE and not is_outdated and not self._needs_snapshot:
             self._enter(ReplicationMode.REPLICATE)
@@ -206,15 +207,16 @@ class LogReplicator:
         progress = self._followers[node]
         log = self._server.log
         self._pending.add(node)
-        # A rejection is current if it concerns an unacknowledged append or, while probing, the latest probe.
-        if progress.sending is ReplicationMode.REPLICATE and response.prev_index > progress.match_index:
+        rejects_unacknowledged_append = response.prev_index > progress.match_index
+        rejects_latest_probe = response.prev_index == progress.next_index - 1
+        if progress.sending is ReplicationMode.REPLICATE and rejects_unacknowledged_append:
             progress.probe_from(progress.match_index + 1)
-        elif progress.sending is ReplicationMode.PROBE and response.prev_index == progress.next_index - 1:
+        elif progress.sending is ReplicationMode.PROBE and rejects_latest_probe:
             # Use the follower's hint to skip the entries that cannot match, instead of going back one by one.
             hint = log.last_index_with_term_at_most(response.hint_index, response.hint_term)
             if hint is None:
                 hint = log.base_index - 1  # the logs can match only in the compacted part, which leads to a snapshot
-            match_bound = min(response.prev_index - 1, hint)
+            match_bound = min(response.prev_index - 1, hint)  # the highest index at which the logs may still match
             if response.prev_index == progress.match_index:
                 # The follower rejects a position that it had acknowledged, so its disk has lost the tail.
                 progress.match_index = max(match_bound, 0)

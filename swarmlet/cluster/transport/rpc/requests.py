@@ -31,9 +31,13 @@ class RequestKind(IntEnum):
     """The kind of an RPC request."""
 
     CALL = 0
+    """A request with one response."""
     ITEMS = 1
+    """A request that is answered with a stream of messages. In a duplex call, the caller keeps sending too."""
     NOTIFY = 2
+    """A stream of one-way messages."""
     RELAY = 3
+    """A request to relay a client's connection."""
 
 
 _KINDS_BY_NUMBER = tuple(RequestKind)

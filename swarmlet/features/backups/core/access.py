@@ -28,7 +28,11 @@ def derive_password(main_password: str, path: str) -> str:
 
 def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:
     """Return the volume's backup run if it is assigned to `node` and no longer waits for its volume snapshot."""
-    return record.run if record.run and record.run.node == node and not record.run.operation else None
+    run = record.run
+    if run is None or run.node != node:
+        return None
+    is_taking_snapshot = bool(run.operation)
+    return None if is_taking_snapshot else run
 
 
 def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tuple[VolumeBackups, Backup] | None:
@@ -60,7 +64,7 @@ def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *,
         if volume_path(record) != path:
             continue
         run = find_assigned_run(record, node)
-        restores = () if writes else find_restores(state, record)
+        restores = () if writes else find_restores(state, record)  # a restore permits only reading
         if run and run.repository == repository:
             return True
         for operation, backup in restores:

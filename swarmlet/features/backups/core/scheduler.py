@@ -196,9 +196,11 @@ class _SchedulingPass:
 
         # The next scheduled time follows the last scheduled attempt, restore or creation, whichever is latest.
         times = (record.scheduled_at, record.created_at, record.restored_at, volume.created_at)
+        # A time far in the future comes from a wrong clock, and would postpone all backups.
         plausible_times = [timestamp for timestamp in times if timestamp <= self._now + CLOCK_SKEW_MAX_S]
         scheduled_at = next_scheduled(policy, max(plausible_times, default=0.0))
         retry_at = record.finished_at + RETRY_DELAY_S if record.error and record.retries_left else NEVER
+        # After a failed backup, even a poorly protected volume waits for its retry or its schedule.
         if self._now >= scheduled_at or (not record.error and self._needs_immediate_backup(record, volume, policy)):
             # Record the present, not the scheduled time, so that several missed times cause only one backup.
             return {"scheduled_at": self._now, "retries_left": RETRIES}
@@ -229,11 +231,11 @@ class _SchedulingPass:
         has_group_grown = False
         for member in find_left_out(self._state, newest, group_volumes):
             member_record = self._record_of(member)
-            # If all its backups are of a removed volume of the same name, the user may be about to restore one.
-            may_await_restore = not member_record.newest_of(member.id) and bool(member_record.backups)
-            if not may_await_restore:
-                has_group_grown = True
-                break
+            has_only_backups_of_removed_volume = not member_record.newest_of(member.id) and bool(member_record.backups)
+            if has_only_backups_of_removed_volume:
+                continue  # as above, the user may be about to restore one of them
+            has_group_grown = True
+            break
         return (shares_node_with_backups or has_group_grown) and self._is_stack_settled(group_volumes)
 
     def _is_stack_settled(self, group_volumes: Sequence[Volume]) -> bool:
@@ -286,8 +288,9 @@ class _SchedulingPass:
         repository = self._require_repository(records[0], group_volumes)
 
         # Choose each volume's method. Avoid a dump if dumps of the volume have failed, or if no test would verify it.
-        # The leader requests a backup with `avoids_dump` after an automatic dump has failed.
-        has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
+        replaces_failed_dump = request.avoids_dump  # only the leader makes such a request, never a user
+        has_dump_failed_test = records[0].unusable_dumps_of == volume.id
+        has_dump_failed = replaces_failed_dump or has_dump_failed_test
         avoids_dump = has_dump_failed or choose_test_mode(group_volumes) is RestoreTestMode.NONE
         methods = [choose_method(state, member, group_volumes, avoids_dump=avoids_dump) for member in group_volumes]
         if not has_dump_failed:
@@ -303,8 +306,7 @@ class _SchedulingPass:
             repository_node=self._choose_storage_node(repository.value, records[0], volume),
             method=methods[0],
             is_tested=request.is_tested or self._is_test_due(group_volumes, methods, repository.value.name),
-            # A request with `avoids_dump` comes from the leader after a failed dump, and not from a user.
-            is_requested=records[0].request is not None and not request.avoids_dump,
+            is_requested=records[0].request is not None and not replaces_failed_dump,
         )
 
         # Files are backed up from a snapshot, which the run must wait for. A dump reads from the running database.
@@ -432,14 +434,14 @@ def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | Non
     """Fail a backup run that cannot complete, or let its node begin once the volume snapshot has been taken."""
     state = inputs.state
     now = inputs.now
-    _, run = parts[0]
+    _, run = parts[0]  # a run has a part for each of its volumes, all with the same node and start time
     for stored, part in parts:
         volume = state.volumes.get(stored.value.name)
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
             return build_run_failure(parts, now, "the volume was moved, restored or removed during the backup")
 
-    # An agent that is away may return and repeat the run, so it gets the run's whole timeout. `is_lost` shortens that
-    # time if the host itself is down.
+    # If only the node's agent is away, it may return and repeat the run, so wait for the run's whole timeout. If the
+    # whole host is down, `is_lost` waits only until the node's tasks are replaced.
     if is_lost(inputs, run.node, RUN_TIMEOUT_S):
         return build_run_failure(parts, now, f"its node {node_name(state, run.node)} was lost during the backup")
     if now >= run.started_at + RUN_TIMEOUT_S:
@@ -479,8 +481,8 @@ def _continue_restore(
             return end_restore(operation.value.error)
         source = operation.value.restore_from
         ref = next(ref for ref in operation.value.volumes if ref.name == record.name)
-        backup = record.find(source.names[ref.name]) if source else None
-        # `heirs` records which volume has inherited a removed volume's backups by being restored from them.
+        backup = record.find(source.names[ref.name]) if source else None  # `names` has the backup's id for each volume
+        # A volume that is restored from the backup of a removed volume becomes the owner (heir) of all its backups.
         heirs = record.heirs_after_restore(backup, ref.id) if backup else record.heirs
         return end_restore("", heirs=heirs, restored_at=inputs.now) if operation.value.is_finished else None
 

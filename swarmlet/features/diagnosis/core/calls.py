@@ -43,8 +43,10 @@ def find_call_errors(case: TaskUnderDiagnosis) -> list[DiagnosticClue]:
         clue = case.clues.get(cause)
         if clue is None:
             continue
-        if clue.source != PROBE_SOURCE or find_mentioned_services(case, clue.text):
-            errors.append(clue)
+        is_about_task_itself = clue.source == PROBE_SOURCE and not find_mentioned_services(case, clue.text)
+        if is_about_task_itself:
+            continue
+        errors.append(clue)
     return errors
 
 
@@ -107,9 +109,10 @@ def find_connection_error_clue(case: TaskUnderDiagnosis, *causes: RootCause) -> 
 def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -> RefusedConnection | None:
     """Return the task's latest relevant outgoing connection that its node's proxy refused for one of `reasons`.
 
-    For a failing task, any refusal in the last seconds of its run is relevant. For a ready task, it must also be a
-    repeated one, and stays relevant for longer while the called port is still closed. While the called service is
-    down, one refusal of any age is enough for a ready task: such calls wait, and therefore repeat slowly.
+    For a failing task, any refusal in the last seconds of its run is relevant. For a ready task, these are:
+    - Repeated refusals in the last seconds.
+    - Repeated recent refusals by a port that is still closed.
+    - Any refusal by a service that is still down. Such calls wait, and therefore repeat slowly.
     """
     candidates = []
     for refused in case.run.refused:
@@ -132,9 +135,10 @@ def _is_ongoing_refusal(case: TaskUnderDiagnosis, refused: RefusedConnection) ->
 
 def _is_refused_port_still_closed(case: TaskUnderDiagnosis, refused: RefusedConnection) -> bool:
     """Return whether connections were recently and repeatedly refused by a port that is still not served."""
-    is_recent = case.run.at - refused.at <= RECENT_WORK_S and refused.count >= REPEATS_MIN
+    is_recent = case.run.at - refused.at <= RECENT_WORK_S
     return (
         is_recent
+        and refused.count >= REPEATS_MIN
         and refused.reason is RefusalReason.UNREACHABLE
         and not is_serving_port(case, refused.to, refused.port)
     )
@@ -164,8 +168,9 @@ def is_serving_port(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
     # No listening socket was reported. That proves a closed port only if the node took a complete snapshot of a task
     # that has its own IP address.
     live_snapshots = [task.now for task in facts.tasks if task.status and task.status.address]
-    is_known_closed = any(snapshot and not snapshot.missing for snapshot in live_snapshots)
-    return not is_known_closed
+    # `missing` lists the data that the node could not collect.
+    has_complete_snapshot = any(snapshot and not snapshot.missing for snapshot in live_snapshots)
+    return not has_complete_snapshot  # without proof, the port is assumed to be served
 
 
 def is_port_reachable(addresses: Iterable[str], port: int) -> bool:

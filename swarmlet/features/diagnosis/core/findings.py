@@ -180,6 +180,7 @@ def _find_service_problems(
         host_cause = host_fault.cause if host_fault else None
         is_stuck_without_engine = host_cause is RootCause.ENGINE_DOWN and not task.is_ready
         if host_fault and (host_cause is RootCause.NODE_DOWN or is_stuck_without_engine):
+            # The node's fault explains this task, so the task itself is not examined.
             if task.is_desired:
                 problems.append(_Problem(service.id, replace(host_fault, origin=task.node), tasks=(task.id,)))
             continue
@@ -221,7 +222,8 @@ def _merge_task_problems(by_cause: dict[RootCause, list[_Problem]]) -> list[_Pro
 
 
 def _is_failed_start(problem: _Problem) -> bool:
-    return bool(problem.cases) and problem.cases[0].symptom >= TaskSymptom.NOT_STARTED
+    """Return whether a problem is about a task whose container could not be started."""
+    return bool(problem.cases) and problem.cases[0].symptom is TaskSymptom.NOT_STARTED
 
 
 def _is_diagnosed_failure(problem: _Problem) -> bool:
@@ -258,9 +260,12 @@ def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Probl
     is_bare_symptom = caller_hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL
     # A hypothesis about a failed call names the callees. For any other, consider every service that the task calls.
     is_failed_call = bool(caller_hypothesis.callees)
-    callees = caller_hypothesis.callees
-    if not is_failed_call and problem.cases:
+    if is_failed_call:
+        callees = caller_hypothesis.callees
+    elif problem.cases:
         callees = calls.find_called_services(problem.cases[0])
+    else:
+        return  # there is no task whose calls are known
 
     for callee in callees:
         for callee_problem in problems.get(callee, ()):
@@ -279,6 +284,7 @@ def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Probl
                 and not _has_looked_up(problem, callee)
             ):
                 continue
+            # A callee that merely logs errors counts only if the caller's failure results from them.
             if callee_hypothesis.cause in UNEXPLAINED_ERRORS and not _passes_on_callee_errors(problem, callee_problem):
                 continue
 
@@ -324,6 +330,7 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], *, with_
         for problem in chain:
             problem_by_owner[problem.owner] = problem
 
+    # The failed tasks have been replaced (`is_past`), and the service records why it was rolled back (`failure`).
     is_rolled_back = root.is_past and root.cases[0].is_failing and root.cases[0].service.failure
     if is_rolled_back and not hypothesis.origin:  # with an `origin`, the cause lies in another service or node
         summary = f"{root.subject} was rolled back: its new revision {hypothesis.summary}"
@@ -368,7 +375,7 @@ def _describe_root(facts: DiagnosisFacts, root: _Problem) -> list[str]:
     if root.cases:
         evidence += _describe_case(root.cases[0], hypothesis)
         evidence += circumstances.describe_failure_context(root.cases)
-        is_caused_elsewhere = root.owner != root.subject
+        is_caused_elsewhere = root.owner != root.subject  # `owner` shows the problem, and `subject` causes it
         if is_caused_elsewhere:  # say which service's tasks the evidence comes from
             return [f"{root.owner}: {line}" for line in evidence]
     elif root.subject in facts.services:
@@ -393,8 +400,9 @@ def _describe_case(case: TaskUnderDiagnosis, hypothesis: Hypothesis) -> Iterator
     yield from timeline.describe_own_output(case)
     yield from timeline.describe_first_exit(case)
 
-    # No cause is known, so add possible leads: a failed DNS lookup, a refused connection and CPU throttling.
-    if hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL:
+    is_cause_unknown = hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL
+    if is_cause_unknown:
+        # Add possible leads: the first failed DNS lookup, the last refused connection, and CPU throttling.
         yield from map(describe_lookup, calls.find_failed_lookups(case)[:1])
         yield from map(describe_refusal, case.run.refused[-1:])
         yield from filter(None, [describe_cpu_throttling(case.run.gauges)])
@@ -419,8 +427,10 @@ def _quote_headline(problem: _Problem) -> str:
     for group in notable_groups:
         # For a task that has exited, a mere warning is quoted only if it is among the last lines.
         is_error = group.severity > SEVERITY_WARNING
-        if not has_exited or is_error or group in latest_groups[: timeline.LAST_LINES_MAX]:
-            return quote(group.text)
+        is_early_warning = not is_error and group not in latest_groups[: timeline.LAST_LINES_MAX]
+        if has_exited and is_early_warning:
+            continue
+        return quote(group.text)
     return quote(latest_groups[0].text) if latest_groups else ""
 
 

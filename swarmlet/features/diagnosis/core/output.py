@@ -122,8 +122,10 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
         if is_frame or is_successful_request or not any(map(str.isalpha, text)):
             continue
 
-        # Rate the message. An indented detail, a failed request or a line logged as warning, info or debug is minor:
-        # a word such as "error" in such a line does not make the line an error.
+        # Rate the message, from these properties:
+        # - `is_minor`: it is an indented detail, a failed request, or logged as warning, info or debug.
+        # - `is_error`: it ends a stack trace, or has a word such as "error" and is not minor.
+        # - `reports_failure`: it has any wording of a failure, even if it is minor.
         level = _LOG_LEVEL.search(text[:LOG_PREFIX_CHARS])
         has_minor_level = level and (level["warning"] or level["info"])
         is_minor = bool(is_indented_detail or access_log_match or has_minor_level)

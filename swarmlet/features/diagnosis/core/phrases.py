@@ -52,6 +52,8 @@ _TABLE = (
     (RootCause.READ_ONLY_PATH, "read-only file system|read-only filesystem|erofs|readonly database"),
     (RootCause.PORT_CONFLICT, """address already in use|address in use|eaddrinuse|port…already in use
         |port is already allocated|is another program's on this host"""),
+    # `|` separates phrases, and `…` matches any text. The first match wins, so this phrase is listed apart from the
+    # others of its cause: its message may also say "certificate has expired".
     (RootCause.CLOCK_SKEW, "current time…is before"),
     (RootCause.CERTIFICATE_EXPIRED, """certificate has expired|certificate expired|certificate is expired
         |cert_has_expired|certificateexpired|certificate_expired|expired certificate|certificate…expired"""),

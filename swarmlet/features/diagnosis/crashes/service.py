@@ -50,7 +50,9 @@ class CrashReportService:
         self._consensus = consensus
         self._reports = reports
         self._fetch_ports = fetch_ports
-        sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._notes)
+        sources = EvidenceSources(
+            runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._fetch_calls
+        )
         self.recorder = CrashRecorder(sources, CrashArchive(data_dir / CRASHES_DIR), recorded)
         network.serve(EVIDENCE_RPC, self._collect)
 
@@ -60,7 +62,9 @@ class CrashReportService:
 
     async def query_node(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:
         """Fetch crash reports and task snapshots from a node. Raises `CallFailed`."""
-        evidence = await self._network.call(node, EVIDENCE_RPC, query, EVIDENCE_RPC.timeout_s + 2 * query.timeout_s)
+        # The node may spend `query.timeout_s` on a task's evidence, so the call must wait well beyond that.
+        timeout_s = EVIDENCE_RPC.timeout_s + 2 * query.timeout_s
+        evidence = await self._network.call(node, EVIDENCE_RPC, query, timeout_s)
         accepted = tuple(task for task in evidence.tasks if self._is_acceptable(task, node, query))
         return evidence.model_copy(update={"tasks": accepted})
 
@@ -97,7 +101,7 @@ class CrashReportService:
                 by_service[port.service].append(_port_outcomes(port))
         return {id_: tuple(outcomes) for id_, outcomes in by_service.items() if outcomes}
 
-    async def _notes(self, address: str, since: float) -> CallRecords | None:
+    async def _fetch_calls(self, address: str, since: float) -> CallRecords | None:
         return await self._reports.notes.fetch_records(address, since)
 
     def _dependencies(self, task: Task) -> tuple[DependencyState, ...]:
@@ -123,10 +127,10 @@ class CrashReportService:
                 statuses.append(status)
 
         stored = state.services.get(service)
-        # Count the assigned tasks. A replicated service declares its number, which includes tasks not yet placed.
-        desired = sum(task.desired is DesiredTaskState.RUN for task in tasks)
         if stored is not None and stored.value.spec.mode is ServiceMode.REPLICATED and stored.value.spec.job is None:
-            desired = stored.value.spec.replicas
+            desired = stored.value.spec.replicas  # includes the tasks that are not placed yet
+        else:
+            desired = sum(task.desired is DesiredTaskState.RUN for task in tasks)
         return DependencyState(
             service=service,
             ready=sum(status.ready for status in statuses),

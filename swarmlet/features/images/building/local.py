@@ -54,10 +54,13 @@ class LocalEngine:
         # only a `FROM` line, fetches the base image and reveals its real architecture.
         _, requested_architecture = split_platform(platform)
         accepted_architectures = ("", requested_architecture)  # "" if the engine does not have the image yet
-        needs_probe = platform != self.platform
-        if not needs_probe and self.is_podman:
+        if platform != self.platform:
+            needs_probe = True
+        elif self.is_podman:
             # Podman keeps one platform per image name. If it has a foreign one, the probe fetches the right one.
             needs_probe = self._read_architecture(image) not in accepted_architectures
+        else:
+            needs_probe = False
         if needs_probe:
             with tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder:
                 Path(folder, "Dockerfile").write_text(f"FROM --platform={platform} {image}\n")

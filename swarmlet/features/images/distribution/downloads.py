@@ -97,7 +97,11 @@ class Download(Struct):
     kind: SourceKind = SourceKind.COPY
     """The kind of its current source."""
     upstream_error: str = ""
-    """Why the upstream registry has failed for this node. Peers then stop following, which prevents deadlocks."""
+    """Why the upstream registry has failed for this node.
+
+    The peers that read from this download then get the error at once. This node may ask one of them for the blob next,
+    and the two must not wait for each other.
+    """
     waiter_count: int = 0
     awaited_at: float = field(default_factory=time.monotonic)
     """When a caller last stopped waiting for the download, on the monotonic clock."""
@@ -211,6 +215,7 @@ class Downloads:
             with download.awaited(), subscribe_to_signals(download.changed) as changed:
                 while not task.done():
                     upload = download.upload
+                    # A download that starts over replaces its file (`upload`).
                     has_started_over = followed_upload not in (None, upload)
                     if has_started_over:
                         break  # the offset does not apply to the new file
@@ -226,6 +231,7 @@ class Downloads:
                 result = await asyncio.shield(task)
 
             # The download has ended. Fail if it failed, or if the bytes yielded so far came from a rejected attempt.
+            # A shared download may have been started for another repository, whose failure does not count here.
             if isinstance(result, SwarmletError) and download.repository == repository:
                 if is_fetcher and download.upstream_error:
                     raise BlobUnavailable(download.upstream_error)
@@ -273,8 +279,9 @@ class Downloads:
                 Source(SourceKind.COPY, node) for node in (preferred_node, *holders) if node and node != this_node
             ]
         if is_upstream(repository):
-            # Then the voters that download the blob from upstream for the cluster. This node reads the registry itself:
-            # at its own position among those voters, or else after them.
+            # Then the voters that download the blob from upstream for the cluster (fetchers), and last this node
+            # itself. A node that is one of the fetchers appears twice, and keeps its first position. A node that is
+            # already fetching for a peer asks no other fetcher.
             fetchers = () if is_fetcher else rank_fetchers(state, digest, reachable)
             for node in (*fetchers, this_node):
                 kind = SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER
@@ -283,7 +290,7 @@ class Downloads:
             # Any other node may still have a cached copy.
             others = rank_nodes(digest, reachable - {this_node})[:OTHER_NODES_MAX]
             sources += [Source(SourceKind.COPY, node) for node in others]
-        return deque(dict.fromkeys(sources))
+        return deque(dict.fromkeys(sources))  # without duplicates
 
     async def _run(self, download: Download, sources: deque[Source]) -> int | SwarmletError:
         """Run a download to its end, and return the blob's size or the error."""

@@ -55,8 +55,9 @@ def authorize_repository(request: web.Request, permission: Permission) -> str:
     stack = owning_stack(repository)
     check_permission(principal_of(request), permission, stack)
     if repository == RELEASE_REPOSITORY:  # it holds the releases of swarmlet itself, which the nodes install
-        check_permission(principal_of(request), Permission.ADMINISTER)
-    # Of the repositories that belong to no stack, only the cluster's own can be written, and only by operators.
+        check_permission(principal_of(request), Permission.ADMINISTER)  # without a stack: cluster-wide
+    # `DEPLOY` is the permission to write. Of the repositories that belong to no stack, only the cluster's own can be
+    # written, and only by operators of the whole cluster.
     if permission is Permission.DEPLOY and stack is None:
         is_upstream_cache = not is_pushed(repository)
         if is_upstream_cache:

@@ -67,7 +67,8 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     # Copy files until the time is up. The client repeats the request while any are pending.
     state = agent.consensus.replica.state
     size_by_digest = closure_of(state, require_manifest(state, image.repository, image.digest), with_referrers=True)
-    # Only the recorded files are copied. An upstream index also names platforms that the cluster has not fetched.
+    # `size_by_digest` may include platforms that an upstream index names, but that the cluster has not fetched. Only
+    # the files of the recorded manifests are copied.
     recorded_digests = list_files(walk_manifests(state, [image], with_referrers=True))
     recorded_sizes = {digest: size_by_digest[digest] for digest in recorded_digests}
     pending_by_node = {node: dict(recorded_sizes) for node in {agent.node_id, *nodes}}

@@ -56,8 +56,8 @@ class UpstreamCache:
         """Yield a blob or a manifest of an upstream repository from `offset` on. Raises `UpstreamError`."""
         if (image := ImageReference.parse(f"{repository}@{digest}")) is None or not image.registry:
             raise ImageNotFound("that is not an upstream repository")
-        # Registries serve manifests under another path than blobs. The lookup finds the file itself if it is a recorded
-        # manifest, or a manifest that names it. If that one has children, it is an index and names only manifests.
+        # Registries serve manifests and blobs under different paths, so find out which of the two the digest is. It is
+        # a manifest if it is recorded as one, or if an index (a manifest with children) names it.
         manifest = find_linking_manifest(self._calls.state, repository, digest)
         is_manifest = manifest is not None and (manifest.digest == digest or bool(manifest.children))
         async with self.open(image, is_shared=True) as client:
@@ -122,7 +122,9 @@ class UpstreamCache:
             and now - stored_tag.value.updated_at < REFRESH_AFTER_S
         )
         # An unchanged tag is rewritten only now and then, to tell garbage collection that it is still in use.
-        if fetched.files or (tags and not is_tag_current):
+        has_new_manifests = bool(fetched.files)
+        needs_tag_update = bool(tags) and not is_tag_current
+        if has_new_manifests or needs_tag_update:
             steps = [build_manifest_record(state, child) for child in fetched.children]
             steps.append(build_manifest_record(state, manifest.model_copy(update={"created_at": now}), tags))
             # A merged transaction keeps the reason of its first step, which should name the image and not a child.

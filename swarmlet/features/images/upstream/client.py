@@ -71,12 +71,13 @@ class UpstreamRegistries:
             key: (recheck_at, ends_at) for key, (recheck_at, ends_at) in self._limits.items() if now < recheck_at
         }
 
+        # An entry is a time of expiry, and the access settings of a repository.
         entry = self._shared.get(image.repository) if is_shared else None
         if entry is None:
             entry = (now + SHARED_S, await self._load_access(image, find_login))
         if is_shared:
             entry = self._shared.setdefault(image.repository, entry)  # another client may have stored one meanwhile
-        _, (rules, locations) = entry
+        _expires_at, (rules, locations) = entry
         try:
             async with open_client(rules, UPSTREAM_STALL_S) as connections:
                 yield UpstreamClient(connections, locations, self._limits)
@@ -91,9 +92,9 @@ class UpstreamRegistries:
             sources = await asyncio.to_thread(settings.list_sources, image)
             locations = []
             for source in sources:
-                login = find_login(source.location.registry) or ""
+                cluster_login = find_login(source.location.registry)
                 try:
-                    login = login or await asyncio.to_thread(load_host_login, settings, source.location)
+                    login = cluster_login or await asyncio.to_thread(load_host_login, settings, source.location)
                 except UpstreamDenied:
                     is_mirror = source is not sources[-1]  # the registry itself comes last
                     if not is_mirror:
@@ -133,7 +134,9 @@ class UpstreamClient:
         with translate_errors(self._registry):
             async with await self._open("GET", kind, name, {}) as response:
                 content = await read_limited(response, self._registry)
-        if kind != "referrers" and name.startswith("sha256:") and compute_digest(content) != name:
+        # For `referrers`, the digest is that of the image that they refer to, and not that of the response.
+        is_named_by_digest = kind != "referrers" and name.startswith("sha256:")
+        if is_named_by_digest and compute_digest(content) != name:
             raise UpstreamError(f"{self._registry} returned content that does not match {name}")
         return content
 
@@ -164,6 +167,8 @@ class UpstreamClient:
         # Rate limits are remembered by repository and login, so that a limit on one stack's image does not stop another
         # stack's, and a new login is tried at once.
         key = (*self._origin.identity, method, kind)
+        # The registry has announced that the limit lasts until `ends_at`. It may lift the limit earlier, so requests
+        # are held back only until `recheck_at`.
         recheck_at, ends_at = self._limits.get(key, (0.0, 0.0))
         if time.monotonic() < recheck_at:
             raise RateLimited(self._registry, ends_at - time.monotonic())

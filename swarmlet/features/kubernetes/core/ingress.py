@@ -46,7 +46,8 @@ def select_routes(stack_members: Sequence[PodMember]) -> dict[str, list[HttpRout
     protected_routes = []
     for spec in specs:
         for route in spec.ingress:
-            if _list_lost_settings(spec, route, middlewares) - _NON_PROTECTIVE_SETTINGS.keys():
+            protective_settings = _list_lost_settings(spec, route, middlewares) - _NON_PROTECTIVE_SETTINGS.keys()
+            if protective_settings:
                 protected_routes.append(route)
 
     selected_routes: dict[str, list[HttpRoute]] = {}

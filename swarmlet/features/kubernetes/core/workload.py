@@ -91,7 +91,7 @@ def _build_deployment_fields(primary: PodMember, has_single_writer: bool) -> Doc
     spec = primary.spec
     rollout = primary.spec.rollout
     message = "needs a Deployment, where a deleted pod and its replacement may briefly write to the same volume"
-    # The note is about `hostname`, because only that key keeps a single pod with a claim from being a StatefulSet.
+    # A single pod with a claim is exported as a StatefulSet unless it sets `hostname`. So the note names that key.
     primary.notes.add_if(has_single_writer, "hostname", message, LOSES_PROTECTION)
     batch_size = rollout.update.max_parallel_updates(max(spec.replicas, 1))
     # Kubernetes requires a deadline above `minReadySeconds`.

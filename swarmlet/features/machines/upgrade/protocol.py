@@ -123,7 +123,9 @@ class Trial:
         if now - self._last_heartbeat_at > switch.silence_s:
             return Phase.REVERTING, f"the new agent hung or had no contact with a leader for {switch.silence_s:g} s"
         is_overdue = now - self._started_at > switch.health_timeout_s
-        if self._phase is Phase.SWITCHED and self._healthy_since is None and is_overdue:
+        # An agent that has passed the trial, or is free of problems and only waits for `settle_s`, is not reverted.
+        is_still_unhealthy = self._phase is Phase.SWITCHED and self._healthy_since is None
+        if is_still_unhealthy and is_overdue:
             reason = self._problem or "the new agent has not reported"
             return Phase.REVERTING, f"not healthy after {switch.health_timeout_s:g} s: {reason}"
         return self._phase, ""

@@ -64,7 +64,8 @@ class HistoryDatabase:
                     points[subject] = _decode(start, subject, encoded, checksum)
 
                 for subject, point in sample.items():
-                    points[subject].merge(point, position=(at - start) // SAMPLE_S)
+                    samples_into_step = (at - start) // SAMPLE_S
+                    points[subject].merge(point, position=samples_into_step)
                 new_rows = []
                 for subject in sorted(sample):
                     new_rows.append((step_id, subject, *_encode(start, subject, points[subject])))

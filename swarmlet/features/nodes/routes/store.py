@@ -93,7 +93,8 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
             await response.write(encoder.add(PIECE, piece))
             await asyncio.sleep(0)  # yield to other tasks: with a fast reader the write never blocks
         if files:
-            async with aclosing(stream_files(agent.get(ImageServices).distributor, files, [])) as chunks:
+            # The stream itself marks the files that no node can deliver, so the list of `missing` ones is not needed.
+            async with aclosing(stream_files(agent.get(ImageServices).distributor, files, missing=[])) as chunks:
                 async for chunk in chunks:
                     await response.write(await asyncio.to_thread(encoder.add, IMAGES, chunk))
         await response.write(encoder.finish())

@@ -209,8 +209,8 @@ class _Planner:
         def count_placed(candidate: _Candidate) -> int:
             return len(pending) - len(candidate.unplaced)
 
-        # `_rank` penalizes an offer with which the pool could not place `needed` tasks. That goal is the same for all
-        # offers: the replicas of this task, or the most tasks that one machine takes, if that is more.
+        # All candidates are ranked against one goal, `needed`: how many tasks the pool should be able to place within
+        # its caps. The goal is all pending replicas of this task, but at least what the fullest candidate takes.
         most_placed = max(map(count_placed, candidates))
         needed = max(pending.count(request), most_placed)
         return min(candidates, key=lambda candidate: self._rank(candidate, count_placed(candidate), needed))

@@ -158,9 +158,11 @@ def read_compose_files(
             return strict_paths.is_file(locate(name))
 
     project = ProjectPaths(folder)
+    # The parser does no I/O. It asks these lookups for what the files refer to, and they remember each answer.
     given = ComposeInputs(
         tuple(sources),
         variables=CachingLookup(variables.get),
+        # /dev/null is not a regular file, but is accepted as an empty one.
         files=CachingLookup(lambda name: read_text(locate(name)) if name == os.devnull or is_file(name) else None),
         contents=CachingLookup(lambda name: _read_base64(locate(name)) if is_file(name) else None),
         executables=CachingLookup(lambda name: os.access(locate(name), os.X_OK)),
@@ -194,13 +196,14 @@ def read_compose_files(
 
     all_variables = CachingLookup(lambda name: environment.get(name) or load_all().get(name))
     given = replace(given, variables=all_variables, files=CachingLookup(read_file))
-    if not is_name_enough:
+    if not is_name_enough:  # the caller needs more than the stack's name
         check_stack(stack, given)  # parsing makes the lookups load the variables and files that the stack needs
     return ComposeProject(stack, given)
 
 
 def _load_project_variables(paths: Sequence[Path], environment: Mapping[str, str]) -> dict[str, str]:
-    # If the current directory's `.env` selects files elsewhere, its variables apply too, and take precedence.
+    """Return the variables of the `.env` next to the first Compose file, overridden by the environment."""
+    # If the current directory's `.env` has selected these files with `COMPOSE_FILE`, its variables override them too.
     with suppress(SwarmletError):
         local_variables = load_variables(Path(), environment)
         if _listed_files(local_variables) == list(paths):

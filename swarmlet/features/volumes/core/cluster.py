@@ -121,8 +121,10 @@ def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -
     for service in group.services:
         placement = state.services[service].value.spec.placement
         constraints.extend(placement.constraints)
-    if not constraints or node not in state.nodes:
-        return node in state.nodes
+    if node not in state.nodes:
+        return False
+    if not constraints:
+        return True
 
     scheduler_node = _build_scheduler_node(inputs, node)
     # Ask the scheduler about an imaginary task that has these constraints and needs no resources.

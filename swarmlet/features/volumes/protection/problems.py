@@ -97,8 +97,9 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
         record = record_of(state, volume)
         newest = record and record.newest_of(volume.id)
         # Count from the newest backup. Without one, count from when both the volume and its backup record existed.
-        recorded_at = record.created_at if record else now
-        since = newest.created_at if newest else max(recorded_at, volume.created_at)
+        record_created_at = record.created_at if record else now
+        since = newest.created_at if newest else max(record_created_at, volume.created_at)
+        # A restore starts the schedule anew.
         restored_at = record.restored_at if record else 0
         due_at = next_scheduled(policy, max(since, restored_at))
         if now > due_at + OVERDUE_AFTER_S:

@@ -1,4 +1,4 @@
-"""Routes that import and export volumes as tar archives. Like `exec`, they need that permission and are audited first.
+"""Routes that import and export volumes as tar archives. They need the `exec` permission and are audited first.
 
 An import or export starts an operation; its data then travels in a session, which workers forward to a voter. Only an
 `EOF` frame completes an upload, and only an `EXIT` frame a download, so a cut is never taken for the end.

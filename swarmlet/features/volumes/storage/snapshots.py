@@ -77,8 +77,9 @@ class Snapshotter:
             # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
-            if request.name == POINT_SNAPSHOT_PREFIX:
-                # The name gets its time only now, and rounded up, so that no write in the snapshot is later than it.
+            is_periodic = request.name == POINT_SNAPSHOT_PREFIX
+            if is_periodic:
+                # Complete the name with the present time, rounded up, so that the snapshot has no later write.
                 fields["name"] = f"{request.name}{math.ceil(created_at)}"
             # The first volume comes last, because its snapshot shows that the whole group is complete.
             for part in reversed(parts):
@@ -93,6 +94,7 @@ class Snapshotter:
         new_snapshot = new_tree(TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, name=request.name, epoch=ref.epoch)
 
         def record_snapshot(marker: Marker) -> Marker:
+            # All snapshots of one request share its `set_id`, so another id means that another request took `earlier`.
             earlier = marker.find(TreeKind.SNAPSHOT, request.name)
             if earlier and earlier.set_id != request.set_id and earlier.is_complete:
                 raise TransferFailed(f"volume {ref.name} already has a snapshot {request.name!r}")
@@ -150,8 +152,9 @@ class Snapshotter:
         for _ in range(PASSES_MAX):
             began = time.monotonic()
             for part in parts:
-                # `read_digest` caches the files' hashes and syncs the disk. The sync must precede rsync, which finds
-                # changes by file time: a write through a memory mapping updates that time only on a synced page.
+                # `read_digest` caches the files' hashes, and syncs the disk, which must happen before rsync runs.
+                # rsync detects changes by a file's time. A write through a memory mapping updates that time only if it
+                # is the first write to its page since the last sync.
                 await read_digest(self._disk.helper, self._disk.locate(part.ref.id, part.data), is_final=False)
                 await self._run_rsync(part, count, is_thorough=False)
             if (pass_s := time.monotonic() - began) < QUICK_PASS_S:

@@ -30,11 +30,13 @@ OCI_RUNTIME_PREFIXES = (
     "io.katacontainers.",
     "cdi.k8s.io/",
 )
+"""The prefixes of the annotations that control the OCI runtime. An image must not set these."""
 ENGINE_ANNOTATIONS = (
     "org.systemd.property.KillSignal",
     "org.systemd.property.TimeoutStopUSec",
     "run.oci.keep_original_groups",
 )
+"""The annotations with those prefixes that come from the engine, and are therefore allowed."""
 
 
 def declared_annotations_label(template: TaskTemplate) -> dict[str, str]:
@@ -57,10 +59,11 @@ def _check_image(image: ImageDetails) -> None:
             raise ContainerFailed(
                 f"its image's variable {variable!r:.100} has no value, and would get the host's: rebuild the image"
             )
-    for target in filter(is_reserved_mount_target, image.volumes):
-        raise ContainerFailed(
-            f"its image has a volume at {target!r:.100}, over files that the runtime trusts: rebuild the image"
-        )
+    for target in image.volumes:
+        if is_reserved_mount_target(target):
+            raise ContainerFailed(
+                f"its image has a volume at {target!r:.100}, over files that the runtime trusts: rebuild the image"
+            )
 
 
 def _check_annotations(container: ContainerInspection) -> None:

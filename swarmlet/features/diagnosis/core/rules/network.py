@@ -48,11 +48,10 @@ class ForbiddenCallRule(TaskDiagnosisRule):
             score = max(score, EvidenceStrength.LOGGED + EXPLANATION_BONUS)
             return self.build_hypothesis(case, score, summary, describe_refusal(refused), clue=clue)
 
-        # Without a refusal, this rule needs a ready task that logs a call error, or a failing task. A failing task's
-        # call error must be its main error.
-        shows_no_failure = clue is None and not case.is_failing
-        fails_for_another_reason = clue is not None and case.is_failing and not clue.is_dominant
-        if shows_no_failure or fails_for_another_reason:
+        # Without a refusal, the task itself must show a problem that a blocked call could explain.
+        seems_healthy = clue is None and not case.is_failing
+        fails_for_another_reason = clue is not None and case.is_failing and not clue.is_dominant  # not its main error
+        if seems_healthy or fails_for_another_reason:
             return None
 
         # Otherwise, check the policy for the services that the task names in its error or has looked up.
@@ -101,8 +100,8 @@ class UnresolvedNameRule(TaskDiagnosisRule):
         spelling_hints = (
             f"its stack has a service {name}" for name in get_close_matches(lookup.name, stack_service_names, n=1)
         )
-        # The name is correct if such a service exists: with `endpoint_mode: dnsrr` it only fails to resolve while the
-        # service has no tasks.
+        # If a service has that name, the name is not the problem. (With `endpoint_mode: dnsrr`, a correct name fails to
+        # resolve while its service has no tasks.)
         if calls.find_mentioned_services(case, lookup.name):
             return None
         score = score_measurement(clue) if clue else EvidenceStrength.LOGGED
@@ -128,18 +127,19 @@ class DependencyAbsentRule(TaskDiagnosisRule):
         elif clue:
             port = calls.extract_port(clue.text)
 
-        # Determine the service that the task cannot reach. The best evidence is a connection that the node's proxy
-        # refused, if the task logged an error too or the port is still not served. The next best is the service that
-        # the task's main error names, unless that service does serve the port.
+        # Determine the service that the task cannot reach.
         if refused is not None and (clue is not None or not calls.is_serving_port(case, refused.to, refused.port)):
+            # The node's proxy refused a connection, and the task logged an error too or the port is still not served.
             target = refused.to
-        elif clue is None or not clue.is_dominant or port is None or case.symptom is TaskSymptom.NOT_STARTED:
-            return None
-        elif not (named_ids := [service.id for service in calls.find_mentioned_services(case, clue.text)]):
-            return self._examine_loopback(case, clue, port)
-        elif any(calls.is_serving_port(case, id_, port) for id_ in named_ids):
-            return None
         else:
+            # Fall back on the service that the task's main error names, which needs a started task and a known port.
+            if clue is None or not clue.is_dominant or port is None or case.symptom is TaskSymptom.NOT_STARTED:
+                return None
+            named_ids = [service.id for service in calls.find_mentioned_services(case, clue.text)]
+            if not named_ids:
+                return self._examine_loopback(case, clue, port)
+            if any(calls.is_serving_port(case, id_, port) for id_ in named_ids):
+                return None  # the dependency is there, so the error has another cause
             target = named_ids[0]
 
         listening = ", ".join(calls.find_listeners(case, target))
@@ -281,8 +281,9 @@ def _explain_blocked_egress(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> s
     node_addresses = {host.address for host in case.facts.hosts.values()}
     calls_node = hosts & {*node_addresses, *OWN_NODE_NAMES} or any(hostname.endswith(".node") for hostname in hosts)
     allowed_ports = case.service.node_ports
+    open_ports = (*allowed_ports, *case.facts.published_ports)
     # If the error names no port, the port counts as closed only if the service is allowed no node port at all.
-    is_port_closed = port not in (*allowed_ports, *case.facts.published_ports) if port else not allowed_ports
+    is_port_closed = (port not in open_ports) if port else (not allowed_ports)
     if node_addresses and calls_node and is_port_closed and clue.cause is not RootCause.UNKNOWN_HOSTNAME:
         return "it connects to a node, whose ports are closed to tasks unless they are published or in allow_to_nodes"
     return ""

@@ -53,7 +53,8 @@ class OutOfMemoryRule(TaskDiagnosisRule):
         was_oom_killed = case.termination_cause is TerminationCause.OUT_OF_MEMORY
         kills = usage.memory_events.get("oom_kill", 0)
         limit = usage.memory_limit_bytes
-        last_kill_age_s = case.run.at - (case.run.oom_killed_at or case.run.at)
+        last_kill_at = case.run.oom_killed_at or case.run.at  # a kill at an unknown time counts as recent
+        last_kill_age_s = case.run.at - last_kill_at
         lost_process_recently = bool(kills) and last_kill_age_s <= RECENT_WORK_S
         if not (was_oom_killed or lost_process_recently):
             return None
@@ -81,7 +82,8 @@ class MemoryLeakRule(TaskDiagnosisRule):
 
         # Programs also grow while they start, so the growth must be large, long and steady: over a quarter of the final
         # size, for at least `LEAK_S_MIN`, and with at least a tenth of the growth in each third of the samples.
-        boundaries = sorted({(len(history) - 1) * third // 3 for third in range(4)})
+        last_index = len(history) - 1
+        boundaries = sorted({0, last_index // 3, 2 * last_index // 3, last_index})
         sizes = [history[index].memory_bytes for index in boundaries]
         growth_bytes = sizes[-1] - sizes[0]
         span_s = history[-1].at - history[0].at
@@ -135,7 +137,9 @@ class LimitRule(TaskDiagnosisRule):
         if self.cause is RootCause.PIDS_LIMIT and still_lacks_pids:
             return replace(hypothesis, score=EvidenceStrength.CONFIRMED)
         # A ready task that is at its limit but logs no error is "latent": it is reported only if a caller fails.
-        return replace(hypothesis, origin=reading.service, is_latent=not case.is_failing and clue is None)
+        is_latent = not case.is_failing and clue is None
+        # `reading.service` names the server if a server's usage was measured. The finding is then about that server.
+        return replace(hypothesis, origin=reading.service, is_latent=is_latent)
 
 
 def _read_memory(case: TaskUnderDiagnosis) -> UsageReading:
@@ -169,14 +173,17 @@ def _read_open_files(case: TaskUnderDiagnosis) -> UsageReading:
 def read_disks(case: TaskUnderDiagnosis) -> UsageReading:
     """Read the free space of the file systems to which a task can write."""
     # The disk with an empty path is the agent's data disk, which matters only if the container never started.
-    disks = [disk for disk in case.run.disks if not disk.read_only and (disk.path or not case.run.started_at)]
+    never_started = not case.run.started_at
+    disks = [disk for disk in case.run.disks if not disk.read_only and (disk.path or never_started)]
     disks.sort(key=lambda disk: disk.free_bytes)
     for disk in disks:
         # If the task logs that a disk is full, a disk with little free space confirms that.
         has_little_space = disk.free_bytes <= min(NEARLY_FULL_BYTES, disk.size_bytes / 2)
         is_nearly_full = RootCause.DISK_FULL in case.clues and has_little_space
-        if text := describe_full_disk(disk) or (_describe_space(disk) if is_nearly_full else ""):
+        if text := describe_full_disk(disk):
             return UsageReading(text, is_exhausted=True)
+        if is_nearly_full:
+            return UsageReading(_describe_space(disk), is_exhausted=True)
 
     # No disk is full: report the paths that could not be measured, and the disks with the least free space.
     unmeasured_paths = sorted(set(case.task.template.writable_paths) - {disk.path for disk in disks})

@@ -99,12 +99,12 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
         # Track the working directory, because Podman 4.3 needs absolute mount targets.
         if keyword == "FROM":
             stage = instruction.stage_name
-            workdirs[stage] = workdirs.get(first_operand, "")
+            workdirs[stage] = workdirs.get(first_operand, "")  # inherited if the base is an earlier stage
         workdir = workdirs.get(stage, "")
         if keyword == "WORKDIR":
             if first_operand.startswith(("/", "$")):
                 workdirs[stage] = first_operand
-            else:
+            else:  # a relative path, which leaves an unknown directory ("") unknown
                 workdirs[stage] = _join_paths(workdir, first_operand) if workdir else ""
 
         # Podman's cache ignores the content of heredocs and bind mounts, but compares arguments. So an `ARG` with the
@@ -117,7 +117,8 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
             if options.get("type", "bind") == "bind":
                 source = options.get("source") or options.get("src") or "."
                 is_plain_path = "from" not in options and not re.search("[$'\"]", source)
-                untracked_inputs.append(hash_sources(source if is_plain_path else ""))
+                hashed_path = source if is_plain_path else ""  # "" stands for all the build's inputs
+                untracked_inputs.append(hash_sources(hashed_path))
         if untracked_inputs:
             parts.append(f"ARG {CACHE_KEY_ARG}_{len(parts)}={_hash(' '.join(untracked_inputs))}\n")
 
@@ -149,7 +150,8 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
         keyword, command, heredocs = instruction
         if keyword == "ONBUILD" and not is_safe_trigger(" ".join(instruction.words)):
             raise ActionFailed("BuildFailed", f"the Dockerfile {UNSAFE_TRIGGER}")
-        # Podman would download in the host's network. A base image's ENV could turn a variable into a URL.
+        # `ADD URL` is refused, because Podman would download the URL from within the host's network. So is `ADD $NAME`,
+        # because the base image's ENV could set that variable to a URL.
         if keyword == "ADD" and any(map(_REMOTE_SOURCE.match, instruction.operands[:-1])):
             problem = "on a node, a source of ADD cannot be a URL or begin with a variable"
             raise ActionFailed(

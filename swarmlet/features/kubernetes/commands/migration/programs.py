@@ -66,7 +66,7 @@ def _communicate(
         if not (readable or writable):
             raise subprocess.TimeoutExpired(process.args, timeout_s)
         for pipe in readable:
-            chunk = pipe.read(ERROR_BYTES_MAX)
+            chunk = pipe.read(ERROR_BYTES_MAX)  # only the size of one read: all of stdout is kept
             received[pipe] += chunk
             if not chunk:
                 open_pipes.remove(pipe)

@@ -55,8 +55,12 @@ TAR_ATTRIBUTE_OPTIONS = "--acls --xattrs --xattrs-include='user.*' --xattrs-incl
 # This filter of tar's output fails if an ACL or extended attribute was lost. tar itself only warns about that, and
 # `--compare` ignores it, although a lost ACL grants the permissions of its mask to the file's group. On a file system
 # without ACLs, tar warns about every file, so that warning counts only if some file has an ACL, which tar's listing
-# shows as a `+` after the ten characters of the mode. The four awk rules handle, in order: a line of the listing, a
-# warning that ACLs are unsupported, a warning about a lost attribute or ACL, and any other message of tar.
+# shows as a `+` after the ten characters of the mode.
+# The four awk rules handle, in order:
+# 1. A line of tar's listing. A `+` in column 11 means that the file has an ACL.
+# 2. A warning that ACLs are unsupported. It fails the copy only if some file has an ACL.
+# 3. A warning about a lost attribute or ACL, which always fails the copy.
+# 4. Any other message of tar, which is passed on.
 CHECK_ATTRIBUTES = """awk '
   !/^tar: / { if (substr($0, 11, 1) == "+") has_acls = 1; next }
   /^tar: acl_[a-z_]*_at: / { refused = $0; next }
@@ -73,6 +77,7 @@ PASSES = {
     "verified": TAR_TEMPLATE.format("--compare"),
 }
 """The scripts that each read the whole volume as a tar stream, keyed by their verb in progress messages."""
+# Records the stamp, and then renames the staging directory to the destination. Each step is flushed to the disk.
 COMMIT_COPY = 'echo "$stamp" >$work/stamp; sync -f .; mv -T $work/new "$data"; sync -f .'
 
 
@@ -144,7 +149,7 @@ class VolumeCopier:
         """Run a bash script in the pod and return its output. `feed` writes the script's standard input."""
         volume, claim, sub_path = self._copy
         script = f"{SCRIPT_PROLOGUE}{script}\necho {END_MARKER}"
-        # With `bash -c`, the first argument after the script ("copy") becomes `$0`.
+        # The script's arguments are `$0` "copy", `$1` the claim's mount path, `$2` the destination and `$3` the stamp.
         command = ["bash", "-euo", "pipefail", "-c", script, "copy", f"{CLAIMS_PATH}/{claim}", sub_path]
         purpose = f"copy volume {volume.name} to claim {claim}"
         output = run_program([*self._exec, *command, self._stamp], purpose, feed, STALL_TIMEOUT_S).decode().strip()

@@ -86,7 +86,7 @@ def init(
     release: ReleaseOption = None,
     allow_unsupported_os: UnsupportedOsOption = False,
     password_file: PasswordOption = None,
-    _dry_run: DryRunOption = False,
+    _dry_run: DryRunOption = False,  # takes effect through the context variable `DRY_RUN`
     yes: YesOption = False,
 ) -> None:
     """Create a cluster on a server over SSH, and save a context for it.
@@ -96,9 +96,9 @@ def init(
     """
     from swarmlet.features.machines.commands.provisioning.setup import SetupOptions, set_up_hosts
 
-    settings = _check_settings(
-        merge_settings(settings, **{"ingress.acme.email": acme_email}), allows_cluster_settings=True
-    )
+    # `--acme-email` is short for `--set ingress.acme.email=ADDRESS`.
+    merged_settings = merge_settings(settings, **{"ingress.acme.email": acme_email})
+    settings = _check_settings(merged_settings, allows_cluster_settings=True)
     options = SetupOptions(release, password_file, yes, creates_cluster=True, settings=settings)
     set_up_hosts(_declare_hosts(hosts, network, provider, size, yes, allow_unsupported_os), options)
 
@@ -166,6 +166,7 @@ def restore(
         remedy = "for a file or a directory, run 'swarmlet cluster restore' on the first host"
         raise ActionFailed("BadOption", f"the URL must start with s3: or sftp: ({remedy})")
     access = read_access(url, repository_password, ca_file, ssh_key, known_hosts)
+    # `password_file` has the hosts' sudo password, and not the repository's.
     options = SetupOptions(release, password_file, yes, creates_cluster=True, settings=_check_settings(settings))
     declaration = _declare_hosts(
         hosts, network, provider=None, size=None, yes=yes, allow_unsupported_os=allow_unsupported_os
@@ -198,7 +199,7 @@ def list_machines() -> None:
 
     show_table(
         [*nodes, *unjoined_servers],
-        "name ssh pool address liveness role version architecture | id labels",
+        "name ssh pool address liveness role version architecture | id labels",  # `-o wide` adds those after `|`
         pool=lambda node: pool_by_machine.get(node.name),
         role=lambda node: "worker" if node.node_role == "node" else node.role,
     )
