@@ -39,17 +39,18 @@ class Substitution:
     def apply(self, text: bytes) -> bytes | None:
         """Replace all matches, or return None if there is none. Raises `ValueError` if a limit is exceeded."""
         result = b""
-        end = -1  # the end of the previous match, or -1 before the first
+        previous_end = -1  # -1 until the first match, so that even an empty match at position 0 ends after it
         for number, match in enumerate(islice(self._regex.finditer(text), MATCHES_MAX + 1)):
             # Skip an empty match that directly follows another match, as Go's regexp and therefore Traefik do.
-            if match.end() > end:
-                text_before = text[max(end, 0) : match.start()]
+            if match.end() > previous_end:
+                unmatched_from = max(previous_end, 0)
+                text_before = text[unmatched_from : match.start()]
                 result += text_before + self._expand((match[0], *match.groups(b"")))
-            end = match.end()
+            previous_end = match.end()
             if number == MATCHES_MAX or len(result) > RESULT_BYTES_MAX:
                 raise ValueError("the pattern matches too often, or the result is too long")
-        has_matched = end >= 0
-        return result + text[end:] if has_matched else None
+        has_matched = previous_end >= 0
+        return result + text[previous_end:] if has_matched else None
 
     def _expand(self, groups: tuple[bytes, ...]) -> bytes:
         """Return the replacement for one match, with references filled in. An unknown group yields nothing."""

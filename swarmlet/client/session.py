@@ -94,10 +94,10 @@ class OpenSession:
         """
         threading.Thread(target=self._send_input, args=[stdin], name="session input", daemon=True).start()
         while (frame := self.read()) is not None:
-            sink = stdout
-            if frame.type is FrameType.ERROR_OUTPUT:
-                sink = stderr or stdout
-            sink(frame.payload)
+            if frame.type is FrameType.ERROR_OUTPUT and stderr:
+                stderr(frame.payload)
+            else:
+                stdout(frame.payload)
         assert self.exit_code is not None
         return self.exit_code
 
@@ -181,8 +181,8 @@ def open_session(client: ApiClient, endpoint: Endpoint[BodyT], *path: str, body:
     request = request._replace(headers=headers, silence_s=ACCEPT_TIMEOUT_S + (endpoint.timeout_s or 0))
     with ExitStack() as opened:
         address, connected = opened.enter_context(client.upgrade(request))
-        # The session takes over the connection only once it has opened. Until then, a failure closes it here.
+        # If creating the session fails, `opened` closes the connection.
         session_resources = ExitStack()
         session = OpenSession(connected, address, session_resources)
-        session_resources.push(opened.pop_all())
+        session_resources.push(opened.pop_all())  # from now on, the session closes the connection instead
     return session

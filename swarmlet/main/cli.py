@@ -62,6 +62,8 @@ def load_command(name: str) -> Any:
 
 
 def _import_commands(module: str) -> dict[str, Any]:
+    """Return by name the commands that a module's `app` adds to the command line."""
+    # Mount the app under a temporary parent. A named app then appears as one group, and an unnamed one as its commands.
     parent = typer.Typer(add_completion=False)
     parent.add_typer(import_module(module).app)
     return dict(typer.main.get_group(parent).commands)

@@ -333,9 +333,12 @@ class HostPorts(FrozenModel):
     agent: tuple[int, ...] = ()
     """Ports on which the swarmlet agent itself listens."""
     others: tuple[int, ...] = ()
-    """Ports of programs unrelated to the cluster."""
+    """For the scheduler: ports that other programs occupy on the address of published ports, and no service has."""
     foreign: tuple[int, ...] = ()
-    """TCP and UDP ports, published or not, on which a program other than the data plane listens beyond loopback."""
+    """For the tasks' egress policy: all TCP and UDP ports on which anything but the data plane listens beyond loopback.
+
+    Unlike `others`, it includes ports that are allocated to a service.
+    """
     ipv6_addresses: tuple[PublicLocation, ...] = ()
     """The host's permanent IPv6 addresses, on which those ports are open too. Other nodes do not verify them."""
 
@@ -463,7 +466,9 @@ class ObservedNode(Struct, frozen=True):
     """None until its record arrived."""
     tasks: Mapping[TaskId, TaskStatus] = field(default_factory=dict)
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
+    """Why services have not reached their desired state, as the node has found while it is the leader."""
     node_problems: NodeProblems = field(default_factory=NodeProblems)
+    """What impairs the node itself."""
     ports: HostPorts = field(default_factory=HostPorts)
     level: int = FIRST_LEVEL
     """The highest feature level that the node supports."""
@@ -499,7 +504,9 @@ class ObservedState(Struct, frozen=True):
 
     nodes: Mapping[NodeId, ObservedNode] = field(default_factory=dict)
     usage: Mapping[NodeId, NodeUsage] = field(default_factory=dict)
+    """The CPU, memory and metrics of each node's tasks."""
     uses: Mapping[NodeId, ServiceUseCounts] = field(default_factory=dict)
+    """How often each node's clients have used the services that scale to zero."""
 
     def liveness(self, node: NodeId) -> Liveness | None:
         """Return a node's liveness, or None if the node is unknown."""

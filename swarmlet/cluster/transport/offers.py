@@ -63,6 +63,7 @@ class ConnectionOffers:
         self._scope = scope
         self._resolve = resolve
         self._is_rpc = is_rpc
+        """Whether the connections are for RPCs. Otherwise they are for relays."""
         self._slots: dict[tuple[NodeId, int], asyncio.Task[None]] = {}
         """One task per (peer, slot number), which keeps one connection open to that peer."""
         self._running_dials = 0
@@ -99,7 +100,8 @@ class ConnectionOffers:
             return False
 
         connection = _OfferedConnection(self._listener, is_rpc=self._is_rpc)
-        # The suffix `OFFERED` in the TLS protocol name (ALPN) tells the peer that the dialling side is the server.
+        # The roles are reversed: this node dials, but the peer sends the requests. The suffix `OFFERED` in the TLS
+        # protocol name (ALPN) announces that.
         protocol_name = ALPN_RPC if self._is_rpc else ALPN_RELAY
         context = credentials.context_for(protocol_name + OFFERED)
         check_peer = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
@@ -118,8 +120,8 @@ class ConnectionOffers:
         is_short_lived = loop.time() - connected_at < STABLE_AFTER_S
         if connection.was_used and is_short_lived:
             self._scope.spawn(self._offer_extra(peer))
-        was_closed_at_once = is_short_lived and not connection.was_used
-        return not was_closed_at_once
+        has_lasted = not is_short_lived
+        return has_lasted or connection.was_used
 
     async def _offer_extra(self, peer: NodeId) -> None:
         """Open one additional connection, which has no slot that replaces it, unless too many dials are running."""

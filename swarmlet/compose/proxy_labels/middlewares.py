@@ -89,10 +89,12 @@ def list_option(options: Labels, name: str) -> list[str]:
 def duration_option(options: Labels, name: str, default_s: float) -> float:
     """Return a duration in seconds, or the default if it is missing or 0. Raises `UnsupportedLabelError`."""
     text = text_option(options, name) or "0"
+    text_with_unit = f"{text}s" if text.isdecimal() else text
     try:
-        return max(parse_duration_s(f"{text}s" if text.isdecimal() else text), 0) or default_s
+        duration_s = parse_duration_s(text_with_unit)
     except SwarmletError as error:
         raise UnsupportedLabelError(str(error)) from error
+    return duration_s if duration_s > 0 else default_s
 
 
 def _check_order(earlier_changes: PolicyChanges, changes: PolicyChanges, name: str) -> None:

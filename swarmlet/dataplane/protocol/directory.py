@@ -87,7 +87,8 @@ class ServiceDirectory:
         """
         self._nodes = {f"{name.lower()}.{NODE_SUFFIX}": address for name, address in (nodes or {}).items()}
         self._services = {service.id: service for service in services or ()}
-        self._has_names = services is None or bool(self._services)
+        is_awaiting_services = services is None
+        self._has_names = is_awaiting_services or bool(self._services)
         """False if the agent has sent an empty list of services, which means that service discovery is not in use."""
         self._by_address = {service.address: service for service in self._services.values()}
         self._by_name = {service.names: service for service in self._services.values()}
@@ -118,7 +119,7 @@ class ServiceDirectory:
         """The services whose tasks each have a different host name, with the prefix that those names share."""
         for service in ordered:
             if not service.hostname:
-                _, service_name = service.names
+                _stack_name, service_name = service.names
                 self._host_name_prefixes.append((host_name_prefix(service_name), service))
             elif "{{" in service.hostname:  # a template, which is expanded for each task
                 self._host_name_prefixes.append((service.hostname.partition("{{")[0], service))
@@ -180,14 +181,17 @@ class ServiceDirectory:
 
             # A task ID does not reveal its service, so all services are searched. Other host names start with a prefix
             # that narrows the search.
-            candidates: Iterable[ServiceEntry] = self._services.values()
-            if not TASK_ID.fullmatch(short_name):
+            candidates: Iterable[ServiceEntry]
+            if TASK_ID.fullmatch(short_name):
+                candidates = self._services.values()
+            else:
                 matching = (service for prefix, service in self._host_name_prefixes if short_name.startswith(prefix))
                 candidates = _own_stack_first(matching, client)
             for service in candidates:
                 if not self.may_reach(client, service):
                     continue
                 for endpoint in list_task_endpoints(service, routes):
+                    # Docker Swarm names a container STACK_SERVICE.SLOT.TASK.
                     swarm_name = f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
                     is_own_hostname = endpoint.hostname != "" and short_name == endpoint.hostname
                     if is_own_hostname or short_name in (endpoint.task, swarm_name):

@@ -159,6 +159,7 @@ class Balancer:
                 # A new endpoint goes last among equally loaded ones. It has no connections, so it still gets its share
                 # immediately.
                 load.last_selected = self._selections
+            # Begin slow start for a new endpoint, unless this is the route's first update.
             if existing is None and self._is_initialized:
                 load.added_at = now
 
@@ -185,8 +186,10 @@ class Balancer:
         """
         candidates = [load for load in self._loads.values() if load not in tried]
         if any(load.endpoint.is_unready for load in candidates):
+            # Unready endpoints are a last resort: the client has waited, and the route still has no ready one.
             accepts_unready = has_waited and all(load.endpoint.is_unready for load in self._loads.values())
-            candidates = [load for load in candidates if accepts_unready or not load.endpoint.is_unready]
+            if not accepts_unready:
+                candidates = [load for load in candidates if not load.endpoint.is_unready]
         if not candidates:
             return None
         self._selections += 1
@@ -214,7 +217,8 @@ class Balancer:
             loads, key=lambda load: (load.active / weights[load] if uses_connection_counts else 0, load.last_selected)
         )
 
-        # The loop always ends with a `break`, because the heaviest endpoint earns a whole connection per turn.
+        # Deficit round robin: on its turn, an endpoint earns credit by its weight, and a connection costs one credit.
+        # The loop always ends with a `break`, because the heaviest endpoint earns a whole credit per turn.
         for chosen in least_loaded_first:
             chosen.credit += weights[chosen] / max_weight
             if chosen.credit >= 1:
@@ -244,7 +248,10 @@ class Balancer:
 
     def penalize(self, load: EndpointLoad, now: float, *, is_refused: bool = False) -> None:
         """Record a failed connection and avoid the endpoint for a backoff period."""
-        load.refused_since = min(load.refused_since, now) if is_refused else float("inf")
+        if is_refused:
+            load.refused_since = min(load.refused_since, now)  # keeps the time of the first refusal in a row
+        else:
+            load.refused_since = float("inf")  # another kind of failure ends the series of refusals
         load.failed += 1
         load.consecutive_failures += 1
         load.penalized_until = now + FAILURE_BACKOFF.delay_s(load.consecutive_failures)

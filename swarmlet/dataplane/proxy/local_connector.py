@@ -64,7 +64,7 @@ class LocalTaskConnector:
 
         `subnet` is this node's container subnet, and `containers` is the cluster's container range.
         """
-        self._subnet_prefix = ""
+        self._subnet_prefix = ""  # an empty prefix turns preservation off, unless the check below succeeds
         with suppress(OSError):  # the kernel cannot be queried right now
             is_enabled = time.monotonic() >= self._preservation_disabled_until
             if subnet and containers and is_enabled and has_return_route():
@@ -79,7 +79,8 @@ class LocalTaskConnector:
         Raises `OSError`.
         """
         # If an IPv6 client cannot be connected over IPv6, it is connected over IPv4 like any other client.
-        if ":" in client and (sock := await self._connect_over_ipv6(address, client)) is not None:
+        is_ipv6_client = ":" in client
+        if is_ipv6_client and (sock := await self._connect_over_ipv6(address, client)) is not None:
             await attach_socket(sock, protocol)
             return
         sock = self._transparent_socket(client, address, socket.SOCK_STREAM)
@@ -138,8 +139,9 @@ class LocalTaskConnector:
 
         # Only the node's address worked. If that happens repeatedly, stop using client addresses for a while.
         now = time.monotonic()
-        has_recent_success = now < self._answered_at + RECENT_SUCCESS_S
-        if not has_recent_success:
+        # This fallback does not count if a client's address has worked recently, since that rules out a firewall.
+        has_client_address_worked = now < self._answered_at + RECENT_SUCCESS_S
+        if not has_client_address_worked:
             self._consecutive_fallbacks += 1
         if self._consecutive_fallbacks >= CONSECUTIVE_FALLBACKS_MAX and self._subnet_prefix:
             self._subnet_prefix = ""  # no task now qualifies for connections from a client's address
@@ -219,8 +221,9 @@ async def attach_socket(connected: socket.socket, protocol: asyncio.Protocol) ->
     transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, sock=connected)
     if transport.is_closing():
         transport_socket = transport.get_extra_info("socket")
-        if transport_socket is None or transport_socket.fileno() < 0:
-            connected.detach()
+        is_descriptor_closed = transport_socket is None or transport_socket.fileno() < 0
+        if is_descriptor_closed:
+            connected.detach()  # makes the socket object forget the number, so that it is not closed twice
 
 
 def _family(address: Address) -> socket.AddressFamily:

@@ -127,11 +127,12 @@ class HandshakeGate:
                 return
             while messages:
                 length, kind, *_ = MESSAGE_HEAD.unpack_from(messages)
-                body = messages[MESSAGE_HEAD.size + NETFILTER_HEAD.size : length] if kind == LOG_PACKET else b""
-                packet = parse_netlink_attributes(body).get(PAYLOAD, b"")
-                syn = extract_syn(packet)
-                if syn is not None:
-                    self._hold(syn)
+                if kind == LOG_PACKET:
+                    body = messages[MESSAGE_HEAD.size + NETFILTER_HEAD.size : length]
+                    packet = parse_netlink_attributes(body).get(PAYLOAD, b"")
+                    syn = extract_syn(packet)
+                    if syn is not None:
+                        self._hold(syn)
                 messages = messages[length + -length % 4 :]  # messages are padded to multiples of four bytes
 
     def _hold(self, syn: bytes) -> None:
@@ -144,7 +145,7 @@ class HandshakeGate:
             client = self._discovery.directory.service_of_task_ip(source)
             stack = UNKNOWN_STACK if client is None else stack_of(client.id)
             if not self._check_slots.has_room(stack):
-                return
+                return  # drop the SYN, which the client will retransmit
             self._check_slots.take(stack)
             self._pending_syns[source, destination] = {}
             self._scope.spawn(self._check_and_release(source, destination, stack))
@@ -184,9 +185,13 @@ def extract_syn(packet: bytes) -> bytes | None:
     if not packet:
         return None
     # Both headers state their length in 32-bit words, and have at least 20 bytes.
-    ip_header_bytes = max(packet[0] & 0xF, 5) * 4
+    ip_header_words = packet[0] & 0xF  # the IPv4 field IHL
+    ip_header_bytes = max(ip_header_words * 4, 20)
     segment = packet[ip_header_bytes:]
-    tcp_header_bytes = (segment[12] >> 4) * 4 if len(segment) >= 20 else 0
+    if len(segment) < 20:
+        return None
+    tcp_header_words = segment[12] >> 4  # the TCP field "data offset"
+    tcp_header_bytes = tcp_header_words * 4
     if not 20 <= tcp_header_bytes <= len(segment):
         return None
 
@@ -213,9 +218,12 @@ def _bind_log_group(group: int) -> socket.socket:
             netlink.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, LOG_BUFFER_BYTES)
         netlink.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), LOG_CONFIG, REQUEST | ACKNOWLEDGED, 0, 0) + body)
         response = netlink.recv(RESPONSE_BYTES_MAX)
-        is_error = MESSAGE_HEAD.unpack_from(response)[1] == ERROR  # a logged packet may precede the acknowledgement
-        if is_error and (number := -ERROR_NUMBER.unpack_from(response, MESSAGE_HEAD.size)[0]):
-            raise OSError(number, f"can't bind nfnetlink_log group {group}")
+        _length, kind, *_ = MESSAGE_HEAD.unpack_from(response)
+        # The acknowledgement has the type ERROR, with a negative errno or 0 for success. A logged packet may be first.
+        if kind == ERROR:
+            error_number = -ERROR_NUMBER.unpack_from(response, MESSAGE_HEAD.size)[0]
+            if error_number:
+                raise OSError(error_number, f"can't bind nfnetlink_log group {group}")
     except OSError:
         netlink.close()
         raise

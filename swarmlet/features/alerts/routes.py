@@ -75,15 +75,16 @@ async def set_receiver(call: Call[ReceiverRequest]) -> WriteReply:
         )
 
     def build_transaction(state: ClusterState) -> Transaction:
-        stored = state.tables[RECEIVERS].objects
+        receivers = state.tables[RECEIVERS].objects
         address = request.address
-        _check_capacity(RECEIVERS, len(stored.keys() - {name}), RECEIVERS_MAX)
-        # The transaction `data_key` must commit together with the encrypted address.
-        data_key, encrypt = call.agent.vault.prepare_encryption(state)
+        _check_capacity(RECEIVERS, len(receivers.keys() - {name}), RECEIVERS_MAX)
+        # The transaction for the data key must commit together with the address that the key encrypts.
+        data_key_transaction, encrypt = call.agent.vault.prepare_encryption(state)
         fields = dict(request, address=encrypt(encode(address)))
         receiver = AlertReceiver(name=name, kind=address.kind, server=address.server, **fields)
-        change = transaction.build_write(receiver, stored.get(name), f"alerts go to {name} at {address.server}")
-        return reduce(Transaction.merge, _clear_failed_deliveries(state, name), change.merge(data_key))
+        change = transaction.build_write(receiver, receivers.get(name), f"alerts go to {name} at {address.server}")
+        delivery_resets = _clear_failed_deliveries(state, name)
+        return reduce(Transaction.merge, delivery_resets, change.merge(data_key_transaction))
 
     return await call.commit(build_transaction)
 
@@ -167,7 +168,9 @@ async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
         deletions = [stored.build_delete() for stored in silences.values() if stored.value.expires_at <= now]
         _check_capacity(SILENCES, len(silences) - len(deletions), SILENCES_MAX)
         reason = f"silence {request.rule or 'all alerts'} of {request.subject or 'everything'}"
-        return reduce(Transaction.merge, deletions, transaction.build_write(silence, None, reason))
+        # One transaction adds the new silence and deletes the expired ones.
+        addition = transaction.build_write(silence, None, reason)
+        return reduce(Transaction.merge, deletions, addition)
 
     await call.commit(build_transaction)
     return SilenceView.from_sources(silence)

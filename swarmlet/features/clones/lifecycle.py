@@ -54,6 +54,7 @@ def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Trans
     state = inputs.state
     clone = stored.value
     if clone.name not in state.stacks:
+        # The clone's stack has been removed. Its volumes go first, and the rest once they are gone.
         yield from build_volume_removals(inputs, clone.name)
         if not state.volumes_of_stack(clone.name):
             # Delete its record, and the tags of the images built for it. Garbage collection then deletes the images.
@@ -77,7 +78,8 @@ def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Trans
 
 def _is_built_for(tag: Versioned[ImageTag], clone: Versioned[Clone]) -> bool:
     """Return whether an image tag was pushed to the clone, and not to an earlier stack with the same name."""
-    return owning_stack(tag.value.repository) == clone.value.name and tag.created > clone.created
+    is_newer_than_clone = tag.created > clone.created
+    return owning_stack(tag.value.repository) == clone.value.name and is_newer_than_clone
 
 
 def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
@@ -114,9 +116,9 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
             yield _build_failure(inputs, stored, error)
         return
 
-    # The command has not been started yet. It waits until the services that are not held back are healthy.
-    running = (other for other in list_services(state, clone.name) if not other.hold)
-    if waiting := [other.spec.name for other in running if not is_rolled_out(state, other)]:
+    # The sanitizer has not started yet. Services with a `hold` start after it, and all others must be healthy first.
+    prerequisites = (other for other in list_services(state, clone.name) if not other.hold)
+    if waiting := [other.spec.name for other in prerequisites if not is_rolled_out(state, other)]:
         if inputs.now - clone.step_since > START_TIMEOUT_S:
             error = f"{waiting[0]} was not healthy within {format_duration(START_TIMEOUT_S)}"
             yield _build_failure(inputs, stored, f"{error}: see 'swarmlet diagnose {clone.name}'")

@@ -76,7 +76,9 @@ SOCKET_HUB = web.AppKey("socket hub", SocketHub)
 @requires(in_any_stack(Permission.READ))
 async def serve_socket(request: web.Request) -> web.WebSocketResponse:
     """Serve a tab's channels until it disconnects."""
-    if (csrf_token := read_csrf_token(request.headers)) is None or (transport := request.transport) is None:
+    csrf_token = read_csrf_token(request.headers)
+    transport = request.transport  # None if the client has already disconnected
+    if csrf_token is None or transport is None:
         raise web.HTTPForbidden(text="this WebSocket needs a dashboard session: use the routes under /v1/ instead")
     hub = request.app[SOCKET_HUB]
     server = request.app[AGENT].get(web.Server)
@@ -142,10 +144,13 @@ class _Tab:
         self._principal_name = principal_name
         self._scope = TaskScope("dashboard tab")
         self._send_lock = asyncio.Lock()
+        # Streams and terminals have separate rate limits, so that a flood of logs does not use up a terminal's share.
         self._stream_pacer = _Pacer()
         self._terminal_pacer = _Pacer()
         self._channels: dict[int, asyncio.Task[None]] = {}
+        """The task that serves each open channel, by channel number."""
         self._terminals: dict[int, _Terminal] = {}
+        """For the channels that are terminals: the object that takes the tab's input."""
 
     async def run(self) -> None:
         """Serve the tab's commands and send heartbeats until the WebSocket closes, then close all channels."""

@@ -129,6 +129,7 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
             continue
         remaining_counts[task.service] += 1
         grace_s = max(grace_s, task.template.stop_timeout_s)
+        is_global = task.slot == 0
         if task.desired is DesiredTaskState.STOP:
             waits_for[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
             has_leaving_task = True
@@ -139,15 +140,15 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
                 pinned_services.add(task.service)
             else:
                 has_leaving_task = True  # the task leaves once its volumes have moved
-        elif task.slot != 0:
-            # Any other task can leave, except that of a global service (slot 0), which waits for all the others.
+        elif not is_global:  # a global service's task does not count, since it waits for all the others
             has_leaving_task = True
 
     for service in remaining_counts:
         if problem := snapshot.service_problem(ServiceId(service)).message:
             waits_for[service] = problem
 
-    can_progress = has_leaving_task or bool(moving_volumes) or drain.deadline is not None
+    will_stop_tasks_by_force = drain.deadline is not None
+    can_progress = has_leaving_task or bool(moving_volumes) or will_stop_tasks_by_force
     return DrainView.from_sources(
         drain,
         left=dict(sorted(remaining_counts.items())),

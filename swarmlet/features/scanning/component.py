@@ -80,6 +80,7 @@ class ScanningComponent(AgentComponent):
         assert isinstance(runtime, PodmanRuntime)
         tools = ScanTools(
             self._config.images.dir / "scanning",
+            # Run each tool with the memory that it asks for, but at most the configured limit.
             lambda run: run_tool(runtime, cluster.node_id, run, min(run.memory_bytes, self._config.scanning.memory)),
             settings.syft_image,
             settings.grype_image,

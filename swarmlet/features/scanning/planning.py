@@ -83,9 +83,11 @@ def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool
         used_bytes = sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024
         free_bytes = facts.memory_bytes - used_bytes - count_unused_reservations(state, observed, candidate)
         free_units = free_bytes // FREE_MEMORY_UNIT_BYTES
-        # The current scanner's score is doubled, because a successor would have to unpack the database again. It is
-        # credited with at least two units, so that the doubling also favours it when it has little memory left.
-        return 2 * max(free_units, 2) if candidate == scanner.node else free_units
+        if candidate != scanner.node:
+            return free_units
+        # Favour the current scanner by doubling its score, because a successor would have to unpack the database again.
+        credited_units = max(free_units, 2)  # doubling a score near zero would give no advantage
+        return 2 * credited_units
 
     best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=score_free_memory, default=None)
     if node not in candidates:
@@ -176,14 +178,16 @@ def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Trans
     if (scanner.node, scanner.grype_image) == (node, grype_image) and node not in scanner.shortages:
         return None
     # Forget the shortages of this node, which is taking over, and of nodes that have left the cluster.
-    shortages = {
-        other: shortage for other, shortage in scanner.shortages.items() if other != node and state.role_of(other)
-    }
+    shortages = {}
+    for other, shortage in scanner.shortages.items():
+        is_member = state.role_of(other) is not None
+        if other != node and is_member:
+            shortages[other] = shortage
     fields: dict[str, object] = {"node": node, "shortages": shortages, "grype_image": grype_image}
     # A different grype image may accept a database that the previous image rejected, so clear the failures.
     if scanner.grype_image not in ("", grype_image):
         fields |= {"checked_at": 0.0, "database_failure": None, "tool_failure": None, "version_problem": ""}
-    return build_scanner_update(state, "", **fields)
+    return build_scanner_update(state, reason="", **fields)
 
 
 def has_referrers(state: ClusterState, scan: ImageScan) -> bool:
@@ -220,11 +224,10 @@ def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator
         if scans and get_vulnerability_policy(state, stack_of(service)).action != VulnerabilityAction.IGNORE:
             needed_scans += ((scan, stack_of(service)) for scan in scans)
 
-    # Nothing is downloaded until an image needs a scan.
     tools_due_at = _retry_time(scanner.tool_failure)
     if scanner.candidate is not None:  # a new database waits for grype to validate it
         yield Step(Action.ACCEPT_DATABASE, tools_due_at)
-    elif needed_scans:
+    elif needed_scans:  # no database is downloaded until an image needs a scan
         yield Step(Action.CHECK_DATABASE, scanner.next_check_at)
 
     # Scan an image on request, after a failure, or when its result is outdated: the database has changed, a node with a

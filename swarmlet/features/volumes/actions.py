@@ -54,8 +54,11 @@ class ActionRunner:
         self._store = store
         self._calls = calls
         self._bulk_transfers = asyncio.Semaphore(BULK_TRANSFERS_MAX)
+        """Limits the concurrent full copies of the whole node."""
         self._stack_transfers: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        """Limits the concurrent full copies of each stack."""
         self._origin_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By snapshot name: held while the volumes that a clone copies are snapshotted."""
         self.restore_backup: BackupRestorer = _refuse_backup
         """The backups feature, which is built on this one, registers its handler here."""
         self.writers = writers
@@ -65,13 +68,14 @@ class ActionRunner:
         store = self._store
         volume = assignment.volume
         operation = assignment.operation
-        origin = assignment.origin
+        origin = assignment.origin  # the finished operation that began the volume's current epoch
         assert volume is not None
         match action.kind:
             case ActionKind.ACTIVATE:
                 await store.activate(volume.ref, action.name)
             case ActionKind.ADOPT if origin:
-                await store.adopt(volume.ref, origin.adopted[volume.name])
+                epoch_of_adopted_data = origin.adopted[volume.name]
+                await store.adopt(volume.ref, epoch_of_adopted_data)
             case ActionKind.SEAL:
                 await store.seal(volume.ref)
             case ActionKind.UNSEAL:
@@ -144,11 +148,12 @@ class ActionRunner:
         group = find_replicated_group(assignment)
         ids = _ids_of(assignment.group)
         copies = {member.id: await self._store.find_copy(member.id) for member in group}
-        # A volume without a replica comes last, so that the others have a common snapshot while it is filled.
+        # Update the existing replicas first, so that they have a common snapshot while a new replica is being filled.
         replicated_first = sorted(group, key=lambda member: not _is_replica(copies[member.id]))
         first, *others = replicated_first
         # The first request makes the primary snapshot the whole group. The other requests name that snapshot.
-        name = await self._fetch_replica(first, ids, progress, group=tuple(member.ref for member in others))
+        other_refs = tuple(member.ref for member in others)
+        name = await self._fetch_replica(first, ids, progress, group=other_refs)
         for member in others:
             await self._fetch_replica(member, ids, progress, name=name)
 
@@ -248,7 +253,8 @@ def _is_full_copy(action: Action, volume: Volume, operation: VolumeOperation | N
         is_instant = volume.volume_class is VolumeClass.BTRFS and operation.restore_from.node == operation.target
         return not is_instant and operation.restore_from.kind in (RestoreSourceKind.SNAPSHOT, RestoreSourceKind.BACKUP)
     if action.kind is ActionKind.SNAPSHOT:
-        return volume.volume_class is not VolumeClass.BTRFS
+        return volume.volume_class is not VolumeClass.BTRFS  # only btrfs takes a snapshot without copying
+    # The final pass of a move copies only what has changed since the earlier passes.
     return action.kind is ActionKind.COPY and not action.is_final
 
 

@@ -83,8 +83,8 @@ class CopyWorker:
 
     def assign(self, assignment: Assignment) -> None:
         """Take the current assignment, and wake the worker if that or the use of the volume has changed."""
-        # Only a deletion and an operation that stops tasks wait for an unmount. In other cases the value stays True, so
-        # that containers that start and stop do not wake the worker.
+        # Only a deletion and an operation that stops tasks wait for an unmount. Otherwise assume that the volume is
+        # mounted, so that the worker is not woken whenever a container starts or stops.
         needs_unmount = assignment.is_deleted or (
             assignment.operation is not None and assignment.operation.blocks_tasks
         )

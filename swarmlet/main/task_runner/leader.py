@@ -41,13 +41,14 @@ class LeaderComponent(AgentComponent):
 
     @override
     def configure(self, config: Config) -> None:
-        has_service_ips = bool(self._ranges.virtual)
+        # An empty range of service IPs turns service discovery off, and with it the cluster's allocation of task IPs.
+        service_ip_range = self._ranges.virtual
         settings = ControllerSettings(
             agent_grace_s=config.scheduling.agent_grace,
             replace_after_s=config.scheduling.replace_after,
             rebalance=config.scheduling.rebalance == "gentle",
-            service_addresses=self._ranges.virtual,
-            task_addresses=config.proxy.task_addresses if has_service_ips else "",
+            service_addresses=service_ip_range,
+            task_addresses=config.proxy.task_addresses if service_ip_range else "",
         )
         self._services.settings = settings
         self._volumes.settings = settings

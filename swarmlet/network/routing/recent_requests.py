@@ -59,12 +59,13 @@ class RecentRequests:
             if new_server_errors and route.certificate_problem:
                 certificate_problems[route.service] = route.certificate_problem
 
-        # Append to each service's window, and drop the oldest reports while the others still fill it.
+        # Add one report per service, and keep only as many reports as cover its last `WINDOW_REQUESTS` requests.
         for service, by_class in new_by_service.items():
             reports = self._reports.setdefault(service, deque(maxlen=WINDOW_REQUESTS))
-            reports.append(
-                _Report(now, by_class.total(), by_class[4], by_class[5], certificate_problems.get(service, ""))
-            )
+            client_errors = by_class[4]
+            server_errors = by_class[5]
+            certificate_problem = certificate_problems.get(service, "")
+            reports.append(_Report(now, by_class.total(), client_errors, server_errors, certificate_problem))
             while sum(report.requests for report in reports) - reports[0].requests >= WINDOW_REQUESTS:
                 reports.popleft()
 

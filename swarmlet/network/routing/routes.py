@@ -178,7 +178,8 @@ class RouteTableBuilder:
     def _services_at_new_distances(self, state: ClusterState, observed: ObservedState) -> set[ServiceId]:
         """Return the services with tasks on nodes whose distance from this node changed."""
         local_node = observed.nodes.get(self._local)
-        previous_distances_ms, self._distances_ms = self._distances_ms, local_node.distances_ms if local_node else {}
+        previous_distances_ms = self._distances_ms
+        self._distances_ms = local_node.distances_ms if local_node else {}
         changed_entries = previous_distances_ms.items() ^ self._distances_ms.items()
         services: set[ServiceId] = set()
         for node, _ in changed_entries:
@@ -342,9 +343,11 @@ def _mark_far_endpoints(
     """Record each endpoint's distance, and whether it is outside the preferred locality."""
     distances_ms = {endpoint.node: observed.distance_ms(local, endpoint.node) for endpoint in route.endpoints}
     are_all_distances_zero = not any(distances_ms.values())
-    # If these localities find no distance at all, no endpoint is far, and the route needs no change.
+    # Shortcut: without distances, only NODE and ZONE can mark an endpoint as far.
     if locality in (Locality.NEAR, Locality.ANY) and are_all_distances_zero:
         return route
+
+    # NEAR compares each endpoint with the nearest one that can serve.
     healthy_endpoints = (
         endpoint for endpoint in route.endpoints if not (endpoint.is_unconfirmed or endpoint.is_unready)
     )
@@ -493,9 +496,10 @@ def _build_service_ip_route(
             continue
 
         # A task with its own IP address is reachable on every port, and any other task only on its declared ports.
-        targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
         if status.address:
             targets = {ANY_PORT: Address(status.address, ANY_PORT)}
+        else:
+            targets = {endpoint.target_port: Address(endpoint.host, endpoint.port) for endpoint in status.endpoints}
         is_node_unreachable = observed.liveness(task.node) is not Liveness.ALIVE
         task_ip = _task_ip(task, status, state, observed)
         hostname = _own_host_name(task, observed.nodes[task.node].name) if task_ip else ""
@@ -565,7 +569,7 @@ def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEnt
     # The ports are for SRV records, which point to tasks, and so are useless unless those have cluster-wide IPs.
     ports = tuple(sorted({port.target for port in definition.spec.template.ports})) if tasks_have_cluster_ips else ()
     spec = definition.spec
-    is_single = (
+    has_exactly_one_replica = (
         spec.mode is ServiceMode.REPLICATED and spec.autoscale is None and state.desired_replicas_of(definition) == 1
     )
     return ServiceEntry(
@@ -576,7 +580,7 @@ def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEnt
         ports,
         spec.isolated,
         spec.has_dns_round_robin,
-        is_single,
+        has_exactly_one_replica,
         port_names=spec.port_names,
         hostname=spec.template.options.hostname.rstrip(".").lower(),
         unlisted_networks=spec.unlisted_networks,
@@ -608,9 +612,9 @@ def _has_reported(status: TaskStatus | None) -> bool:
     # A task is "unobserved" until a restarted agent has heard of it from the engine, and may be running again.
     if has_exited and not status.is_unobserved:
         return True
-    is_health_known = status.health is not Health.UNKNOWN
-    is_starting_or_running = status.phase in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
-    return is_health_known or not is_starting_or_running
+    if status.phase in (Phase.PENDING, Phase.STARTING, Phase.RUNNING):
+        return status.health is not Health.UNKNOWN  # the task may be serving, and only a probe can tell
+    return True
 
 
 def build_local_route(state: ClusterState, observed: ObservedState, local: NodeId) -> Route:

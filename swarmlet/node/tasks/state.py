@@ -150,15 +150,18 @@ class LocalTaskState:
         """Whether the task should run, but cannot start until a leader has confirmed the node's state."""
         if self.restriction is None or not self.wants_to_run or self.has_ended or self.is_active:
             return False
-        # Even a task that may be restarted cannot have a new container created.
-        return self.restriction is events.Restriction.NO_START or self.container is None
+        if self.restriction is events.Restriction.NO_START:
+            return True
+        # The restriction allows restarting an existing container, but not creating one.
+        return self.container is None
 
     @property
     def needs_recreation(self) -> bool:
         """Whether the engine has refused to start this container so often that it should be recreated."""
         is_refused = self._starts_refused >= self._settings.recreate_after_refusals
+        may_create_containers = self.restriction is None
         # A container that has run may have data in its writable layer, which recreating it would lose.
-        return self._has_never_run and is_refused and self.restriction is None
+        return self._has_never_run and is_refused and may_create_containers
 
     @property
     def is_active(self) -> bool:
@@ -234,7 +237,8 @@ class LocalTaskState:
         else:
             assert event.task.id == self.task_id
             if self.task is None:
-                # On the first assignment, open the observation window unless the workload has served before.
+                # This is the first assignment. A new task must stay ready for a while to count as stable, unless the
+                # same workload has served before (`is_proven`).
                 self.run.is_proven |= event.is_proven
                 must_stay_ready_s = 0.0 if event.is_proven else event.observation_s
                 self.observation = ObservationWindow(must_stay_ready_s)
@@ -420,7 +424,8 @@ class LocalTaskState:
     def _on_exit_event(self, event: ContainerEvent, now: float) -> None:
         """Apply an exit event, or request an inspection if the event may belong to an earlier run."""
         if isinstance(self.pending_operation, events.InspectContainer):
-            self._saw_exit_during_operation = True  # even if the container's id is not known yet
+            # The inspection may be about to reveal the container's id, so note the exit before comparing ids.
+            self._saw_exit_during_operation = True
         if event.container_id != self.container:
             return
 
@@ -439,9 +444,8 @@ class LocalTaskState:
 
     def _begin_run(self, now: float) -> None:
         """Record that a run has started or was adopted."""
-        # A run that this state machine did not start is adopted, for example after a restart of the agent.
-        has_requested_start = self.is_start_outcome_unknown
-        is_adopted = not has_requested_start
+        # If no start call awaits its outcome, the run was found already running, as after a restart of the agent.
+        is_adopted = not self.is_start_outcome_unknown
         self.container_state = ContainerState.RUNNING
         self.is_start_outcome_unknown = False
         self.has_stop_call_returned = False
@@ -524,11 +528,11 @@ class LocalTaskState:
         self.endpoints = ()
         self.address = ""
 
-        # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
+        # A stop for a lost lease or for the host's shutdown is not a failure, so the restart policy does not apply.
         is_unplanned = self.wants_to_run and not lost_lease and not stopped_with_host
         if is_unplanned and self.task is not None:
             policy = self.task.template.restart
             self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)
-        # Even an exit with code 0 counts as a crash if the task is meant to keep running and will be restarted.
-        has_completed = not failed and self.restarts.has_given_up
-        self.observation.record_run_end(is_crash=is_unplanned and not has_completed)
+        # Even an exit with code 0 counts as a crash if the task will be restarted, since it is meant to keep running.
+        will_restart = not self.restarts.has_given_up
+        self.observation.record_run_end(is_crash=is_unplanned and (failed or will_restart))

@@ -65,13 +65,14 @@ async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
     """Fetch the wanted metrics from all targets concurrently."""
     result = ScrapeResult()
     if targets:
+        # Concurrency is limited per stack and not for the session, so that a stack's slow tasks delay no other stack.
         slots = {target.stack: asyncio.Semaphore(CONCURRENCY_MAX) for target in targets}
         async with aiohttp.ClientSession(
             headers=HEADERS,
             timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
             cookie_jar=aiohttp.DummyCookieJar(),
             connector=aiohttp.TCPConnector(force_close=True, limit=0),
-            auto_decompress=False,
+            auto_decompress=False,  # `HEADERS` asks for an uncompressed page
         ) as session:
             await asyncio.gather(
                 *(_scrape_isolated(target, session, slots[target.stack], result) for target in targets)
@@ -191,16 +192,18 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
     except (ValueError, IndexError, KeyError, OverflowError):
         raise MetricUnreadable(f"{name} can't be read: a line is not in Prometheus' text format") from None
     if not series:
-        raise MetricUnreadable(f"there is no {name}{' with these labels' if families else ''}")
+        is_name_on_page = bool(families)
+        raise MetricUnreadable(f"there is no {name}{' with these labels' if is_name_on_page else ''}")
     if any(abs(value) > VALUE_MAX for value in series.values()):
         raise MetricUnreadable(f"{name} is infinite or above {VALUE_MAX:g}")
     # Decide from the metric's declared type and its name whether it is cumulative.
-    is_counter = {
-        "counter": True,
-        "histogram": name.endswith(CUMULATIVE_SUFFIXES),
-        "summary": name.endswith(CUMULATIVE_SUFFIXES),
-        "unknown": name.endswith("_total"),
-    }.get(families[0].type, False)
+    declared_type = families[0].type
+    if declared_type in ("histogram", "summary"):
+        is_counter = name.endswith(CUMULATIVE_SUFFIXES)
+    elif declared_type == "unknown":
+        is_counter = name.endswith("_total")
+    else:
+        is_counter = declared_type == "counter"
     return MetricReading(is_counter, series)
 
 

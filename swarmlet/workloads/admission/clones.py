@@ -62,16 +62,16 @@ def check_git_stack_names(state: ClusterState, stack: StackName, *, has_previews
         if _is_preview_name(stack, other_stack):
             raise _refuse_follow(stack, f"its name is reserved for a preview of {other_stack}: choose another name")
         # Host names have no underscores, so the previews of `my_shop` and `my-shop` would get the same hosts.
-        # Pull request 1 serves as an example of each stack's previews.
+        # Test whether a sample preview of either stack, that of pull request 1, looks like a preview of the other.
         shares_hosts = _is_preview_host(f"{stack}-pr-1", other_stack) or _is_preview_host(f"{other_stack}-pr-1", stack)
         if has_previews and shares_hosts:
             raise _refuse_follow(
                 stack, f"its previews would have the hosts of those of {other_stack}: choose another name"
             )
 
-    # No existing service, other than those of the stack's own previews, may serve a host that a preview would get.
     if not has_previews:
         return
+    # No existing service, other than those of the stack's own previews, may serve a host that a preview would get.
     for stored in state.services.values():
         service = stored.value
         if _is_preview(state, service.stack, stack):

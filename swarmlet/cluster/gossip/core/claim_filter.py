@@ -114,8 +114,8 @@ class UnauthorizedGossipFilter(GossipComponent):
 
         current = self._members.view.get(claimed.node_id)
         if current is None or current.liveness not in LIVE:
-            # This sender is not trusted to report failures. A live node gets the chance to refute one, but for
-            # any other node the report would be stored as it is, so it is removed.
+            # This sender is not trusted to report failures. For a node that is unknown or not live here, its report
+            # would be stored without a chance to refute it. So drop a death, and reduce a suspicion to "alive".
             if claimed.liveness is Liveness.DEAD:
                 return None
             if claimed.liveness is Liveness.SUSPECT:
@@ -169,8 +169,10 @@ class UnauthorizedGossipFilter(GossipComponent):
         if self._is_trusted_about(owner):
             return delta
         copy = self._records.get_copy(owner)
-        if generation < copy.generation or self._signers.name_of(owner) is None:
-            return None
+        if generation < copy.generation:
+            return None  # the writes are from an earlier run of the owner's agent
+        if self._signers.name_of(owner) is None:
+            return None  # the owner is unknown or removed
 
         new_writes = [entry for entry in delta.entries if self._is_new(entry.to_record(owner, generation))]
         signed_writes = tuple(
@@ -203,8 +205,9 @@ class UnauthorizedGossipFilter(GossipComponent):
         """Return whether to accept the sender's digest (summary) of the records of the node `owner`."""
         if self._is_trusted_about(owner):
             return True
-        is_peer = owner != self._local.node_id and self._signers.name_of(owner) is not None
-        return is_peer and not self._records.get_copy(owner).has_diverged
+        is_registered_peer = owner != self._local.node_id and self._signers.name_of(owner) is not None
+        # Once the local copy is known to differ from the owner's, only trusted senders are believed about it.
+        return is_registered_peer and not self._records.get_copy(owner).has_diverged
 
     # Authorization and signatures
 

@@ -134,11 +134,13 @@ class LivenessTracker(GossipComponent):
         entry = self._members.get(verdict.node_id)
         if entry is None:
             return None
-        if verdict.liveness is Liveness.SUSPECT and verdict.precedence == entry.member.precedence:
+        # Of two statements about a node, the one with the higher precedence wins.
+        repeats_known_state = verdict.precedence == entry.member.precedence
+        if verdict.liveness is Liveness.SUSPECT and repeats_known_state:
             self._confirm_suspicion(verdict)
             return None
         if verdict.precedence <= entry.member.precedence:
-            return None
+            return None  # the verdict is outdated or already known
 
         was_recently_heard_from = entry.liveness is Liveness.ALIVE and now - entry.heard_at < self._settings.evidence_s
         if verdict.liveness is Liveness.DEAD and was_recently_heard_from:

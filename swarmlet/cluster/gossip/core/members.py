@@ -105,6 +105,7 @@ class MemberTable:
         self._by_name_or_address: dict[str | Address, tuple[NodeId, ...]] = {}
         """Node IDs by name and by address."""
         self._members: dict[NodeId, Member] = {}
+        """The same nodes as in `_entries`, without the local bookkeeping. `view` exposes this mapping."""
         # These three are caches, computed on first use and cleared by every change to the table.
         self._live: list[MemberEntry] | None = None
         self._dead: list[MemberEntry] | None = None
@@ -197,7 +198,7 @@ class MemberTable:
     def random_live_peers(
         self, count: int, excluded: NodeId | None = None, alive_only: bool = False
     ) -> list[MemberEntry]:
-        """Return up to `count` random live peers."""
+        """Return up to `count` random live peers. "Live" includes suspected peers, unless `alive_only` is set."""
         candidates = self.live
         if excluded is not None:
             candidates = [entry for entry in candidates if entry.node_id != excluded]

@@ -146,10 +146,11 @@ class NodeRecordsReplica(Struct, eq=False):
         if is_placeholder or is_peer_newer:
             return None
 
-        peer_versions = KnownVersions()
+        # In a set of seen versions, `top` is the highest one, and all up to `base` have been seen without a gap.
+        peer_versions = KnownVersions()  # a peer without a copy of this generation has seen none
         if peer is not None and peer.generation == self.generation:
             if peer.fingerprint == self.fingerprint and peer.top == self.known.top:
-                return None
+                return None  # the copies are equal
             peer_versions = peer.known_versions
             if peer_versions.base < self.floor:
                 # The peer may have missed a deletion whose tombstone is purged. Only the full state reveals that.
@@ -186,10 +187,10 @@ class NodeRecordsReplica(Struct, eq=False):
                 self.has_diverged = False
             return True
 
-        # The contents differ. This copy is to blame only if the digest is the owner's, and no missing or rejected write
-        # explains the difference.
-        is_proven_wrong = from_owner and known.has_no_gaps and not self.overfull
-        return not is_proven_wrong
+        # The contents differ. That proves nothing if the peer is not the owner, whose copy alone is authoritative, or
+        # if a missing or rejected write explains the difference.
+        may_lack_writes = not known.has_no_gaps or self.overfull
+        return not from_owner or may_lack_writes
 
     def _full_state_delta(self) -> NodeDelta:
         """Return a delta with this whole copy, which tells the receiver to delete the keys that the delta omits."""

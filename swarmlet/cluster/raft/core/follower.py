@@ -115,7 +115,8 @@ class Follower:
         # consistency check is needed only if the append starts at or after that index.
         committed_count = max(0, server.commit_index - append.prev_index)
         entries = append.entries[committed_count:]
-        prev_index = append.prev_index + min(committed_count, len(append.entries))
+        skipped_count = min(committed_count, len(append.entries))
+        prev_index = append.prev_index + skipped_count  # the index just before the remaining entries
         if committed_count == 0 and log.term_at(prev_index) != append.prev_term:
             self._reject(leader, append)
             return

@@ -198,7 +198,10 @@ class Leader:
         previous_commit_index = server.commit_index
         index = min(committed_index(server.membership, self._replication.acked), server.log.last_index)
         # An entry of an earlier term can be overwritten even after a majority has stored it (figure 8).
-        if index < self._term_start_index or not server.advance_commit_index(index):
+        if index < self._term_start_index:
+            return
+        has_advanced = server.advance_commit_index(index)
+        if not has_advanced:
             return
         # `_uncommitted_bytes` counts only this term's entries.
         first_counted_index = max(previous_commit_index + 1, self._term_start_index)
@@ -249,8 +252,9 @@ class Leader:
     def _leave_joint(self) -> None:
         """Leave a committed joint configuration, except during a transfer, which needs the log to stop growing."""
         server = self._server
-        committed = server.commit_index >= max(self._term_start_index, server.memberships.latest_index)
-        if server.membership.is_joint and committed and self._transfer is None:
+        # Like every membership change, this needs the previous one and this term's first entry to be committed.
+        may_change = server.commit_index >= max(self._term_start_index, server.memberships.latest_index)
+        if server.membership.is_joint and may_change and self._transfer is None:
             self._append_membership(Membership(server.membership.voters, server.membership.learners))
 
     def _has_caught_up(self, node: NodeId) -> bool:

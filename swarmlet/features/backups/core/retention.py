@@ -48,9 +48,10 @@ def find_suspect_since(record: VolumeBackups) -> float | None:
             continue
         if backup is own_backups[-1]:
             continue  # the newest backup has not been tested yet, so it proves nothing
-        # Either there is no streak, or this backup has passed its test. An untested backup does not end a streak.
-        if since is None or backup.test:
-            break
+        if since is None:
+            break  # no newer backup is suspect, so there is no streak
+        if backup.test:
+            break  # this backup has passed its test, which ends the streak; an untested one does not
     return since
 
 

@@ -57,7 +57,8 @@ async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts
     from swarmlet.features.diagnosis.gathering.archived_lines import add_archived_lines
     from swarmlet.features.diagnosis.gathering.node_evidence import gather_diagnosis_facts
 
-    async with call.request.app[DIAGNOSES]:
+    concurrency_limit = call.request.app[DIAGNOSES]
+    async with concurrency_limit:
         snapshot = await call.read_snapshot()
         principal = call.principal
         timeout_s = call.query.timeout
@@ -78,7 +79,7 @@ def _build_view(facts: "DiagnosisFacts") -> DiagnosisView:
     observed = [] if findings else remarks.describe_notable_output(facts)
     observed += remarks.describe_observations(facts)
 
-    # A remark must not repeat a finding's evidence.
+    # Drop each remark that ends with any line of a finding's evidence, because it would repeat that line.
     evidence = tuple(chain.from_iterable(finding.evidence for finding in findings))
     notes = [remark for remark in remarks.find_performance_remarks(facts) if not remark.endswith(evidence)]
     return DiagnosisView(findings=findings, observations=observed, remarks=notes, missing=list(facts.missing))
@@ -89,9 +90,9 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 
     state = snapshot.state
-    name_by_node = {}  # stays empty for a caller who is limited to some stacks, and so may not diagnose nodes
-    if principal.has_permission(Permission.READ):
-        name_by_node = {node: snapshot.node_name(node) for node in state.nodes}
+    # A caller who is limited to some stacks may not diagnose nodes.
+    may_read_whole_cluster = principal.has_permission(Permission.READ)
+    name_by_node = {node: snapshot.node_name(node) for node in state.nodes} if may_read_whole_cluster else {}
     if not target:
         return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(name_by_node.values()))))
     if (task := state.tasks.get(TaskId(target))) is not None and principal.can_read(task.value.service):

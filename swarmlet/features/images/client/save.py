@@ -90,7 +90,8 @@ def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_prog
             pusher = ArchivePusher(repository, archive, progress)
             # `manifests` begins with the image's top-level manifest or index.
             if is_docker:
-                manifests = [pusher.push_docker_image(entry, tag if is_cluster_image else "")]
+                pushed_tag = tag if is_cluster_image else ""  # `_record_loaded` tags an upstream image below
+                manifests = [pusher.push_docker_image(entry, pushed_tag)]
             elif is_cluster_image:
                 manifests = [pusher.push_manifest(Descriptor.parse(entry), tag)]
             else:

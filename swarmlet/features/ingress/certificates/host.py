@@ -79,11 +79,13 @@ class IngressCertificates:
         self._inputs: tuple[object, ...] = ()
         """The hosts, certificates and data keys from which `_prepared` was last built."""
         self._refresh_at = 0.0
+        """When `_prepared` is checked again even if `_inputs` is unchanged."""
         self._alpn_by_challenge: dict[Challenge, bytes] = {}
         self._missing: dict[str, Certificate] = {}
         """The hosts whose certificates a worker still has to fetch, each with the stored record that it should use."""
         self._needs_fetch = asyncio.Event()
         self._failure = ""
+        """Why a worker's last fetch from a voter failed, or empty."""
         self.reset_sent_state()
 
     def reset_sent_state(self) -> None:
@@ -92,6 +94,7 @@ class IngressCertificates:
         self._sent_challenges: Challenges | None = None
         """None forces an update, since the data plane may still hold the challenges of a previous agent process."""
         self._has_sent_all = False
+        """Whether the data plane has received a full update since this node last caught up."""
 
     def pending_updates(
         self, state: ClusterState, hosts: Collection[str], is_caught_up: bool
@@ -125,6 +128,7 @@ class IngressCertificates:
         """Refresh the certificates, keeping the same objects for those that are unchanged."""
         now = self._clock()
         tables = state.tables
+        # Skip the work while everything that it depends on is unchanged, except for a periodic refresh.
         inputs = frozenset(hosts), dict(tables[CERTIFICATES].objects), dict(tables[DATA_KEYS].objects)
         if inputs == self._inputs and now < self._refresh_at:
             return
@@ -132,6 +136,7 @@ class IngressCertificates:
         self._refresh_at = now + REFRESH_INTERVAL_S
 
         record_by_host = self._select_records(state, hosts, now)
+        # `_prepared` holds the certificates that are ready to serve. A host is missing if it has no current one there.
         self._missing = {
             host: record for host, record in record_by_host.items() if self._find_cached(host, record, now) is None
         }
@@ -197,7 +202,7 @@ class IngressCertificates:
         ]
 
     def _select_records(self, state: ClusterState, hosts: Collection[str], now: float) -> dict[str, Certificate]:
-        """Return each host's stored certificate, or else the internal CA's, which then signs one for the host."""
+        """Return each host's stored certificate. A host without one gets the internal CA, which will sign one."""
         can_decrypt = self._vault.is_ready(state)
 
         def if_key_available(certificate: Certificate | None) -> Certificate | None:

@@ -76,6 +76,7 @@ async def import_certificate(call: Call[CertificateImport]) -> WriteReply:
     request = call.body
     host = call.path["host"].lower()
     if call.is_dry_run:
+        # Parse the pair only to raise an error if it is invalid.
         ValidatedCertificate.from_pem((host,), request.certificate.encode(), request.key.encode(), call.now())
         call.end_dry_run(f"import a certificate for {host}")
     await wait_for_feature_level(agent)
@@ -99,6 +100,7 @@ async def renew_certificate(call: Call) -> WriteReply:
     return await call.commit(lambda state: commands.plan_certificate_renewal(state, host))
 
 
+# A request with `domains` goes to a voter, because it needs the CA's private key, which only voters can decrypt.
 @routes.view(endpoints.GET_INGRESS_CA, by_voter=lambda request: bool(DomainsQuery.parse(request.query).domains))
 def show_authority(snapshot: ClusterSnapshot, call: Call[None, DomainsQuery]) -> IngressCaView:
     """Return the certificate of the cluster's internal ingress CA. With `domains`, it is valid only for those."""

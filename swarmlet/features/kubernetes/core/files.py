@@ -154,10 +154,10 @@ def _note_unusable_files(member: PodMember, compose_key: str, entries: dict[_Fil
 
 def _needs_init_container(entry: _File) -> bool:
     """Return whether access to a file depends on an owner or a special mode bit, which Kubernetes cannot set."""
-    # Shift the owner's and the group's permissions onto those of "others", to find read or execute rights that
-    # others lack.
-    owner_or_group_bits = entry.mode >> 6 | entry.mode >> 3
-    is_private = owner_or_group_bits & ~entry.mode & (stat.S_IROTH | stat.S_IXOTH)
+    # A file is private if its owner or its group may read or execute it, but others may not.
+    is_read_private = entry.mode & (stat.S_IRUSR | stat.S_IRGRP) and not entry.mode & stat.S_IROTH
+    is_execute_private = entry.mode & (stat.S_IXUSR | stat.S_IXGRP) and not entry.mode & stat.S_IXOTH
+    is_private = is_read_private or is_execute_private
     has_non_root_owner = entry.uid or entry.gid
     has_special_bits = entry.mode > FILE_MODE_MAX  # setuid, setgid or sticky
     return bool(has_non_root_owner and is_private) or has_special_bits

@@ -95,7 +95,8 @@ def _select_hostname(member: PodMember, group: PodGroup, kind: str) -> str | Non
         # the same default host names as swarmlet does.
         is_named_after_service = not names.pod or names.pod == names.name  # `names.pod` is set for a shared pod
         keeps_hostname = kind == "StatefulSet" and is_named_after_service
-        needs_warning = template.writes_data and not (keeps_hostname or group.is_job or group.runs_to_completion)
+        is_long_running = not (group.is_job or group.runs_to_completion)
+        needs_warning = template.writes_data and is_long_running and not keeps_hostname
         message = "becomes the pod's name, which differs from the replica's: check whether its data depends on it"
         notes.add_if(needs_warning, "hostname", message)
         return None

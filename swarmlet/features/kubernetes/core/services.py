@@ -59,9 +59,9 @@ def build_name_services(member: PodMember, stack: Sequence[PodMember], *, is_sta
     headless_message = (
         "its name resolves to pod IPs, which clients such as nginx cache: `expose` all its ports for a stable IP"
     )
-    notes.add_if(
-        not is_clustered, "expose", headless_message if is_headless else "its name serves only the declared ports"
-    )
+    expose_message = headless_message if is_headless else "its name serves only the declared ports"
+    # A clustered service gets no note, because it is headless whatever `expose` says.
+    notes.add_if(not is_clustered, "expose", expose_message)
 
     service_names = [names.name, *_select_aliases(member, stack)]
     ports = {(port, protocol): port for port, protocol in list_declared_ports(spec)}

@@ -183,7 +183,9 @@ class HostConnection:
             is_finished = threading.Event()
 
             def kill_when_stalled() -> None:
-                while not is_finished.is_set() and not self._is_closed and made_progress.wait(timeout_s):
+                while not is_finished.is_set() and not self._is_closed:
+                    if not made_progress.wait(timeout_s):
+                        break  # the process has stalled
                     made_progress.clear()
                 if not is_finished.is_set():
                     process.kill()
@@ -193,7 +195,7 @@ class HostConnection:
                 yield process, errors, made_progress
             finally:
                 is_finished.set()
-                made_progress.set()
+                made_progress.set()  # wakes the watchdog, so that it ends
 
 
 def _read_lines(process: "subprocess.Popen[bytes]") -> Iterator[str]:

@@ -88,7 +88,7 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
     members = {member.id: member for member in inputs.members}
     owner_by_name = {member.name: member.id for member in inputs.members}
     peers = [member.peer for member in inputs.members if member.peer]
-    # Count the existing voters, and the new hosts that the user has declared as voters.
+    # Count the existing voters that accept connections, and the new hosts that the user has declared as voters.
     voter_count = sum(member.role is NodeRole.VOTER and not member.is_outbound_only for member in inputs.members)
     voter_count += sum(host.role is NodeRole.VOTER and facts.node_id not in members for host, facts in hosts)
 
@@ -99,7 +99,8 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
         member = members.get(facts.node_id)
         is_founder = inputs.creates_cluster and index == 0
         try:
-            # Reject a host that is listed twice: it has the boot identity or the node ID of an earlier one.
+            # Reject a host that is listed twice. It has the ID of the same running system (`instance`), or the same
+            # node ID, as an earlier one.
             for identity in filter(None, (facts.instance, facts.node_id)):
                 if identity in destination_by_identity:
                     earlier_destination = destination_by_identity[identity]
@@ -178,7 +179,8 @@ def fit_release(plan: HostPlan, facts: HostFacts, release_id: str, targets: Sequ
 
     Raises `ActionFailed` if the release is not built for the host's Python version and architecture.
     """
-    if Step.INSTALL not in plan.steps or facts.release_id == release_id:
+    needs_install = Step.INSTALL in plan.steps and facts.release_id != release_id
+    if not needs_install:
         return plan.model_copy(update={"steps": tuple(step for step in plan.steps if step is not Step.INSTALL)})
     if plan.target not in targets:
         needed = f"Python {plan.target.python} on {plan.target.architecture}"
@@ -280,6 +282,7 @@ def _find_fixed_address(facts: HostFacts, member: Member | None, inputs: SetupIn
             )
         return existing_address
 
+    # Behind NAT, use the public address, unless the user has chosen a network or the probes got no response there.
     if facts.nat_address and not inputs.network and not inputs.reach.is_unreachable_at(name, facts.nat_address):
         return facts.nat_address
 
@@ -319,10 +322,12 @@ def _list_steps(
     if facts.needs_sudo_rule and plan.role is NodeRole.VOTER and inputs.has_ssh_context:
         yield Step.ALLOW_API
     if not facts.is_running:
-        if is_founder and member is None:
+        founds_cluster = is_founder and member is None
+        has_joined = facts.has_certificate and facts.is_configured
+        if founds_cluster:
             if not facts.has_run:  # if its agent has ever run, an earlier attempt has created the cluster
                 yield Step.RESTORE if inputs.restores_cluster else Step.CREATE
-        elif not (facts.has_certificate and facts.is_configured):
+        elif not has_joined:
             yield Step.JOIN
         yield Step.START
     if member is None or member.ssh != plan.ssh:

@@ -98,8 +98,9 @@ class Reach:
         """The tested paths, by target name, then source name, then target address."""
         self._targets = {probe.target.name: probe.target for probe in results}
         for (source, target, address, port), has_arrived in results.items():
-            # Probes from the cluster to its own members say nothing about the new hosts.
-            if target.is_new or source != CLUSTER:
+            # The cluster probes its own members only to see whether their data planes run, so those are not paths.
+            involves_new_host = target.is_new or source != CLUSTER
+            if involves_new_host:
                 path = self._paths[target.name][source].setdefault(address, _Path(address, set(), set()))
                 if has_arrived:
                     path.open.add(port)
@@ -151,15 +152,18 @@ class Reach:
             # A host that accepts no connections works over TCP connections that it opens, so it needs no UDP.
             closed_ports = path.closed - ({Port.GOSSIP} if self.is_outbound_only(source) else set())
             # Report each problem for one host only: the target if it is new and partly reachable, else the source.
-            responsible_host = target_name if target.is_new and path.open else source
+            is_partly_reachable = bool(path.open)
+            responsible_host = target_name if target.is_new and is_partly_reachable else source
             if not closed_ports or responsible_host != name:
                 continue
             if self.is_outbound_only(target_name):
                 continue  # closed ports are expected on a host that accepts no connections
 
-            tried_addresses = (
-                str(path.address) if path.open else " or ".join(map(str, self._paths[target_name][source]))
-            )
+            # Name the address that has responded, or else every address that was tried.
+            if is_partly_reachable:
+                tried_addresses = str(path.address)
+            else:
+                tried_addresses = " or ".join(map(str, self._paths[target_name][source]))
             ports = ", ".join(
                 f"{port.protocol.upper()} {target.port + port.offset}" for port in Port if port in closed_ports
             )

@@ -127,7 +127,7 @@ class Tools:
         return await self._run_exclusively(context, stack, "stack", "rollback", stack, *_format_options(to=to))
 
     async def _check_target(self, stack: str) -> bool:
-        """Return whether a stack is a clone. Raises `ToolError` unless it may be changed."""
+        """Raise `ToolError` unless this server may change the stack. Otherwise return whether it is a clone."""
         try:
             is_clone = bool((await run_sync(partial(self._client.latest.call, GET_STACK, stack))).parent)
         except SwarmletError as error:
@@ -175,7 +175,7 @@ class Tools:
                 process.terminate()
 
         response = format_response(output.decode(errors="replace"), secret_values)
-        # A rehearsal that exits with UNSAFE_STATUS has still passed, so it is not reported as a tool error.
+        # UNSAFE_STATUS means that a rehearsal has passed, but a rollback would need the old data. That is no error.
         is_unsafe_rehearsal = process.returncode == UNSAFE_STATUS and "--rehearse" in arguments
         if process.returncode and not is_unsafe_rehearsal:
             raise ToolError(response)

@@ -56,10 +56,11 @@ def advance_pool(run: AutoscalerPass, pool: PoolView) -> None:
             _replace_if_dead(run, pool, stored)
         # Once its create call has ended, only listings show whether a new machine's server exists.
         awaits_listing |= machine.state in PROVISIONING_STATES and not _is_creating(pool, machine)
-        # Duplicate servers count only once two listings agree. While the listings disagree, fetch another.
+        # One listing may be wrong, so duplicate servers count only once two listings show them.
         latest_shows_duplicates = bool(pool.count_duplicates(machine))
         are_duplicates_confirmed = bool(pool.describe_duplicates(machine))
-        awaits_listing |= latest_shows_duplicates != are_duplicates_confirmed
+        do_listings_disagree = latest_shows_duplicates != are_duplicates_confirmed
+        awaits_listing |= do_listings_disagree
 
     has_leftover_servers = _delete_leftover_servers(run, pool)
     _list_servers_if_due(run, pool, awaits_listing or has_leftover_servers)
@@ -90,6 +91,7 @@ def start_deletion(
             pool.stored.unchanged_precondition
         )
         if is_member:
+            # No quorum needs checking, because being a voter is an obstacle to removal.
             node_removal = build_node_removal(state, run.inputs.observed, quorums=(), name=node, now=run.inputs.now)
             transaction = transaction.merge(node_removal)
             text = f"the autoscaler removed node {state.identities[node].value.name}: {reason}"
@@ -128,14 +130,14 @@ def _build_failure_fields(
 ) -> dict[str, object]:
     """Return the fields of the pool's history that record a failed purchase, from which back-offs are computed."""
 
-    def increment(before: PurchaseFailure | None) -> PurchaseFailure:
-        if before is None:
+    def increment(previous_failure: PurchaseFailure | None) -> PurchaseFailure:
+        purchase_began_at = machine.since
+        if previous_failure is None:
             total = 1
-        elif machine.since >= before.at:
-            # This purchase began after the previous failure. Purchases that overlapped count as one failure.
-            total = before.count + 1
+        elif purchase_began_at >= previous_failure.at:
+            total = previous_failure.count + 1
         else:
-            total = before.count
+            total = previous_failure.count  # purchases that overlapped count as one failure
         return PurchaseFailure(count=total, at=run.inputs.now, reason=reason)
 
     history = pool.history
@@ -172,7 +174,7 @@ def _record_creation(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mach
         server = listed_servers[0]
 
     if server:
-        # `machine.since` is left unchanged, so that the join timeout still ends when the join token expires.
+        # The join timeout runs from `machine.since`. Keep that time, so that the timeout ends when the token expires.
         next_state = MachineState.CREATED if machine.state is MachineState.REQUESTED else machine.state
         run.propose(stored.build_update(f"machine {machine.name} has a server", state=next_state, server_id=server.id))
     elif isinstance(result, ProviderRefused) and not _find_node(state, machine):
@@ -267,9 +269,9 @@ def _advance_deletion(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mac
         remaining_servers.add(recorded_server)
     _delete_servers(run, pool, remaining_servers)
 
-    # After a successful delete, one listing confirms that the server is gone. Otherwise it takes several.
     is_delete_refused = delete_call is not None and isinstance(delete_call.error, ProviderRefused)
     if delete_call is not None and is_deleted:
+        # The delete has succeeded, so it takes only one later listing without the server.
         is_gone = not listed_servers and log.latest.started_at >= delete_call.ended_at
     elif not recorded_server.id or is_delete_refused:
         # No server is known, or the provider refused the delete because the server is not this machine's. The record

@@ -126,12 +126,12 @@ def start_drain(
             run.explain(pool, f"{candidate.reason}; it waits until the cluster is stable", machine)
             continue
 
-        # Simulate moving the node's tasks to the other nodes.
+        # If nothing else keeps the node, simulate moving its tasks. A task that fits nowhere is an obstacle too.
         unplaced = list[PlacementRequest]()
         if not obstacle:
             unplaced = place_all(demand.copy_nodes(without=machine.node), demand.find_displaced(machine.node))
-        if unplaced:
-            obstacle = f"no other node can run its task of {unplaced[0].service}"
+            if unplaced:
+                obstacle = f"no other node can run its task of {unplaced[0].service}"
 
         if obstacle:
             problem = ProblemKind.REMOVAL_BLOCKED if candidate.is_required else None

@@ -82,11 +82,11 @@ def _read_input(session: OpenSession, request: AttachRequest, wakeup_reader: int
             if size != previous_size:
                 session.resize(*size)
         if wakeup_reader in ready:
-            os.read(wakeup_reader, PAYLOAD_BYTES_MAX)
+            os.read(wakeup_reader, PAYLOAD_BYTES_MAX)  # empty the pipe, whose bytes serve only to end `select`
         elif data := os.read(STDIN, PAYLOAD_BYTES_MAX):
             yield data
         else:
-            return
+            return  # standard input has ended
 
 
 def _until_detached(input_chunks: Iterator[bytes]) -> Iterator[bytes]:

@@ -143,7 +143,8 @@ def run_job(
 ) -> None:
     """Start a run of a job now, regardless of its schedule."""
     client = connect()
-    reply = client.call(RUN_JOB, job, body=JobRunRequest(token=secrets.token_hex(16)))
+    idempotency_key = secrets.token_hex(16)  # so that a retried request starts no second run
+    reply = client.call(RUN_JOB, job, body=JobRunRequest(token=idempotency_key))
     if not wait:
         print_result(reply, f"{job}: run {reply.run} started")
         return

@@ -81,8 +81,8 @@ async def remove_stack(call: Call) -> StackRemovalReply:
     kept_volumes = []
     if stack not in call.state.clones:
         kept_volumes = sorted(volume.name for volume in call.state.volumes_of_stack(stack))
-    has_settings = any(stack in call.state.tables[kind].objects for kind in (STACK_VARIABLES, GIT_KEYS))
-    keeps_variables = bool(kept_volumes) and has_settings
+    has_variables_or_git_key = any(stack in call.state.tables[kind].objects for kind in (STACK_VARIABLES, GIT_KEYS))
+    keeps_variables = bool(kept_volumes) and has_variables_or_git_key
     return StackRemovalReply(revision=call.revision, kept_volumes=kept_volumes, keeps_variables=keeps_variables)
 
 
@@ -92,7 +92,8 @@ async def remove_stack(call: Call) -> StackRemovalReply:
 async def control_stack(call: Call[ServiceSelection]) -> SelectionReply:
     """Stop, start or restart a stack or some of its services, in the order of `depends_on`."""
     stack = StackName(call.path["stack"])
-    action = stopping.StackAction(call.endpoint.path.rpartition("/")[2])
+    verb = call.endpoint.path.rpartition("/")[2]  # the path ends with "stop", "start" or "restart"
+    action = stopping.StackAction(verb)
     names = call.body.services
     agent = call.agent
 

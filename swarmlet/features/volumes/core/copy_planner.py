@@ -139,12 +139,13 @@ class CopyPlanner:
             return action
 
         # With nothing else to do, fetch a new snapshot from the primary if this node is a replica.
-        is_target = assignment.operation is not None and assignment.operation.target == assignment.node
+        operation = assignment.operation
         # Once the tasks are being stopped, an operation's target must not change the replica that it will promote.
-        must_keep_replica = is_target and assignment.operation is not None and assignment.operation.blocks_tasks
+        must_keep_replica = operation is not None and operation.target == assignment.node and operation.blocks_tasks
         # The first volume of a group fetches the snapshots of all, so that they are from one instant.
-        fetches_for_group = find_replicated_group(assignment)[:1] == [volume]
-        if fetches_for_group and not must_keep_replica:
+        replicated_group = find_replicated_group(assignment)
+        is_first_of_group = bool(replicated_group) and replicated_group[0] == volume
+        if is_first_of_group and not must_keep_replica:
             # A volume is not replicated during its service's first start. After a failover, the image's entry point
             # would take the half-initialized directory for a finished one.
             is_ready = assignment.is_primary_active and not assignment.is_initializing
@@ -228,6 +229,7 @@ class CopyPlanner:
             }
 
         if role is CopyRole.REPLICA and (promotable := facts.promotable):
+            # A replica reports the epoch of the snapshot that a failover would promote, instead of the copy's own.
             fields |= {"epoch": promotable.epoch, "synced_at": self._throttle_synced_at(assignment, promotable)}
         elif role is CopyRole.REPLICA:
             # The replica has no snapshot in common with the rest of its group, so it cannot be promoted.
@@ -251,8 +253,8 @@ class CopyPlanner:
         # The leader fails an operation on any reported error, so report only an error that prevents the operation.
         if self._abandoned_operation_id == operation.id:
             return self._abandon_reason
-        needs_data = role is CopyRole.MISSING and operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
-        return error if needs_data else ""
+        operation_reads_data = operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
+        return error if operation_reads_data and role is CopyRole.MISSING else ""
 
     def _plan_operation(
         self, assignment: Assignment, volume: Volume, operation: VolumeOperation, copy: Copy | None
@@ -271,7 +273,9 @@ class CopyPlanner:
 
         if operation.kind is OperationKind.SNAPSHOT:
             # The action on the first volume takes the snapshots of all volumes of the operation.
-            is_due = operation.volumes[0].id == volume.id and operation.step is not OperationStep.STOPPING
+            is_first_volume = operation.volumes[0].id == volume.id
+            # A snapshot of locked volumes first waits for their tasks to stop.
+            is_due = is_first_volume and operation.step is not OperationStep.STOPPING
             return Action(ActionKind.SNAPSHOT, volume.epoch, operation.id) if is_due else None
 
         # The operation is a move. It copies the data while the tasks run, and the last changes after they have stopped.
@@ -323,8 +327,8 @@ class CopyPlanner:
         Every change of a report is gossiped to every node. While replication works, the time therefore advances only in
         steps of a third of the allowed lag.
         """
-        is_routine = assignment.is_primary_active and not assignment.operation and not self._failure_count
-        min_change_s = assignment.volume.options.max_lag_s / 3 if assignment.volume and is_routine else 0.0
+        is_replication_steady = assignment.is_primary_active and not assignment.operation and not self._failure_count
+        min_change_s = assignment.volume.options.max_lag_s / 3 if assignment.volume and is_replication_steady else 0.0
         if abs(snapshot.created_at - self._reported_synced_at) >= min_change_s:
             self._reported_synced_at = snapshot.created_at
         return self._reported_synced_at
@@ -344,8 +348,10 @@ def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | N
     is_current = volume.node == assignment.node and copy.epoch == volume.epoch
     is_blocked = operation is not None and operation.blocks_tasks
     is_outdated = copy.epoch < volume.epoch
+    # Sealing makes a primary unmountable: once it has been replaced, or while an operation keeps its tasks stopped.
     if copy.role is CopyRole.PRIMARY and (is_outdated or (is_current and is_blocked)):
         return Action(ActionKind.SEAL, volume.epoch)
+    # A sealed copy has the role STALE. Unseal it if it is still the primary when the operation has ended.
     if copy.role is CopyRole.STALE and copy.has_data and is_current and not is_blocked:
         return Action(ActionKind.UNSEAL, volume.epoch)
     return None
@@ -377,13 +383,15 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
         # The incoming copy belongs to an operation that has ended. If that operation committed, this may be the only
         # copy of the current epoch, so it stays until the primary is known to be intact.
         may_have_committed = incoming.is_complete and incoming.epoch == volume.epoch
-        if assignment.is_primary_active or not may_have_committed:
+        may_be_only_copy = may_have_committed and not assignment.is_primary_active
+        if not may_be_only_copy:
             return Action(ActionKind.DISCARD_INCOMING, volume.epoch, incoming.operation)
 
     for name in copy.partial_snapshots:
         # Periodic snapshots and those for clones belong to no operation. `snapshot_keeper` removes their remains.
         is_automatic = name.startswith((POINT_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX))
-        if not is_automatic and (operation is None or name != operation.snapshot):
+        is_being_taken = operation is not None and name == operation.snapshot
+        if not is_automatic and not is_being_taken:
             return Action(ActionKind.DISCARD_PARTIAL_SNAPSHOT, volume.epoch, name)
 
     if not assignment.is_primary_active or (operation and operation.kind is OperationKind.FAILOVER):
@@ -424,7 +432,10 @@ def _find_role(assignment: Assignment, copy: Copy | None) -> CopyRole | None:
         return CopyRole.PRIMARY if is_intact else CopyRole.MISSING
     if copy and copy.role is CopyRole.REPLICA:
         return CopyRole.REPLICA
-    if copy and copy.epoch and not copy.incoming:  # it was once a primary or a replica, and is not being refilled
+    was_primary_or_replica = copy is not None and copy.epoch != 0  # a copy has no epoch until it has been filled
+    is_being_filled = copy is not None and bool(copy.incoming)
+    if was_primary_or_replica and not is_being_filled:
         return CopyRole.STALE
+    # What remains is a copy that is being filled, or one that does not exist yet but is expected here.
     is_expected = assignment.operation is not None or (volume is not None and assignment.node in volume.replica_nodes)
     return CopyRole.INCOMING if copy or is_expected else None

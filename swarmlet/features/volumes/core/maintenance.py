@@ -83,7 +83,7 @@ def _find_idle_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGroup, 
             continue
         # Without an intact primary, the replicas may be all that is left, and must not be reassigned.
         if needs_work and name not in handled_names and has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
-            usage = usage or VolumeUsage(state)
+            usage = usage or VolumeUsage(state)  # built only once, and only if some volume needs work
             group = usage.group_of(volumes=(name,))
             volumes = group_volumes_on_node(state, group, volume.node)
             handled_names.update(member.name for member in volumes)
@@ -107,6 +107,7 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
     source = volumes[0].node
     is_leaving = _is_draining(inputs, source) and not immovable_reason(state, group)
     if not is_leaving:
+        # A drain moves the whole group, but a conversion concerns only the volumes that need it.
         volumes = list(filter(_needs_conversion, volumes))
     if not volumes:
         return False
@@ -118,10 +119,8 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
         decisions.problems.append(f"volume {name} could not {goal}, which will be retried: {failures[-1].error}")
         return False
 
-    # A conversion to btrfs is a move within one node. A drain takes the best other node with the fewest failed moves.
-    target = source
-    reason = "it needs btrfs"
     if is_leaving:
+        # A drain takes the best other node with the fewest failed moves.
         suitable = []
         for node, refusal in find_refusals(inputs, group).items():
             if not refusal and node != source:
@@ -134,6 +133,9 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
             return False
         target = ranked[0]
         reason = f"{node_name(state, source)} is draining"
+    else:
+        target = source  # a conversion to btrfs is a move within one node
+        reason = "it needs btrfs"
 
     started = start_operation(state, OperationKind.MOVE, volumes, inputs.now, target=target, reason=reason)
     decisions.transactions.append(started.transaction)
@@ -192,7 +194,8 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
             candidates.append(node)
     # Add no replicas to the volumes of a removed stack, because its placement constraints are no longer known.
     has_services = bool(group.replicas)  # these are replicas of services, not of volumes
-    is_orphaned = not has_services and not all(volume.is_external for volume in volumes)
+    belongs_to_stack = any(not volume.is_external for volume in volumes)
+    is_orphaned = belongs_to_stack and not has_services
     # If several replicas fail, the cause is probably the primary, and further nodes would fail too.
     is_primary_suspect = failing_count >= FAILING_REPLICAS_MAX
     if len(chosen) == count or not candidates or is_primary_suspect or is_orphaned:
@@ -251,6 +254,7 @@ def _prune_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
     # Nodes need the operation that began a volume's current epoch in order to activate or retire their copies.
     origins = {operation.id for operation in find_origins(state).values()}
     finished = [stored for stored in state.volume_operations.values() if stored.value.is_finished]
+    # A node that has been up for `REPORTING_S` has had enough time to report all its copies.
     have_all_reported = all(
         is_available(inputs, node) and now - stored.value.status_since >= REPORTING_S
         for node, stored in state.nodes.items()

@@ -49,7 +49,7 @@ class Tree(FrozenModel):
     created_at: float = 0.0
     is_complete: bool = False
     set_id: str = ""
-    """The same for the snapshots of a placement group that are from one instant."""
+    """An ID that is shared by the snapshots which were taken of a placement group's volumes at one instant."""
     warning: str = ""
     """Why a snapshot may lack writes that a service has acknowledged."""
     pause_s: float = 0.0

@@ -77,8 +77,9 @@ def parse_container_state(status: str, has_process: bool = False) -> ContainerSt
         return ContainerState.CREATED
     if status in ("running", "paused", "stopping"):
         return ContainerState.RUNNING
-    is_exited = status in ("stopped", "exited", "removing", "dead", "unknown")
-    return ContainerState.EXITED if is_exited or not has_process else ContainerState.RUNNING
+    if status in ("stopped", "exited", "removing", "dead", "unknown"):
+        return ContainerState.EXITED
+    return ContainerState.RUNNING if has_process else ContainerState.EXITED
 
 
 def observation_from_inspection(
@@ -146,19 +147,22 @@ def _read_exit(
 def _exit_belongs_to_run(run: ContainerRunState, previous: ContainerObservation | None, is_witnessed: bool) -> bool:
     """Return whether the exit code belongs to this run.
 
-    For a container that died with its host, the engine keeps an older code or 0. An exit that is new since the last
-    observation belongs to this run whatever its timestamp: clocks can be set back, and for a very short run the engine
-    may record the start after the exit. Without an earlier observation, the exit must be later than the start,
-    unless an earlier agent has seen and recorded it (`is_witnessed`).
+    For a container that died with its host, the engine keeps an older code or 0. Any one of these proves the code:
+
+    - An earlier agent has seen and recorded the exit (`is_witnessed`).
+    - The exit is new since the last observation. This needs no reliable timestamps: clocks can be set back, and for a
+      very short run the engine may record the start after the exit.
+    - The exit's timestamp is later than the start's.
     """
     if run.finished_at is None or run.started_at is None or run.exit_code not in EXIT_CODES:
         return False
     if run.status == "initialized":
         return False  # the engine has reset the code for the next run
 
-    is_new_exit = False
-    # If an earlier run was active at the last observation, a new exit time could be that run's, and proves nothing.
-    if previous is not None:
+    if previous is None:
+        is_new_exit = False
+    else:
+        # If an earlier run was active at the last observation, a new exit time could be that run's, and proves nothing.
         was_earlier_run_active = previous.running and previous.started_at != run.started_at
         is_new_exit = not was_earlier_run_active and previous.finished_at != run.finished_at
     ended_after_start = run.finished_at > run.started_at - FILE_TICK_S
@@ -190,6 +194,7 @@ class ContainerStateCache:
             events.append(ContainerEvent(observation.id, observation.task, EventKind.EXITED, None))
         if observation.running and not continues_active_run:
             events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
+        # Report an exit once, and only for a container that has been observed before.
         if observation.state is ContainerState.EXITED and previous is not None and not had_already_exited:
             # A whole run can begin and end between two observations.
             if not is_same_run:
@@ -232,8 +237,9 @@ class ContainerStateCache:
             return True
         if action == "died":
             return previous.running and at >= previous.started_at  # an older event concerns an earlier run
-        # The remaining action is "start".
-        return not previous.running or at - previous.started_at > START_EVENT_DELAY_S_MAX
+        # The remaining action is "start". An event long after the known start must belong to a later run.
+        is_later_run = at - previous.started_at > START_EVENT_DELAY_S_MAX
+        return not previous.running or is_later_run
 
 
 def _list_host_paths(inspected: ContainerInspection) -> tuple[tuple[str, str], ...]:

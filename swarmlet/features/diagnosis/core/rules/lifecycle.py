@@ -64,14 +64,12 @@ class ExitZeroLoopRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the task exits with status 0 although it should keep running."""
-        if (
-            case.symptom is not TaskSymptom.CRASHES
-            or case.termination_cause is not TerminationCause.EXIT
-            or _has_crashed(case)
-        ):
+        exits_by_itself = case.symptom is TaskSymptom.CRASHES and case.termination_cause is TerminationCause.EXIT
+        exits_with_zero = exits_by_itself and not _has_crashed(case)
+        if not exits_with_zero:
             return None
-        is_not_restarted = case.task.status is not None and case.task.status.phase is Phase.EXITED
-        outcome = "nothing serves its port" if is_not_restarted else "is restarted repeatedly"
+        has_exited_for_good = case.task.status is not None and case.task.status.phase is Phase.EXITED
+        outcome = "nothing serves its port" if has_exited_for_good else "is restarted repeatedly"
         score = EvidenceStrength.CIRCUMSTANTIAL + 1  # the lowest score that is reported with medium confidence
         return self.build_hypothesis(case, score, f"exits with status 0, and {outcome}")
 
@@ -90,9 +88,10 @@ class FailingProbeRule(TaskDiagnosisRule):
         message = quote(probe.message if probe else case.reason)
         output = f"{PROBE_SOURCE}: {quote(probe.output)}" if probe and probe.output.strip() else ""
         template = case.task.template
-        summary = "fails its probe"
-        advice = self.advice
-        if not template.has_probe:
+        if template.has_probe:
+            summary = "fails its probe"
+            advice = self.advice
+        else:
             summary = "fails the check of its port"
             advice = f"make the program listen on port {template.probed_port}, or correct `ports` or the route's port"
 
@@ -111,7 +110,8 @@ class FailingProbeRule(TaskDiagnosisRule):
             advice = f"read the quoted lines; if they show no fault, {advice}"
             hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, failure, output)
             if case.errors:
-                message = ""  # without a quote here, the finding quotes the program's own error
+                # Leave out the probe's message, so that the finding quotes the program's own error instead.
+                message = ""
         return replace(hypothesis, quote=message, advice=advice)
 
 
@@ -138,19 +138,20 @@ class SlowStartRule(TaskDiagnosisRule):
         else:
             # No probe has failed, so assume that the probed port, if there is one, is not open yet.
             is_port_closed = bool(template.probed_port)
-        port_evidence = "it is not listening yet" if is_port_closed and not run.listening_ports else ""
+        has_yet_to_listen = is_port_closed and not run.listening_ports
+        port_evidence = "it is not listening yet" if has_yet_to_listen else ""
         period_evidence = f"its start period is {template.start_period_s:g} s"
         summary = f"is still starting after {format_duration(case.run_duration_s)}"
         hypothesis = self.build_hypothesis(case, SLOW_START_SCORE, summary, port_evidence, period_evidence)
 
         # The health check has not given up yet: report a slow start while the port is closed or the start period lasts.
         if not is_unhealthy:
-            is_starting = port_evidence or case.run_duration_s < template.start_period_s
+            is_starting = has_yet_to_listen or case.run_duration_s < template.start_period_s
             has_run = bool(case.run_duration_s)
             return hypothesis if has_run and is_starting else None
 
         # The health check has given up. That was too early if the program had not even opened its port.
-        if not port_evidence:
+        if not has_yet_to_listen:
             return None
         summary = "is declared unhealthy by its health check before it has started"
         advice = "if its output shows progress, raise `healthcheck.start_period`"
@@ -172,8 +173,10 @@ class UnexplainedFailureRule(TaskDiagnosisRule):
             return replace(hypothesis, quote=quote(case.reason) if case.reason else "")
 
         hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, "crashes on startup")
-        if not case.run.was_ready or case.run_duration_s < STARTUP_CRASH_WINDOW_S:
+        is_crash_on_startup = not case.run.was_ready or case.run_duration_s < STARTUP_CRASH_WINDOW_S
+        if is_crash_on_startup:
             return replace(hypothesis, cause=RootCause.CRASH_AT_START)
+        # A later crash has the same evidence, but another cause and summary.
         summary = f"crashes after it has run for {format_duration(case.run_duration_s)}"
         return replace(hypothesis, cause=RootCause.CRASH_AFTER_RUNNING, summary=summary)
 

@@ -69,7 +69,8 @@ def measure_disk_space(path: Path) -> DiskFacts:
     existing = nearest_existing_path(path)
     stats = os.statvfs(existing)
     file_system = _find_file_system_type(existing)
-    free_inodes = stats.f_favail if stats.f_files else None
+    has_inode_limit = stats.f_files != 0  # btrfs, for example, reports 0 inodes in total
+    free_inodes = stats.f_favail if has_inode_limit else None
     total_bytes = stats.f_blocks * stats.f_frsize
     free_bytes = stats.f_bavail * stats.f_frsize
     return DiskFacts(str(path), total_bytes, free_bytes, free_inodes, file_system)
@@ -93,7 +94,8 @@ def _find_file_system_type(path: Path) -> str:
 def _collect_facts(config: Config) -> BasicHostFacts:
     ranges = configured_ip_ranges(config)
     # `nft` and `ip` are needed only if the node uses service or task IP ranges.
-    needed = [program for program in PROGRAMS if ranges or program not in ("nft", "ip")]
+    optional = () if ranges else ("nft", "ip")
+    needed = [program for program in PROGRAMS if program not in optional]
     missing = [program for program in needed if not shutil.which(program, path=program_search_path())]
     try:
         load_library()

@@ -38,6 +38,7 @@ class BasicHostFacts(Struct, frozen=True):
     """Available cgroup controllers. None for a node that runs plain processes."""
     missing_programs: tuple[str, ...] = ()
     clashes: tuple[IpRangeOverlap, ...] = ()
+    """The configured IP ranges that overlap one of the host's routes."""
     container_links: tuple[str, ...] = ()
     """Network devices of other container systems."""
 
@@ -71,9 +72,9 @@ class FirewallFacts(Struct, frozen=True):
     """The effect of the host firewall on DNS and forwarded traffic from tasks."""
 
     input_fix: str = ""
-    """Empty unless the firewall drops packets from tasks to the data plane."""
+    """Advice on how to let packets from tasks reach the data plane. Empty unless the firewall drops them."""
     forwarding_fix: str = ""
-    """Empty unless the firewall drops forwarded packets."""
+    """Advice on how to allow forwarded packets. Empty unless the firewall drops them."""
     ipv6_forwarding_fix: str = ""
 
 
@@ -116,8 +117,12 @@ class PodmanFacts(Struct, frozen=True):
     copies_hosts_file: bool = False
     """Whether its configuration copies the host's /etc/hosts into containers."""
     idle_timeout_s: int | None = None
-    """0 means no timeout. None if systemd owns the socket or this user cannot see the process."""
+    """After how long without a client Podman's service exits; 0 means never.
+
+    None if systemd owns the socket, or this user cannot see the process.
+    """
     listing_s: float = 0.0
     """How long Podman took to list its containers."""
     disk: DiskFacts | None = None
     clashes: tuple[IpRangeOverlap, ...] = ()
+    """The configured IP ranges that overlap one of Podman's networks."""

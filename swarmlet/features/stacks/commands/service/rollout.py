@@ -114,7 +114,8 @@ def report_rollout(
         return
     progress = ProgressPrinter()
     view = wait_converged(partial(connect().latest.call, GET_SERVICE, service), timeout_s, progress)
-    if not done:
+    is_rollback = done == ""  # a rollback passes no text for the outcome, which is known only now
+    if is_rollback:
         number = view.rollout.rollback_to if view.rollout else 0
         done = f"back to revision {number}" if number else "rolled back"
     print_result(view, f"{service}: {done}, {view.ready} of {view.desired} ready after {progress.elapsed_s:.1f} s")

@@ -53,12 +53,14 @@ def run_restic(
     refused += [name for name in files if not re.fullmatch(NAME_PATTERN, name)]
     if not environment.get("RESTIC_REPOSITORY", "").startswith(("rest:", "s3:", "sftp:")):
         refused.append("a repository other than rest:, s3: or sftp:")
-    alias = files.get("host_key_alias", "unused").strip()  # only an SFTP repository needs one
+    # Only an SFTP repository has an alias. The others get a placeholder, since the SSH configuration is always written.
+    alias = files.get("host_key_alias", "unused").strip()
     if not re.fullmatch(HOST_KEY_ALIAS, alias):
         refused.append("a host key alias that is not a host's name")
-    if refused or arguments[:1] != [command]:
-        culprits = refused or arguments  # if nothing else is refused, the first argument is the wrong command
-        raise Refused(f"the helper does not run restic with {culprits[:1]}")
+    if refused:
+        raise Refused(f"the helper does not run restic with {refused[:1]}")
+    if arguments[:1] != [command]:
+        raise Refused(f"the helper does not run restic with {arguments[:1]}")
 
     jail_files = {f"run/{name}": content for name, content in files.items()}
     jail_files["etc/ssh/ssh_config"] = f"{SSH_CONFIG}HostKeyAlias {alias}\n"
