@@ -87,9 +87,11 @@ def wait_converged(
                 stuck_since = None
             elif not stuck_since:
                 stuck_since = progress.elapsed_s
-            # Give up early if a service is stuck and, for just as long, nothing else has advanced.
-            if stuck_since is not None and min(progress.elapsed_s - stuck_since, progress.stalled_s) >= STUCK_TIMEOUT_S:
-                break
+            # Give up early once a service has been stuck for `STUCK_TIMEOUT_S`, and nothing has advanced in that time.
+            if stuck_since is not None:
+                stuck_s = progress.elapsed_s - stuck_since
+                if stuck_s >= STUCK_TIMEOUT_S and progress.stalled_s >= STUCK_TIMEOUT_S:
+                    break
             # Without an explicit timeout, give up when nothing advances for longer than a healthy rollout would pause.
             if timeout_s is None and progress.stalled_s >= STALL_TIMEOUT_S + allowed_quiet_s:
                 break
@@ -111,7 +113,8 @@ def is_move_stalled(
     client: ApiClient, services: Collection[str], progress: ProgressPrinter, grace_s: float = 0
 ) -> bool:
     """Return whether a move of tasks has stalled, given that their replacements may be pulling or starting."""
-    if progress.stalled_s < STALL_TIMEOUT_S / 2 + grace_s:  # most moves end before this costly request is needed
+    # Listing the services is costly, so it begins only halfway to the timeout. Most moves have ended by then.
+    if progress.stalled_s < STALL_TIMEOUT_S / 2 + grace_s:
         return False
     try:
         moving = [view for view in client.latest.call(LIST_SERVICES) if view.id in services]
@@ -141,6 +144,7 @@ def _check_rollout_continues(service: ServiceView, requested: str) -> None:
         raise NotConverged(f"{service.name} is stopped: changes take effect after 'swarmlet stack start {service.id}'")
     if service.revision != requested:
         if rollout is not None and rollout.rollback and rollout.reverts == requested:
+            # The reason of a rollback begins with "back", as in "back to revision 3".
             raise RolloutEnded(f"{service.name}: rolled {rollout.reason}")
         raise RolloutEnded(f"{service.name}: superseded by another deployment")
     if rollout is not None and rollout.awaits_resume:

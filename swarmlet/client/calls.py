@@ -61,13 +61,15 @@ def build_request(
     parameters = dict(zip(PATH_PARAMETER.findall(endpoint.path), path, strict=True))
     quoted = {name: quote(value, safe="", errors="surrogateescape") for name, value in parameters.items()}
     content, headers = _encode_body(endpoint, body)
+    # A request that is unsafe to retry names the command that shows its outcome. A dry run is always safe.
+    outcome_command = "" if dry_run else endpoint.shown_by.format_map(parameters)
     return ApiRequest(
         method=endpoint.method,
         path=(endpoint.dry_run_path if dry_run else endpoint.path).format_map(quoted),
         query=query.model_dump(by_alias=True, exclude_defaults=True) if query else {},
         content=content,
         headers=headers,
-        shown_by=None if dry_run else endpoint.shown_by.format_map(parameters) or None,
+        shown_by=outcome_command or None,
         silence_s=endpoint.timeout_s,
     )
 
@@ -75,13 +77,15 @@ def build_request(
 def parse_reply(endpoint: Endpoint[Any, Any, ReplyT], content: bytes, address: str) -> ReplyT:
     """Parse a response, or one line of a stream, as the endpoint's reply type. Raises `NotAnAgentError`."""
     reply_type: Any = endpoint.reply
-    reply: Any = content
+    reply: Any
     if get_origin(reply_type) is list:
         # A `list[Model]` is sent as a `Listing[Model]`, which wraps the items.
         item_model = get_args(reply_type)[0]
         listing: Any = Listing.__class_getitem__(item_model)
         reply = parse_response(listing, content, address).items
-    elif reply_type is not bytes:
+    elif reply_type is bytes:
+        reply = content
+    else:
         reply = parse_response(reply_type, content, address)
     return reply  # type: ignore[no-any-return]
 

@@ -168,6 +168,7 @@ def declared_name(provisional: str, inputs: ComposeInputs) -> str | None:
     diagnostics = ParseDiagnostics(inputs.sources[0].filename)
     inputs = replace(inputs, variables=chain_variables({STACK_VARIABLE: provisional}, inputs.variables))
     context = ParseContext(diagnostics, inputs, provisional, deploying=False)
+    # `collect_errors` records an error. It raises it as well once there are too many, which `suppress` absorbs.
     with suppress(ComposeError), diagnostics.collect_errors():
         return TopLevelFields(StackAssembler(context).assemble(), context).name or None
     return None
@@ -183,6 +184,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
     builds: dict[str, BuildSpec] = {}
     assembler = StackAssembler(context)
     tree = None
+    # `collect_errors` records an error. It raises it as well once there are too many, which `suppress` absorbs.
     with suppress(ComposeError), diagnostics.collect_errors():
         if not re.fullmatch(NAME_PATTERN, name):
             place = SourceLocation(inputs.sources[0].filename, 1, 1)
@@ -238,7 +240,7 @@ def _parse_stack_services(
     inactive = {name: service for name, service in parsed.items() if service.fields.parse_context.is_inactive}
     active: Services = {name: service for name, service in parsed.items() if name not in inactive}
     active, builds = _use_built_images(active, context)
-    # Keep the names of services that failed to parse, because other services may refer to them.
+    # Drop the names of inactive services. Those that failed to parse stay, because others may refer to them.
     service_names = [name for name in service_names if name in active or name not in parsed]
     if context.deploying and not service_names and not context.diagnostics.errors():
         raise compose_error_at(top_level.services, _empty_stack_message(inactive))

@@ -197,10 +197,10 @@ class DataPlaneProcess:
         elif kind == ControlKind.CALL_LOG_REQUEST:
             request_number, *query = fields
             write_message(agent, ControlKind.CALL_LOG, request_number, self._plane.notes.records_since(*query))
-        elif self._plane.apply_message(kind, fields):
+        elif self._plane.apply_message(kind, fields):  # any other message is configuration, which may be rejected
             self._workers.broadcast(kind, fields)
             if kind == ControlKind.AUTHORIZED_PEERS:
-                save_authorized_peers(self._directory, fields)
+                save_authorized_peers(self._directory, fields)  # for draining predecessors, which have no agent
         else:
             write_message(agent, ControlKind.UPDATE_REJECTED)
 

@@ -16,6 +16,7 @@ class ReceivedServiceDirectory:
         self.clients: dict[str, ServiceId] = {}
         """The service of each local task, by the task's address."""
         self.has_all_clients = False
+        """Whether an agent has ever sent the complete list of local tasks. A starting agent knows only some."""
         self.subnet = ""
         """The subnet of this node's containers."""
         self._ranges = ranges

@@ -150,7 +150,8 @@ class TaskNetwork:
         except (CannotListen, OSError) as error:
             unavailable["services can't be reached by name over UDP on this node"] = str(error)
 
-        # Start checking ports before TCP handshakes complete, so that closed ports of services refuse connections.
+        # Once this node has tasks, open the gate that holds their TCP handshakes until the service's port is checked. A
+        # closed port then refuses the connection.
         has_tasks = self._received_directory.subnet or self._received_directory.clients
         if self._handshakes is not None and self._listener is not None and has_tasks:
             self._handshakes.open()
@@ -165,7 +166,7 @@ class TaskNetwork:
             self._repair_count += 1
             self._next_firewall_check_at = 0.0  # the firewall may have been reloaded
             log.warning(RULES_RESTORED_EVENT, hint="another program changed the rules for tasks and service IPs")
-        if self._applied_rules.subnet:
+        if self._applied_rules.subnet:  # the rules now cover this node's containers
             self._on_firewall_installed()
 
         # Log each problem only when it appears or changes.
@@ -177,13 +178,15 @@ class TaskNetwork:
 
     async def _check_firewall(self) -> None:
         """Check whether another firewall on the host blocks the tasks, if that check is due."""
-        if DISCOVERY_PROBLEM not in self._unavailable and time.monotonic() >= self._next_firewall_check_at:
+        is_discovery_working = DISCOVERY_PROBLEM not in self._unavailable
+        if is_discovery_working and time.monotonic() >= self._next_firewall_check_at:
             self._next_firewall_check_at = time.monotonic() + FIREWALL_CHECK_INTERVAL_S
             await asyncio.to_thread(self._rules.check_firewall)
 
     def _desired_rules(self) -> DesiredRules:
         """Collect the current inputs from which the nftables rules are generated."""
         tcp_port = self.at.port
+        # The UDP listener uses the port after the TCP listener's. 0 means that it is not open.
         udp_port = tcp_port + 1 if self._udp_listener.is_open else 0
         is_listening = self._listener is not None
         tasks = self._received_directory.directory.services_by_task_ip
@@ -234,11 +237,11 @@ class TaskNetwork:
 
     def listening_sockets(self) -> dict[Address, socket.socket]:
         """Return the sockets for service IPs that a successor inherits, by address."""
-        gate_sockets = self._handshakes.sockets if self._handshakes is not None else {}
+        handshake_sockets = self._handshakes.sockets if self._handshakes is not None else {}
         if self._listener is None:
-            return gate_sockets
+            return handshake_sockets
         listen_address = self.at
-        return {**gate_sockets, listen_address: self._listener}
+        return {**handshake_sockets, listen_address: self._listener}
 
     def share_udp_ports(self) -> list[Address]:
         """Share the UDP ports with a successor process, and return their addresses."""

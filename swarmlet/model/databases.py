@@ -89,8 +89,9 @@ def list_command_arguments(template: TaskTemplate) -> list[str]:
         # The script follows `-c`, which may be combined with other flags, as in `-ec`.
         scripts = (argument for flag, argument in pairwise(arguments) if re.fullmatch(r"-\w*c", flag))
         script = next(scripts, "")
-    with suppress(ValueError):  # without a script, or with unbalanced quotes in it, the arguments stay as they are
-        arguments = shlex.split(script) or arguments
+    if script:
+        with suppress(ValueError):  # with unbalanced quotes in the script, the arguments stay as they are
+            arguments = shlex.split(script) or arguments
 
     words = []
     for argument in arguments:

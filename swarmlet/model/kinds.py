@@ -182,6 +182,7 @@ OF_SECRET = StackField("secret", lambda id_: secret_owner_stack(id_.partition("/
 TEMPLATE_PARTS = (DeduplicatedField(("template",), objects.TEMPLATES),)
 SPEC_PARTS = (DeduplicatedField(("spec", "template"), objects.TEMPLATES),)
 
+# `is_node_bound` marks the kinds that a restore from a backup omits, whether or not they refer to a node.
 KINDS: Mapping[str, ObjectKind] = {
     kind.prefix: kind
     for kind in (

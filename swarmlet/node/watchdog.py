@@ -105,6 +105,7 @@ class EventLoopWatchdog:
     def _watch(self) -> None:
         """Ping the event loop whenever it is busy, and report late answers. Runs in the watchdog thread."""
         while not self._stopping.is_set():
+            # While a short stall would harm no other node, pause between checks. The pause ends early on a stop.
             if not self._is_urgent() and self._stopping.wait(NON_URGENT_PAUSE_S):
                 return
             # An idle loop needs no ping. A closed loop gets one, whose failure ends this thread.
@@ -157,7 +158,8 @@ class EventLoopWatchdog:
     def _report_if_stalled(self, ping: LoopPing, delay_s: float, unwatched_s: float, stack: str) -> None:
         """Log a stall if the callback's delay exceeds the threshold after the host's delays are subtracted."""
         # Time in which the process got no CPU is the host's delay, not a stall of the event loop.
-        starved_s = max(0.0, unwatched_s - (time.process_time() - ping.cpu_s))
+        process_cpu_s = time.process_time() - ping.cpu_s
+        starved_s = max(0.0, unwatched_s - process_cpu_s)  # the watchdog overslept, and no other thread ran either
         waited_for_cpu_s = run_queue_delay_s(self._loop_native_thread_id) - ping.queued_s
         duration_s = delay_s - starved_s - waited_for_cpu_s
         if duration_s <= THRESHOLD_S:

@@ -110,7 +110,7 @@ async def _connect_to_any(addresses: list[str], port: int) -> socket.socket:
     """Try the addresses in order, and return the first connection that succeeds."""
     *preferred, last = addresses
     for address in preferred:
-        with suppress(ConnectionFailed):
+        with suppress(ConnectionFailed):  # go on to the next address; only the last one's error is raised
             return await _connect_to(address, port, ATTEMPT_TIMEOUT_S)
     return await _connect_to(last, port, CONNECT_TIMEOUT_S)
 

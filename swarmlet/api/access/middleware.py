@@ -66,11 +66,10 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     try:
         return await handler(request)
     except AdmissionError as refused:
-        # A "not found" message may name other stacks' objects. A caller without cluster-wide read access gets the
-        # variant that does not.
+        # The message for an unknown object may name other stacks' objects. A caller without cluster-wide read access
+        # gets the variant that does not. All other errors pass unchanged.
         first_refusal = refused.refusals[0]
-        is_not_found = first_refusal.kind is RefusalKind.UNKNOWN
-        if not is_not_found or principal.has_permission(Permission.READ):
+        if first_refusal.kind is not RefusalKind.UNKNOWN or principal.has_permission(Permission.READ):
             raise
         raise AdmissionError(
             replace(first_refusal, message=first_refusal.scoped_message or first_refusal.message)
@@ -87,7 +86,7 @@ def _read_headers(request: web.Request) -> Mapping[str, str]:
     """
     scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
     if scheme.lower() == "basic" and request.path.startswith(REGISTRY_ROOT):
-        with suppress(ValueError):
+        with suppress(ValueError):  # malformed credentials leave the headers unchanged
             headers = request.headers.copy()
             _, _, password = base64.b64decode(encoded).partition(b":")
             headers["Authorization"] = "Bearer " + password.decode()

@@ -59,7 +59,7 @@ class DatagramCounters(Struct):
     dropped_replayed: int = 0
     """Replayed packets and unsolicited resets."""
     dropped_unproven: int = 0
-    """Packets of an unknown session, or too old. Their sender must get new keys, and then resends them."""
+    """Packets that are too old, or whose session is unknown. The reply asks their sender to get new keys."""
     dropped_removed: int = 0
     """Packets from a node that was removed from the cluster."""
     resets: int = 0

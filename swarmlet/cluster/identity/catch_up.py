@@ -83,6 +83,7 @@ class TrustBundleSync:
         request = _TrustRequest(self._lineage(), known_revision)
         try:
             response = await self._network.call(voter, FETCH_TRUST, request)
+            # Check the role again, since the node may have ceased to be a voter during the call.
             if response.newer and self._trust.current.role_of(voter) is NodeRole.VOTER:
                 self._trust.adopt_newer_bundle(response.newer)
         except (CallFailed, ValueError) as error:

@@ -141,7 +141,7 @@ async def _tls_handshake(
     """Perform the TLS handshake and identify the peer. Raises `OSError` or `UnknownPeer`."""
     protocol = cast(asyncio.Protocol, tcp_transport.get_protocol())
     transport: asyncio.Transport | None
-    if is_relay:
+    if is_relay:  # users' traffic needs our own TLS transport, whose memory is bounded
         transport = TlsTransport(protocol, context, is_server=False, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
         await transport.start(tcp_transport, HANDSHAKE_TIMEOUT_S)
     else:

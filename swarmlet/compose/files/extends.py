@@ -69,8 +69,9 @@ class ExtendsResolver(Struct, frozen=True):
                 return resolved_service
             except ComposeError as error:
                 # Every member of a cycle fails with the same error, so report a cycle only if it is the first failure.
+                is_in_cycle = (file.path, name) in self._in_cycles
                 is_first_failure = not self.unresolved_services
-                if (file.path, name) not in self._in_cycles or is_first_failure:
+                if is_first_failure or not is_in_cycle:
                     self.parse_context.diagnostics.report_error(error)
                 self.unresolved_services.add(name)
                 return value

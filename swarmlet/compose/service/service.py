@@ -121,6 +121,7 @@ class ServiceFields(
     attach = ignored_key("has no effect, read output with `swarmlet logs`", reader=boolean)
     develop = ignored_key(
         "has no effect, it is for developing on one machine",
+        # The nested keys that it may have, separated by spaces.
         ".watch .watch[].ignore .watch[].include .watch[].path .watch[].action .watch[].target .watch[].exec "
         ".watch[].initial_sync .watch[].exec.command .watch[].exec.user .watch[].exec.privileged "
         ".watch[].exec.working_dir .watch[].exec.environment",
@@ -141,7 +142,7 @@ class ServiceFields(
         restart = deploy.restart_policy or self.restart
         job = None
         if deploy.is_job or extension.has_key("job"):
-            # This records an error only if the key is present.
+            # Reject the key `on_crash_loop`, if the service has it.
             extension.report_error("on_crash_loop", "a job has retries instead of crash loops, remove this")
             job = extension.job.policy(deploy.mode, replicas, restart)
             # The cluster's leader retries a job's failed task, so the node must not restart it.

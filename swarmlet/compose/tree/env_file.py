@@ -130,7 +130,7 @@ def _parse_assignment(text: str, offset: int, place: SourceLocation) -> tuple[As
             f"{quote_for_message(_rest_of_line(text, offset).strip())} is not a valid variable, write NAME=value",
         )
     name = head["name"]
-    if bare_name_tail:
+    if bare_name_tail:  # a line with only a name has no value of its own
         return (name, place, None), bare_name_tail.end()
 
     # The value starts after any spaces. Unless it is quoted, it ends at a ` #` comment or at the end of the line.

@@ -104,10 +104,11 @@ class _TreeBuilder:
                 return self._resolve_alias(event)
             case yaml.ScalarEvent():
                 tag = self._read_merge_tag(event, _PLAIN_TAGS | _STRING_TAGS)
-                # A plain scalar's text decides its type. A standard tag such as `!!str` overrides the quoting style.
+                # `plain` means that the text decides the type, so that `80` is a number and `"80"` is a string.
+                # A standard tag, such as `!!str`, decides that. Without one, unquoted text is plain.
                 has_standard_tag = event.tag and event.tag not in _MERGE_TAGS
                 is_unquoted = not event.style
-                plain = event.tag in _PLAIN_TAGS if has_standard_tag else is_unquoted
+                plain = (event.tag in _PLAIN_TAGS) if has_standard_tag else is_unquoted
                 node = Scalar(self._place(event), "", event.value, plain, tag)
             case yaml.SequenceStartEvent():
                 tag = self._read_merge_tag(event, _COLLECTION_TAGS)
@@ -158,11 +159,12 @@ class _TreeBuilder:
                 raise ComposeError(place, "", f"a key must be a string, not {key.kind}, write a name before the ':'")
             if key.text in line_by_key:
                 first_line = line_by_key[key.text]
-                message = (
-                    f"the key {quote_for_message(key.text)} is already in line {first_line}, remove one of the two"
-                )
                 if key.text == MERGE_KEY:
                     message = f"a second '<<' (the first is in line {first_line}), write one: <<: [*a, *b]"
+                else:
+                    message = (
+                        f"the key {quote_for_message(key.text)} is already in line {first_line}, remove one of the two"
+                    )
                 raise ComposeError(place, "", message)
             line_by_key[key.text] = place.line
             yield MappingEntry(key.text, place, self._build_node(next(self._events), depth + 1))
@@ -194,7 +196,8 @@ def _syntax_message(error: yaml.MarkedYAMLError) -> str:
     """Turn a PyYAML syntax error into a message with the most likely fix."""
     problem = " ".join((error.problem or "cannot be read").split())
     remedy = "check the indentation, the colons and the quotes here and just above"
-    if "token" in problem and ("\\t" in problem or "tab" in problem or "cannot start any" in problem):
+    has_bad_first_character = "\\t" in problem or "tab" in problem or "cannot start any" in problem
+    if "token" in problem and has_bad_first_character:
         remedy = "write spaces for tabs, and quotes around text that begins with @, ` or %"
     elif "expected ',' or" in problem:
         remedy = "close the bracket, and write quotes around values with { } [ ] or , inside of brackets"
@@ -261,6 +264,7 @@ class YamlAliasExpander:
             for key, entry in self._apply_merge_keys(source, path, depth + 1).items():
                 self._node_budget.consume(1, source.place, path)
                 winning_entry = merged.setdefault(key, entry)
+                # Warn if the mapping itself has `!reset` on a key that `<<` also supplies.
                 if winning_entry.value.tag is MergeTag.RESET and key in own_entries:
                     message = "is removed, but Docker Compose would keep the value from '<<': write !override instead"
                     self._diagnostics.warn(own_entries[key].place, join_key_path(path, key), message)

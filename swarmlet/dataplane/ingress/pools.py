@@ -154,9 +154,8 @@ class UpstreamPool:
         if load is None:
             select_endpoint = self._endpoints.balancer.select_endpoint
             client = exchange.client.address
-            # An endpoint that has already been tried is still better than none.
             load = select_endpoint(now, tried, client, has_waited=False)
-            if load is None:
+            if load is None:  # an endpoint that has already been tried is still better than none
                 load = select_endpoint(now, (), client, has_waited=False)
         idle_connection = self._take_idle(load, exchange, now) if load is not None else None
         if idle_connection is None:
@@ -224,7 +223,7 @@ class UpstreamPool:
                 self.release_connection(unused)
         elif connections:
             self._send(exchange, connections[0])
-        elif not is_served:
+        elif not is_served:  # the attempts have timed out, or the port is known to be closed
             if not self.route.endpoints:
                 raise IngressGeneratedResponse(503, f"no healthy task of {self.service}")
             raise IngressGeneratedResponse(502, f"no task of {self.service} accepts connections")

@@ -183,6 +183,7 @@ class IngressPort(TcpPort):
         """Enforce the timeouts of all clients periodically, until the port has drained."""
         while not self.is_draining or self._clients:
             await asyncio.sleep(TICK_S)
+            # Forget the TLS passthrough proxies whose clients have all left.
             self._relays = {relay for relay in self._relays if relay.client_count}
             for number, client in enumerate(list(self._clients), 1):
                 try:

@@ -84,9 +84,10 @@ class RelayPolicyChecker:
         """Return the route of the service IP that leads to a local task, or None if there is none."""
         routes = self._table.routes
         cached_routes, by_task = self._routes_cache
-        if cached_routes is not routes:
+        if cached_routes is not routes:  # each table update creates a new object
             by_task = {}
             for published, route in routes.items():
+                # A service IP's key has the port `ANY_PORT`. So has the special route to all local tasks.
                 is_service_ip = published.port == ANY_PORT and published != LOCAL_TASKS_KEY
                 if is_service_ip:
                     by_task |= {endpoint.task: route for endpoint in route.endpoints if endpoint.local_address}

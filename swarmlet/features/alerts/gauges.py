@@ -105,7 +105,9 @@ class NodeGauges:
         The voters are asked once a minute. They are asked on every call while the clock is skewed, and for a minute
         after the clock has jumped, because a voter may miss the first query.
         """
-        previous_offset_s, self._wall_clock_offset_s = self._wall_clock_offset_s, time.time() - time.monotonic()
+        # The distance between the wall clock and the monotonic clock changes abruptly when the wall clock is set.
+        previous_offset_s = self._wall_clock_offset_s
+        self._wall_clock_offset_s = time.time() - time.monotonic()
         has_clock_jumped = abs(self._wall_clock_offset_s - previous_offset_s) > CLOCK_SKEW_THRESHOLD_S / 2
         if has_clock_jumped:
             self._recheck_clock_until = time.monotonic() + REFRESH_INTERVAL_S

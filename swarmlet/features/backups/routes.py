@@ -111,14 +111,14 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     volume = stored.value if stored and stored.value.stack == record.stack else None
     own_problems = [problem for problem in problems if problem.is_about(record.stack, record.name)]
     usage = snapshot.volume_relations.usage
-    newest = volume and record.newest_of(volume.id)
+    newest = volume and record.newest_of(volume.id)  # the newest backup of the volume that exists now
     group_volumes = find_members(snapshot.state, volume, usage) if volume else []
     # List the data that the newest backup lacks: unmanaged volumes, and volumes that joined the group after it.
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
     if newest:
         for member in find_left_out(snapshot.state, newest, group_volumes):
             uncovered.append(member.name)
-    # `latest` is the backup that users get by that name. Unlike `newest`, it may be that of a removed volume.
+    # The backup that a user gets by asking for "latest". It may also be that of a removed volume.
     latest = record.latest_for(volume.id if volume else None)
     test = None
     if volume:
@@ -142,9 +142,10 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
 
     # Report whether the cluster state has been saved since the newest backup, into that backup's repository.
     repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
-    cluster_state = "saved"
     if repository and repository.value.state_outdated_at:
         cluster_state = "failed" if repository.value.state_error else "saving"
+    else:
+        cluster_state = "saved"
 
     return VolumeBackupsView.from_sources(
         record,
@@ -242,8 +243,12 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
 
     if backup.method.is_dump and request.path:
         raise web.HTTPBadRequest(text=f"backup {backup.id} is a dump, which has no paths: download all of it")
-    # A snapshot holds either one dump file, or the volume's files under /data. `normpath` removes any `..`.
-    path = DUMP_FILE if backup.method.is_dump else f"data{normpath('/' + request.path.lstrip('/'))}".rstrip("/")
+    # A backup holds either one dump file, or the volume's files under /data.
+    if backup.method.is_dump:
+        path = DUMP_FILE
+    else:
+        path_in_volume = normpath("/" + request.path.lstrip("/"))  # this removes any `..`
+        path = f"data{path_in_volume}".rstrip("/")
     access = decrypt_access(state, agent.vault, require_repository(state, backup.repository).value)
 
     async def send(client: Channel) -> None:
@@ -313,10 +318,11 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
             outbound, access, is_single_node=is_single_node
         )
 
-        # The location is the repository's own if its URL is unchanged, or if its backups were moved there. Any other
-        # location that has saved cluster states belongs to another cluster, so the repository becomes read-only.
-        is_own_location = stored is not None and (holds_backups or stored.value.url == access.url)
-        is_read_only = stored.value.is_read_only if stored and is_own_location else holds_saved_states
+        # The location is the repository's own if its URL is unchanged, or if its backups were moved there.
+        if stored and (holds_backups or stored.value.url == access.url):
+            is_read_only = stored.value.is_read_only
+        else:
+            is_read_only = holds_saved_states  # at a new location, saved states belong to another cluster
         return build_repository(
             state, agent.vault, name, access, is_password_exported=is_password_known_to_user, is_read_only=is_read_only
         )

@@ -105,6 +105,7 @@ class ImagePinner:
             services[name] = service.model_copy(
                 update={
                     "template": template,
+                    # The name from the Compose file is stored only if pinning has changed it.
                     "written_image": "" if written == template.image else written,
                     "placement": service.placement.model_copy(update={"architectures": architectures}),
                 }
@@ -113,7 +114,8 @@ class ImagePinner:
             if is_dry_run and service.template.image.endswith(UNBUILT_DIGEST):
                 self._note_unbuilt(service)
             else:
-                problems = self._find_problems(service, outcome, is_pinned=template is not service.template)
+                is_pinned = template is not service.template  # `_apply` returns its argument if it finds no digest
+                problems = self._find_problems(service, outcome, is_pinned=is_pinned)
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
             raise AdmissionError(*refusals)
@@ -131,8 +133,8 @@ class ImagePinner:
         self, state: ClusterState, spec: StackSpec, deploy: Transaction, uploads: Iterable[ImageManifest]
     ) -> Transaction:
         """Make a deploy's transaction require its images and bundles, and invalidate garbage collections under way."""
-        changes_anything = bool(deploy.operations)
-        names = {service.template.image for service in spec.services.values() if changes_anything}
+        # A deploy that changes nothing needs to protect only its uploads.
+        names = {service.template.image for service in spec.services.values()} if deploy.operations else set()
         images = filter(None, (find_image(state, name) for name in sorted(names)))
         uses = [build_use(state, manifest) for manifest in (*images, *uploads)]
         if not uses:
@@ -144,13 +146,13 @@ class ImagePinner:
         return protected
 
     def _find_recorded(self, template: TaskTemplate) -> ImageManifest | None:
-        return find_image(self._state, template.image) if "@" in template.image else None
+        return find_image(self._state, template.image) if _has_digest(template.image) else None
 
     def _keep_equivalent_pin(self, service: ServiceSpec, outcome: _Outcome) -> _Outcome:
         """Keep a service's digest if its tag has moved only for platforms that no node has."""
         stored = self._state.services.get(service_id(self._stack, service.name))
         resolved = outcome.image
-        if stored is None or resolved is None or "@" in service.template.image:
+        if stored is None or resolved is None or _has_digest(service.template.image):
             return outcome
         deployed = stored.value.spec.template
         is_same_tag = deployed.image.partition("@")[0] == resolved.name.partition("@")[0]
@@ -169,7 +171,8 @@ class ImagePinner:
             return False
         deployed = stored.value.spec
         is_same_name = deployed.image_as_written == written.image_as_written
-        return is_same_name and "@" in deployed.template.image and deployed.template.image != pinned.template.image
+        deployed_image = deployed.template.image
+        return is_same_name and _has_digest(deployed_image) and deployed_image != pinned.template.image
 
     def _note_unbuilt(self, service: ServiceSpec) -> None:
         self.unbuilt |= {service.template.image}
@@ -223,13 +226,14 @@ class ImagePinner:
         images = self._agent.get(ImageServices)
         assert image is not None
         if is_pushed(image.repository) or image.repository in self._state.image_manifests:
-            return False
+            return False  # the repository belongs to the cluster's registry, or is cached there
         nodes = self._agent.membership.observed().nodes.values()
         if not any(node.facts and node.facts.runtime == "podman" for node in nodes):
             return True  # no node could pull it
         if image.registry or lookup.pull_policy is PullPolicy.ALWAYS:
-            return False
-        # Once the cluster has pulled a name, the nodes have it too. Then only a `localhost/` image takes precedence.
+            return False  # the service names a registry, or asks for a pull
+        # The name is short, such as `web`. If the cluster has pulled it before, an image that nodes have under that
+        # name may just be the result. So only a `localhost/` image counts then.
         if any(find_image(self._state, candidate) for candidate in await images.resolver.expand(image)):
             return await images.preloaded.is_on_any_node(LOCAL + lookup.name)
         return await self._is_preloaded(lookup)
@@ -256,10 +260,11 @@ class ImagePinner:
             self.unverified[name] = str(outcome.error)
             # After a registry error, but not after a bad signature, fall back to the digest that is deployed.
             fallback = self._keep_deployed_pin(template) if isinstance(outcome.error, UpstreamError) else template
-            is_preloaded = self._agent.get(ImageServices).preloaded.is_advertised(name)
             if isinstance(outcome.error, DEFINITE_ERRORS):
-                is_preloaded = not outcome.is_missing  # more exact: the lookup has asked the nodes
-            has_deployed_pin = fallback is not template
+                is_preloaded = not outcome.is_missing  # after such an error, the lookup has asked the nodes
+            else:
+                is_preloaded = self._agent.get(ImageServices).preloaded.is_advertised(name)
+            has_deployed_pin = fallback is not template  # without a pin, the same object comes back
             if has_deployed_pin and not _is_pushed_name(name):
                 template = fallback
                 warning = f"{name}: keeping the deployed image, because {outcome.error}"
@@ -312,6 +317,7 @@ class ImagePinner:
             facts = observed.facts if observed else None
             if facts and facts.architecture and snapshot.eligibility.allows_service(node, unrestricted_service):
                 architectures[node.id] = normalize_architecture(facts.architecture)
+        # An image that declares no platform (`supported` is None) is assumed to run everywhere.
         unfit = {node for node in architectures if supported is not None and architectures[node] not in supported}
         if not unfit:
             return ""
@@ -332,12 +338,18 @@ class ImagePinner:
 
 
 def _with_digest(service: ServiceSpec, digest: str | None) -> ServiceSpec:
-    if digest is None or "@" in service.template.image:
+    """Return the service with its image pinned to `digest`, unless the name already has a digest."""
+    if digest is None or _has_digest(service.template.image):
         return service
     image = ImageReference.parse(service.template.image)
-    tag = "" if image is None or image.tag else f":{image.effective_tag}"  # as the resolver would write it
+    # Spell out the default tag of a name that has none, as the resolver does.
+    tag = "" if image is None or image.tag else f":{image.effective_tag}"
     template = service.template.model_copy(update={"image": f"{service.template.image}{tag}@{digest}"})
     return service.model_copy(update={"template": template, "written_image": service.image_as_written})
+
+
+def _has_digest(name: str) -> bool:
+    return "@" in name
 
 
 def _is_pushed_name(name: str) -> bool:

@@ -76,9 +76,10 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
     findings = Findings()
     gap_blocks: list[Block] = []
     finder = LineFinder(query.grep) if query.grep else None
-    condition = (
-        _NEXT_PAGE_SQL.format(">", "ASC", "ASC") if query.from_start else _NEXT_PAGE_SQL.format("<", "DESC", "DESC")
-    )
+    if query.from_start:  # oldest blocks first
+        condition = _NEXT_PAGE_SQL.format(">", "ASC", "ASC")
+    else:  # newest blocks first
+        condition = _NEXT_PAGE_SQL.format("<", "DESC", "DESC")
 
     # Blocks are read in pages, each continuing after the last block of the previous page. As the reply fills up, `trim`
     # narrows the period, so that fewer blocks are read.
@@ -87,7 +88,7 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
     page_end_id = 0
     try:
         while True:
-            # The range for the time of a block's last line: not before `since`, and beyond the previous page.
+            # A block must end at or after `since`, and must lie beyond the previous page in the search's direction.
             last_at_range = (max(since, page_end_at), inf) if query.from_start else (since, page_end_at)
             blocks = archive.select(condition, (stack, *last_at_range, until, page_end_at, page_end_id), PAGE_BYTES)
             if not blocks:

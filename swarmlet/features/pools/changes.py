@@ -108,15 +108,11 @@ def build_pool_update(state: ClusterState, vault: Vault, pool: NodePool, credent
     # The history records failures of the whole pool, failures of single sizes, and tasks that a bought node rejected.
     has_failures = history and (history.value.failure or history.value.offer_failures or history.value.unsatisfied)
     is_same_except_credentials = before and before.value.model_copy(update={"credentials": None}) == pool
-    # If the stored credentials cannot be decrypted, the pool counts as changed, and saving replaces them.
-    with suppress(SecretUndecryptable):
-        if (
-            before
-            and is_same_except_credentials
-            and not has_failures
-            and decrypt_credentials(state, vault, before.value) == credentials
-        ):
-            return Transaction((), ())
+    if before and is_same_except_credentials and not has_failures:
+        # If the stored credentials cannot be decrypted, the pool counts as changed, and saving replaces them.
+        with suppress(SecretUndecryptable):
+            if decrypt_credentials(state, vault, before.value) == credentials:
+                return Transaction((), ())
 
     # The first pool creates the random tag by which providers identify this cluster's servers.
     steps = [] if state.server_tag else [build_write(ServerTag(value=secrets.token_hex(8)), None)]
@@ -174,7 +170,9 @@ async def _fetch_offers(
             running_machines.append(machine)
 
     def fetch(provider: Provider) -> tuple[list[MachineOffer], list[Server]]:
-        return provider.list_offers(), provider.list_servers(tag) if running_machines else []
+        offers = provider.list_offers()
+        servers = provider.list_servers(tag) if running_machines else []
+        return offers, servers
 
     try:
         offers, servers = await call_provider(pool, credentials, fetch, CHECK_TIMEOUT_S)
@@ -186,9 +184,9 @@ async def _fetch_offers(
         )
 
     release = get_releases(inputs.state).current
-    unsupported_architectures = {normalize_architecture(offer.architecture) for offer in offers}
-    if release:
-        unsupported_architectures -= {architecture for _, architecture in release.targets}
+    offered_architectures = {normalize_architecture(offer.architecture) for offer in offers}
+    supported_architectures = {architecture for _, architecture in release.targets} if release else set()
+    unsupported_architectures = offered_architectures - supported_architectures
     if unsupported_architectures:
         raise _build_refusal(
             pool,

@@ -92,11 +92,12 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
 
     contents = []
     platforms = []
-    if scan is not None and not has_referrers(snapshot.state, scan):
+    is_report_deleted = scan is not None and not has_referrers(snapshot.state, scan)
+    if is_report_deleted:
         summary.status = ScanStatus.PENDING
         summary.reason = "waiting for the scan, because its report was deleted"
-    # Clients poll while a scan is pending, so the reports are read only afterwards.
     elif scan is not None and summary.status is not ScanStatus.PENDING:
+        # Clients poll while a scan is pending, so the reports are read only once it has ended.
         platforms = [platform_scan.platform for platform_scan in scan.platforms]
         read = partial(artifacts.read_layer, distributor, snapshot.state, scan.repository)
         # A report is the only layer of its artifact, and so has the index 0.
@@ -198,8 +199,8 @@ def _resolve_image(call: Call, snapshot: ClusterSnapshot, name: str, permission:
         check_permission(principal, permission, service.value.stack)
         return service.value.spec.template.image, name
     image = find_image(snapshot.state, name)
-    # Any deployer may run an image from an upstream registry, and needs its scan to do so. In all other cases the image
-    # must be visible to the caller.
+    # Any deployer may run an image from an upstream registry, and needs its scan to do so. So visibility is checked
+    # only for an unknown image, for a pushed image, and for a caller who may not deploy.
     if image is None or is_pushed(image.repository) or not principal.has_permission_in_any_scope(Permission.DEPLOY):
         image, _ = VisibleImages(snapshot, principal).find(name)
         if permission is not Permission.READ and is_pushed(image.repository):

@@ -208,17 +208,19 @@ class ScanTools:
         except (ValueError, KeyError, TypeError) as error:
             raise ScanFailed("grype did not report its age and schema") from error
 
-        known_version = ".".join(map(str, known_schema))
-        database_version = ".".join(map(str, database_schema))
-        versions = f"{known_version}, not {database_version}"
-        problem = f"{too_old} (it knows schema {versions}), so findings may be wrong: {UPGRADE_HINT}"
+        problem = ""
+        if database_schema > known_schema:
+            known_version = ".".join(map(str, known_schema))
+            database_version = ".".join(map(str, database_schema))
+            versions = f"{known_version}, not {database_version}"
+            problem = f"{too_old} (it knows schema {versions}), so findings may be wrong: {UPGRADE_HINT}"
 
         def install() -> None:
             self._databases.mkdir(exist_ok=True)
             self._output.rename(self._database_path(digest))
 
         await asyncio.to_thread(install)
-        return UnpackedDatabase(built_at, problem if database_schema > known_schema else "")
+        return UnpackedDatabase(built_at, problem)
 
     async def remove_database(self) -> None:
         """Delete the unpacked database."""

@@ -78,6 +78,7 @@ def list_secrets(snapshot: ClusterSnapshot, call: Call) -> list[SecretView]:
 
     def is_visible(secret: Secret) -> bool:
         """Return whether the secret is of the requested kind, and the caller may read it or mount it in a stack."""
+        # The caller needs read access to the whole cluster, or to a stack with which the secret is shared.
         may_read = principal.has_permission(Permission.READ) or any(map(principal.can_read, secret.stacks))
         return secret.kind is _requested_kind(call) and (may_read or any(map(secret.is_mountable_by, own_stacks)))
 
@@ -123,6 +124,7 @@ async def create_secret(call: Call[SecretCreation]) -> WriteReply:
 async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
     """Store a new version of a secret or config, and update all services that mount it."""
     owner = secret_owner_stack(call.path["name"])
+    # A stack's own secret needs the right to deploy that stack. One without an owner needs a cluster-wide right.
     check_permission(call.principal, Permission.OPERATE if owner is None else Permission.DEPLOY, owner)
     vault = call.agent.vault
     id_ = _requested_secret_id(call)
@@ -141,7 +143,7 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
     # Report the new revision of each service that the transaction has updated.
     revisions: dict[str, str] = {}
     for key, encoded in call.committed.final_values().items():
-        if encoded and key.startswith(SERVICES):
+        if encoded and key.startswith(SERVICES):  # a deleted key has no value
             service = decode(Service, encoded)
             revisions[service.id] = service.revision
     return SecretRotationReply(revision=call.revision, changed=bool(call.committed.operations), revisions=revisions)

@@ -65,7 +65,8 @@ class TextDecryptor:
         identity = self._voter_rpc.state.identities.get(node)
         if identity is None or identity.value.is_removed:
             raise KeysRefused("this node is not a cluster member")
-        serves_ingress = not self.ingress_nodes or identity.value.name in self.ingress_nodes
+        all_nodes_serve_ingress = not self.ingress_nodes
+        serves_ingress = all_nodes_serve_ingress or identity.value.name in self.ingress_nodes
         allowed = self._list_allowed_ciphertexts(node, serves_ingress=serves_ingress).intersection(ciphertexts)
         if not allowed:
             raise KeysRefused("neither its tasks nor the ingress on this node use them")

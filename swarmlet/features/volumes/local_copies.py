@@ -1,7 +1,6 @@
 """This node's copies of volumes: one `CopyWorker` for each, which gets its assignment from the state and gossip."""
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -59,8 +58,9 @@ class LocalCopies:
         self._loops = LoopSupervisor()
         self._needs_update = ChangeSignal()
         self._assignments: dict[VolumeId, Assignment] = {}
+        """What this node has to do with each volume that it tracks."""
         self._idle: dict[VolumeId, Assignment] = {}
-        """Assignments that needed no worker, such as a volume that is not provisioned yet."""
+        """Those assignments whose worker has ended because it had nothing to do, as for an unprovisioned volume."""
         self._cached: _CachedAssignments | None = None
         self._on_disk: list[VolumeId] = []
         """The volumes that were found on disk and have not been handed to a worker yet."""
@@ -148,10 +148,12 @@ class LocalCopies:
     async def _catch_up(self) -> None:
         """Wait until this node has applied everything that the leader has committed."""
         while True:
-            with suppress(SwarmletError, TimeoutError):
+            try:
                 await self._consensus.read_barrier()
+            except (SwarmletError, TimeoutError):
+                await asyncio.sleep(RETRY_S)
+            else:
                 return
-            await asyncio.sleep(RETRY_S)
 
     async def _run_worker(self, id_: VolumeId) -> None:
         """Run a worker until it has nothing to do, and remember the assignment that needs no worker."""

@@ -115,7 +115,7 @@ class VolumeServer:
         await self._catch_up(request)
         self._copies.update()  # starts the volume's worker if the operation is new
         stored = self._consensus.replica.state.volume_operations.get(request.name)  # the name is the operation's id
-        source = stored and stored.value.restore_from
+        source = stored.value.restore_from if stored else None
         worker = self._copies.workers.get(request.ref.id)
         if not (source and source.kind is RestoreSourceKind.UPLOAD and worker):
             raise TransferFailed(f"operation {request.name} is not waiting for an upload on this node")

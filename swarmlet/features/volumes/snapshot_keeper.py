@@ -115,7 +115,8 @@ class SnapshotKeeper:
             await work
         except SwarmletError as error:
             log.info("volume_upkeep_failed", volume=volume.name, purpose=purpose, error=str(error))
-            message = f"volume {volume.name}: the node cannot {purpose}: {error}" if key in self._errors else ""
+            has_failed_before = key in self._errors
+            message = f"volume {volume.name}: the node cannot {purpose}: {error}" if has_failed_before else ""
             self._errors[key] = time.monotonic(), message
         else:
             self._errors.pop(key, None)
@@ -141,8 +142,9 @@ class SnapshotKeeper:
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             free_bytes, capacity_bytes = await self._store.read_space(copy.volume_class)
             worker.record_space(free_bytes, capacity_bytes)
-            is_due = time.monotonic() - self._dropped_at.get(volume.id, -inf) >= FREEING_S
-            if is_due and (dropped := select_for_space(copy.snapshots, free_bytes, capacity_bytes)):
+            # btrfs frees space with a delay, so wait for the effect of the last deletion before deleting more.
+            may_drop_more = time.monotonic() - self._dropped_at.get(volume.id, -inf) >= FREEING_S
+            if may_drop_more and (dropped := select_for_space(copy.snapshots, free_bytes, capacity_bytes)):
                 log.warning("snapshots_dropped_for_space", volume=volume.name, snapshots=dropped)
                 counters["snapshots_dropped"] += len(dropped)
                 self._dropped_at[volume.id] = time.monotonic()
@@ -174,7 +176,9 @@ class SnapshotKeeper:
         worker = self._copies.workers.get(volume.id)
         self._incomplete_groups.pop(volume.name, None)
         keeps_points = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
-        if not (keeps_points and worker and worker.copy) or worker.assignment.is_initializing:
+        if not keeps_points or not worker or not worker.copy:
+            return
+        if worker.assignment.is_initializing:  # a service is starting on the volume for the first time
             return
         if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
             return
@@ -189,7 +193,8 @@ class SnapshotKeeper:
 
         # Read the disk again, because the worker may not have seen a point that was just taken for another member.
         copy = await self._store.find_copy(volume.id)
-        # All members are configured for btrfs (`options`). One that is not stored on it yet awaits its conversion.
+        # `options.volume_class` is the configured class, and `volume_class` is the actual one. A member that is not on
+        # btrfs yet is waiting for its conversion.
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
         if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
             return

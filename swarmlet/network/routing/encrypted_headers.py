@@ -67,7 +67,7 @@ class HeaderDecryptor:
             except SwarmletError as error:
                 self._last_fetch_error = str(error)
                 await asyncio.sleep(RETRY_S)
-            self._encrypted_rules = None
+            self._encrypted_rules = None  # makes the next `decrypt` call use the new values, and not its cache
             on_fetched()
 
     def problems(self) -> list[str]:
@@ -75,8 +75,8 @@ class HeaderDecryptor:
         is_stuck = self._last_fetch_error and None in self._plaintexts.values()
         problems = [f"this node cannot decrypt some ingress headers: {self._last_fetch_error}"] if is_stuck else []
         for original, decrypted in zip(self._encrypted_rules or (), self._decrypted_rules, strict=False):
-            # A route and its middleware may give a user different passwords, which shows only after decryption. If they
-            # had no user name in common to begin with (`original.users` is empty), that is reported elsewhere.
+            # Report a route whose users were all dropped on decryption, because the route and a middleware give them
+            # different passwords. A route that had no users even before is reported elsewhere.
             if decrypted.denial == NO_COMMON_USER and original.users:
                 service = ServiceId(decrypted.service or decrypted.owner)
                 problems.append(str(MiddlewareConflict(service, decrypted.host + decrypted.path, decrypted.denial)))

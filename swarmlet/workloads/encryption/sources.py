@@ -51,12 +51,12 @@ class ProjectInputs(FrozenModel):
     secret_files: dict[str, str] = Field(default_factory=dict)
     secret_variables: dict[str, str] = Field(default_factory=dict)
     """The file or the environment variable that each secret and config was read from, by its id."""
+    # The remaining fields are copies of the `DeployRequest` fields with the same names.
     folder: str = ""
     executables: dict[str, bool] = Field(default_factory=dict)
     paths: dict[str, PathKind] = Field(default_factory=dict)
     bundles: dict[str, Bundle] = Field(default_factory=dict, repr=False)
     built: dict[str, str] = Field(default_factory=dict)
-    """The fields from `folder` to `built` are copied from the `DeployRequest`."""
 
 
 class StackSource(FrozenModel):

@@ -173,6 +173,7 @@ class Isolation:
             for claim in claims_of(self._state, original, replica.slot, replica.node):
                 if claim.is_anonymous:
                     target = claim.mount.target
+                    # The copy has a single replica, which has slot 1 and is not tied to a node.
                     copy_claim = anonymous_claim(self._state, copied_service, target, slot=1, node=NO_NODE)
                     yield claim.name, CopiedVolume(copy_claim.name, copied_service.id, copy_claim.mount.target)
                 elif claim.mount.kind is MountKind.VOLUME:
@@ -215,11 +216,12 @@ class Isolation:
         is_deploy_to_clone = self._source_stack == self._copy_name
         is_stopped = not is_deploy_to_clone and stored is not None and stored.value.is_stopped
         service = Service(id=id_, stack=self._source_stack, spec=spec, revision=NO_REVISION, is_stopped=is_stopped)
-        first_replica = Replica(id_, 1)
-        # The replicas of a global service have slot 0, and are identified by their node.
         if spec.mode is ServiceMode.GLOBAL:
+            # The replicas of a global service have slot 0, and are identified by their node.
             nodes = [task.value.node for task in self._state.tasks_of(id_)]
             first_replica = Replica(id_, 0, min(nodes, default=NO_NODE))
+        else:
+            first_replica = Replica(id_, 1)
         return service, self._replicas.get(id_, first_replica)
 
     def _isolate_service(

@@ -130,7 +130,7 @@ class SendMessage(Struct, frozen=True):
 class Persist(Struct, frozen=True):
     """An instruction from the Raft core to write its state to disk.
 
-    The shell applies the fields in order as one write, syncs it, and then delivers `PersistDone(sequence)`.
+    The caller applies the fields in order as one write, syncs it, and then delivers `PersistDone(sequence)`.
     """
 
     sequence: int
@@ -142,7 +142,7 @@ class Persist(Struct, frozen=True):
     compact_to: int | None = None
     """Delete this entry and all earlier ones."""
     commit_index: int = 0
-    """Record that the log on disk is committed up to this entry. The Raft core leaves this to its caller."""
+    """Record that the log on disk is committed up to this entry. Set by the caller, never by the Raft core."""
 
 
 class ApplyEntries(Struct, frozen=True):

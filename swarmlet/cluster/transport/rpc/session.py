@@ -81,6 +81,7 @@ class RpcSession(MuxProtocol):
             assembler = MessageAssembler(REQUEST_BYTES_MAX)
             self._partial_messages[stream] = assembler
 
+        # The assembler releases flow-control credit in two steps: as parts arrive, and when the message is taken.
         cost_bytes = assembler.add(received)
         message = None
         has_complete_message = len(assembler) > 0

@@ -190,6 +190,7 @@ class RemoteUdpFlow:
     ) -> None:
         self._relay = relay
         self._flow_number = flow_number
+        # Each relayed datagram carries a four-byte client address, so an IPv6 client is mapped to an IPv4 address.
         self._address = socket.inet_aton(pseudo_ipv4(client) if ":" in client else client)
         self.on_answer = on_answer
         self.on_refused = on_refused

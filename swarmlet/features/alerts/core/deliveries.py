@@ -58,6 +58,7 @@ class NotificationSchedule:
                 if next_attempt is None:
                     continue
                 delivery, delay_s = next_attempt
+                # A silence holds back an alert, but not the notice that an alert which was sent is resolved.
                 if delivery.is_resolution or not is_silenced:
                     required_delays_s[DeliveryAttempt(incident.id, name, delivery)] = delay_s
 
@@ -101,7 +102,8 @@ def find_unsent_results(state: ClusterState, unix_now: float) -> dict[str, Activ
     unsent: dict[str, Activity] = {}
     for result in sorted(recent_results, key=lambda stored: stored.value.at):
         for receiver in receivers:
-            if receiver.created < result.created and receiver.value.name not in result.value.sent_to:
+            predates_result = receiver.created < result.created
+            if predates_result and receiver.value.name not in result.value.sent_to:
                 unsent.setdefault(receiver.value.name, result.value)
     return unsent
 

@@ -69,8 +69,8 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
         request = BackupRequest(repository=run.repository, is_tested=run.is_tested, avoids_dump=True)
         reason = f"volume {names[0]} is backed up as files, because its dump failed"
         return stored.build_update(reason, run=None, request=request, dump_error=_sanitize_message(result.error))
-    # The volumes are restored together, so a run that missed a volume must not be recorded. It would also make complete
-    # sets expire.
+    # The volumes are restored together, so a run that missed a volume counts as failed. If it were recorded, retention
+    # would delete older, complete sets in its favour.
     if result.error or result.backups.keys() != set(names):
         return build_run_failure(parts, now, result.error or "the node reported no backup")
     if any(backup.set_size != len(parts) for backup in result.backups.values()):
@@ -115,7 +115,8 @@ def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now:
                 retentions.append(policy.keep)
     retention = merge_retention(retentions)
     # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
-    suspect_since = min(filter(None, map(find_suspect_since, records)), default=0.0)
+    suspect_times = [since for since in map(find_suspect_since, records) if since]
+    suspect_since = min(suspect_times, default=0.0)
 
     steps = [build_state_outdated(state, run.repository, now)]
     for (stored, _), record in zip(parts, records, strict=True):
@@ -127,7 +128,7 @@ def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now:
         expired = [backup for backup in expired if backup.id not in in_use]
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
-            "discarded": (*record.discarded, *expired)[-BACKUPS_MAX:],
+            "discarded": (*record.discarded, *expired)[-BACKUPS_MAX:],  # the leader deletes their data later
             "missing": (),  # `_add_backup` has removed the backups that were listed as missing
         }
         steps.append(stored.build_update(run=None, finished_at=now, error="", restore_error="", **fields))

@@ -51,7 +51,9 @@ def describe_service_changes(service: ServiceFacts, cause: RootCause, now: float
     """
     # A rollback without records has the cause UNKNOWN.
     if cause in (RootCause.UNSCHEDULABLE, RootCause.UNKNOWN):
-        # Revisions are listed newest first. A rollback is itself a revision, so the failed revision is then the second.
+        # `failure` says why a rollout was rolled back or, for a job, why its run failed. If tasks cannot be placed, the
+        # current revision is at fault. Otherwise, since the rollback is itself the newest revision, the failed one is
+        # the second in the list.
         is_rolled_back = service.failure and not service.is_job and not service.is_unplaceable
         failed_index = 1 if is_rolled_back else 0
         for revision in service.revisions[failed_index : failed_index + 1]:
@@ -80,7 +82,7 @@ def first_failure_time(cases: Iterable[TaskUnderDiagnosis]) -> float | None:
     """Return the time of the earliest recorded failure, corrected for clock skew."""
     times = []
     for case in cases:
-        if case.symptom >= TaskSymptom.CRASHES and (runs := failed_runs(case.task)):
+        if case.symptom >= TaskSymptom.CRASHES and (runs := failed_runs(case.task)):  # crashes, or a worse symptom
             oldest_failure = runs[-1]
             times.append(oldest_failure.at - case.host.clock_ahead_s)
         elif case.is_failing and case.task.status and case.task.status.changed_at:

@@ -142,6 +142,7 @@ class CrashRecorder:
             self._run_began.set()
         if isinstance(event, events.ProbeFinished) and event.run == local_state.run.number:
             history.record_probe(event, time.time())
+        # When a graceful stop begins, record once at what time its grace period will end in a kill.
         if (
             isinstance(local_state.pending_operation, events.StopContainer)
             and local_state.pending_operation.grace_s
@@ -184,7 +185,8 @@ class CrashRecorder:
                 for id_, entry in self._watched.items()
                 if entry.history.next_sample_at
             )
-            due_at, task = min(scheduled_samples, default=(time.monotonic() + EXPIRE_EVERY_S, None))
+            idle_until = time.monotonic() + EXPIRE_EVERY_S  # any long time will do, since a start ends the sleep
+            due_at, task = min(scheduled_samples, default=(idle_until, None))
             if task is None or due_at > time.monotonic():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(due_at - time.monotonic()):
@@ -243,7 +245,8 @@ class CrashRecorder:
         # that exited most recently.
         named = [id_ for id_ in query.tasks if id_ in service_by_task]
         others = [id_ for id_, service in service_by_task.items() if query.matches_service(service)]
-        others.sort(key=lambda id_: (id_ in self._watched, index[id_].died_at if id_ in index else 0.0), reverse=True)
+        died_at_by_task = {id_: index[id_].died_at for id_ in others if id_ in index}
+        others.sort(key=lambda id_: (id_ in self._watched, died_at_by_task.get(id_, 0.0)), reverse=True)
         return list(dict.fromkeys(named + others))
 
     async def _collect_task_evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:

@@ -129,6 +129,7 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
         awaited=tuple(service_id(service.stack, name) for name in problem.awaited),
         problem=problem.message,
         is_unplaceable=bool(problem.unplaceable),
+        # A rejection names the scheduler's filter. `data_locality` ties a task to the node that has its volumes.
         waits_for_data=any(group.reason == rule_display_name(data_locality) for group in problem.unplaceable),
         volume_faults=tuple(islice(_volume_faults(snapshot, service), VOLUME_FAULTS_MAX)),
         per_node=problem.per_node,
@@ -158,11 +159,11 @@ def _collect_tasks(
         # A task that the user asked about by id is examined like a failed one, however long ago it was stopped.
         is_only_task_in_scope = scope.tasks == (task.id,)
         attempt = task.run or task.revision  # only a job's tasks belong to a run
-        has_failed = attempt == failed_attempt or is_only_task_in_scope
-        if has_failed or _is_relevant(snapshot, task):
+        counts_as_failed = attempt == failed_attempt or is_only_task_in_scope
+        if counts_as_failed or _is_relevant(snapshot, task):
             node_name = snapshot.node_name(task.node)
             status = snapshot.task_status(task)
-            relevant.append(TaskFacts.from_task(task, node_name, status, is_of_failed_attempt=has_failed))
+            relevant.append(TaskFacts.from_task(task, node_name, status, is_of_failed_attempt=counts_as_failed))
 
     named_ids = frozenset(scope.tasks or ())
     interleaved = _interleave_by_priority(relevant)
@@ -196,9 +197,9 @@ def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[Volu
     state = snapshot.state
     inputs = snapshot.reconcile_input
     claims = snapshot.volume_relations.usage.claims if state.volumes else {}
-    # The replicas of a global service are tied to nodes, and count only on live nodes where the service has a task.
-    # `NO_NODE` stands for the replicas that are not tied to a node.
-    candidate_nodes = {NO_NODE}
+    # Find the nodes whose replicas count. A global service has one replica per node, which counts only if that node
+    # is not down and has a task of the service.
+    candidate_nodes = {NO_NODE}  # the replicas of a replicated service have no node, and always count
     for task in state.tasks_of(service.id):
         if task.value.may_start:
             candidate_nodes.add(task.value.node)

@@ -68,6 +68,7 @@ async def gather_diagnosis_facts(
     alive = []
     if is_routed:
         alive = [node for node in snapshot.state.nodes if snapshot.observed.liveness(node) is Liveness.ALIVE]
+    # Add these nodes without any tasks to examine. The nodes that are planned already keep their tasks.
     tasks_by_node = {node: [] for node in alive[:INGRESS_NODES_MAX]} | tasks_by_node
     if skipped := len(set(alive) - tasks_by_node.keys()):
         missing.append(f"the requests through {skipped} nodes were not examined")
@@ -112,7 +113,7 @@ def _plan_queries(snapshot: ClusterSnapshot, facts: DiagnosisFacts) -> tuple[dic
         tasks_by_node.setdefault(node, []).append(task_id)
         examined.add(task_id)
 
-    # Tell the user if a task in scope was left out.
+    # Tell the user if a task was left out. This applies only if the scope is whole services, not named tasks.
     if facts.scope.tasks is None:
         for service_id in facts.scope.services:
             if any(task.is_desired and task.id not in examined for task in facts.services[service_id].tasks):
@@ -179,8 +180,8 @@ def _merge_evidence(
         )
         services[service_id] = _attach_traffic(service, responses).model_copy(update={"tasks": tasks})
 
-    # From each task's current run and last crash, collect the services that it looked up in DNS and the data that its
-    # node could not read.
+    # From each task's current run and last crash, collect the services that it looked up in DNS. For a running
+    # container, also collect the data that its node could not read.
     called_ids = set()
     gaps = set()
     for (node_name, _), task_evidence in evidence_by_node_and_task.items():

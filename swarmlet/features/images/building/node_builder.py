@@ -69,7 +69,7 @@ class ImageBuilder:
         from swarmlet.node.runtime.podman.client import socket_path_of
         from swarmlet.node.runtime.podman.streams import EngineStreams
 
-        if self._build_count > BUILDS_WAITING_MAX:
+        if self._build_count > BUILDS_WAITING_MAX:  # the count includes the one build that is running
             raise self._failure(f"{BUILDS_WAITING_MAX} other builds are waiting: try again later")
         engine = EngineStreams(socket_path_of(self._config.runtime.podman_socket))
         self._build_count += 1
@@ -83,7 +83,7 @@ class ImageBuilder:
                 except BaseException:
                     await asyncio.to_thread(_kill_steps, self._distributor.calls.node_id)
                     raise
-                if not request.is_stored:
+                if not request.is_stored:  # an additional build context, which stays in this node's Podman
                     return BuiltImage(id=image_id)
                 async with engine.export_image(image_id) as archive:
                     return await self._store_image(repository, image_id, archive)
@@ -127,6 +127,7 @@ class ImageBuilder:
         settings = self._config.images
         is_native = request.platform == f"linux/{normalize_architecture(platform.machine())}"
         secrets = [f"id={id_},src={PACKED_SECRET.format(index)}" for index, id_ in enumerate(request.secrets)]
+        labels = [f"{name}={value}" for name, value in request.labels.items()]
         query = {
             "dockerfile": PACKED_DOCKERFILE,
             "outputformat": "application/vnd.docker.distribution.manifest.v2+json",  # OCI has no HEALTHCHECK
@@ -141,10 +142,10 @@ class ImageBuilder:
             # This argument marks the build's processes for `_kill_steps`.
             "buildargs": json.dumps({NODE_ARG: self._distributor.calls.node_id}),
             "target": request.target,
-            "labels": request.labels and json.dumps([f"{name}={value}" for name, value in request.labels.items()]),
-            "secrets": secrets and json.dumps(secrets),
+            "labels": json.dumps(labels) if labels else "",
+            "secrets": json.dumps(secrets) if secrets else "",
             "nocache": "true" if request.no_cache else "",
-            "pullpolicy": "never",
+            "pullpolicy": "never",  # `_run` has fetched the base images
             "additionalbuildcontexts": json.dumps({name: {"IsImage": True, "Value": bases[name]} for name in bases}),
         }
         return {name: str(value) for name, value in query.items() if value}

@@ -54,7 +54,9 @@ def require_manifest(state: ClusterState, repository: str, tag_or_digest: str) -
 
 def manifest_unknown(repository: str, tag_or_digest: str) -> CatalogError:
     """Return the error for a manifest that a repository does not have."""
-    name = f"{repository}{'@' if ':' in tag_or_digest else ':'}{escape_unprintable(tag_or_digest[:128])}"
+    is_digest = ":" in tag_or_digest  # as in `sha256:HEX`
+    separator = "@" if is_digest else ":"
+    name = f"{repository}{separator}{escape_unprintable(tag_or_digest[:128])}"
     return CatalogError(ErrorCode.MANIFEST_UNKNOWN, f"{name} is not in the cluster's registry: see 'swarmlet image ls'")
 
 

@@ -80,7 +80,7 @@ class BlobMaintenance:
                     due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
 
                 is_sweep_scheduled = due_at > 0
-                # The pause combines a burst of changes into one sweep. Without blobs or a scheduled sweep, skip it.
+                # Pause to combine a burst of changes into one sweep. An idle node in a cluster without blobs need not.
                 if is_sweep_scheduled or blobs:
                     await asyncio.sleep(PAUSE_S)
                 if is_sweep_scheduled:
@@ -138,7 +138,8 @@ class BlobMaintenance:
             leader = calls.consensus.leader_id or calls.node_id
             await calls.network.call(leader, RELEASE, calls.build_request(digest))
         await self._scrub(assigned_digests - lost_digests)
-        return INTERVAL_S if last_use_by_digest or has_leftovers or self.problems else None
+        needs_periodic_sweep = last_use_by_digest or has_leftovers or self.problems
+        return INTERVAL_S if needs_periodic_sweep else None
 
     def _find_unneeded(
         self, last_use_by_digest: dict[str, float], cache_retention_s: float, grace_s: float
@@ -187,4 +188,5 @@ class BlobMaintenance:
             with suppress(BlobMissing):
                 async for chunk in self._store.read(self._unscrubbed.popleft()):
                     size_bytes += len(chunk)
+            # Pause longer after a large blob, to keep the average rate within `SCRUB_BYTES_PER_S`.
             self._next_scrub_at = time.monotonic() + max(INTERVAL_S / 2, size_bytes / SCRUB_BYTES_PER_S)

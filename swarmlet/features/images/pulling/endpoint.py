@@ -76,10 +76,12 @@ class PullEndpoint:
         if (digest := path.removeprefix("blobs/")) == compute_digest(image.config):
             return web.Response(body=image.config)
         if digest not in image.layer_sizes:
-            return web.Response(status=200 if path == "/v2/" else 404)
+            is_version_check = path == "/v2/"
+            return web.Response(status=200 if is_version_check else 404)
 
         response = web.StreamResponse(headers=content_headers(digest, image.layer_sizes[digest]))
         try:
+            # `send_content` returns an error that occurs after the headers were sent, and raises an earlier one.
             self.failure = await send_content(request, response, self._count_layer(digest)) or self.failure
         except (SwarmletError, OSError) as error:
             # If Podman has closed the connection, this error is only a consequence, and Podman reports the cause.

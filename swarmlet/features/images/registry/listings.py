@@ -86,7 +86,8 @@ def _paginate(
     """Return the sorted names that the parameters `last` and `n` select, and the header that links to the rest."""
     count_text = request.query.get("n", str(count_max))
     last = request.query.get("last", "")
-    if not (count_text.isascii() and count_text.isdecimal() and len(count_text) < 20):
+    is_number = count_text.isascii() and count_text.isdecimal()
+    if not is_number or len(count_text) >= 20:  # the length is limited because `int` rejects huge numbers
         raise CatalogError(ErrorCode.UNSUPPORTED, "the parameter 'n' must be a number, at least 0", 400)
     remaining = sorted(name for name in names if name > last)
     page = remaining[: min(int(count_text), count_max)]

@@ -11,7 +11,6 @@ Sources: cosign's SIGNATURE_SPEC.md and BUNDLE_SPEC.md, containers-signature(5),
 
 import base64
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Literal
 
 import msgspec
@@ -101,9 +100,11 @@ def is_signed_by(key_pem: str, payload: bytes, signature_base64: str) -> bool:
     """Return whether the signature over the payload is valid for this public key."""
     key = _load_public_key(key_pem)
     for algorithm in (hashes.SHA256(), CURVE_HASHES[key.curve.name]):  # before version 3, cosign always used SHA-256
-        with suppress(InvalidSignature, ValueError):
+        try:
             key.verify(base64.b64decode(signature_base64, validate=True), payload, ec.ECDSA(algorithm))
-            return True
+        except (InvalidSignature, ValueError):
+            continue
+        return True
     return False
 
 

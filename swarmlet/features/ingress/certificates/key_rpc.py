@@ -38,6 +38,7 @@ class CertificateKeyRpc:
         self._vault = vault
         self._cache = cache
         self.ingress_nodes: Sequence[str] = ()
+        """The names of the nodes that serve ingress. Empty means all nodes."""
         calls.serve(HTTPS_KEYS_RPC, self._respond)
 
     async def fetch(self, hosts: Sequence[str]) -> FetchedCertificates:
@@ -50,7 +51,8 @@ class CertificateKeyRpc:
             }
         fetched = await self._voter_rpc.call_any_voter(HTTPS_KEYS_RPC, list(hosts))
         encoded = {host: msgpack.encode(certificate) for host, (certificate, _) in fetched.items()}
-        # Cache the results, and evict the certificates of hosts that no ingress route names any more.
+        # Cache the results, and evict the certificates of hosts that no ingress route names any more. The
+        # default certificate, under `ANY_HOST_NAME`, always stays.
         await self._cache.update(encoded, lambda: {ANY_HOST_NAME, *hosts, *list_ingress_hosts(self._voter_rpc.state)})
         return fetched
 

@@ -155,7 +155,7 @@ class HetznerProvider:
         if not server.id.isdecimal():
             raise ProviderRefused(f"{server.id!r} is not a server ID")
         try:
-            with report_failures_as_refusals():
+            with report_failures_as_refusals():  # if this read fails, it is certain that nothing was deleted
                 actual_server = _parse_server(self._request("GET", f"/servers/{server.id}")["server"])
             check_tags(actual_server, server)
             self._request("DELETE", f"/servers/{server.id}")

@@ -79,7 +79,8 @@ class NodeUpgrader:
             return
 
         must_fetch = order is UpgradeOrder.STAGE and upgrade.id not in self._archive_paths
-        self._fetch_problem = "downloading the release" if must_fetch else ""  # also clears a stale message
+        # While the download runs, `report` gives it as the reason why the node is not ready.
+        self._fetch_problem = "downloading the release" if must_fetch else ""
         if must_fetch:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 release = await fetch_release(self._distributor, digest)

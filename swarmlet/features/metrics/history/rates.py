@@ -110,12 +110,13 @@ def _compute_requests(before: IngressReading, after: IngressReading) -> dict[str
     }
     for route in merge_route_metrics([after.routes]):
         # Count the requests since the previous reading, by status class and by latency bucket (`by_time`).
-        by_status = list(route.by_status)
-        by_time = list(route.by_time)
         if previous := previous_counters.get((route.host, route.path, route.service)):
-            by_status = list(map(sub, by_status, previous.by_status))
-            by_time = list(map(sub, by_time, previous.by_time))
-        subjects = {HOST, route.service}
+            by_status = list(map(sub, route.by_status, previous.by_status))
+            by_time = list(map(sub, route.by_time, previous.by_time))
+        else:  # a new route, whose counters began at zero
+            by_status = list(route.by_status)
+            by_time = list(route.by_time)
+        subjects = {HOST, route.service}  # a request counts for the whole node and for its service
         if min(*by_status, *by_time) < 0:
             # The counters were reset, not necessarily to zero: one of several worker processes may have exited.
             subjects_with_reset |= subjects

@@ -102,8 +102,9 @@ async def _follow(agent: AgentContext, principal: Principal, last_revision: int,
             observed = latest_observed
 
             # Send keep-alives even when busy: all changes may be in stacks that this client cannot see.
-            is_keepalive_due = time.monotonic() >= keepalive_due_at
-            if not is_keepalive_due:
+            if time.monotonic() >= keepalive_due_at:
+                is_keepalive_due = True
+            else:
                 has_woken = await wait_for_event(woken, keepalive_due_at - time.monotonic())
                 is_keepalive_due = not has_woken
             if is_keepalive_due:
@@ -118,7 +119,7 @@ def _may_see(principal: Principal, change: Change) -> bool:
     """
     if change.key.startswith(tuple(SHARED_PREFIXES)):
         return principal.has_permission(Permission.INSPECT)  # these keys contain digests of configured values
-    if principal.has_permission(Permission.READ):
+    if principal.has_permission(Permission.READ):  # cluster-wide
         return True
     if change.key.startswith(NAMED_BY_STACK):
         _, _, object_name = change.key.partition("/")
@@ -152,7 +153,8 @@ async def _start_revision(call: Call[None, EventsQuery], agent: AgentContext) ->
         # different history of the store.
         await agent.consensus.read_barrier()
     try:
-        _changes_after(agent, revision, epoch=UNKNOWN_EPOCH)  # only to check that the revision is available
+        # Only check that the revision is available. With `UNKNOWN_EPOCH`, one that is ahead of the store is rejected.
+        _changes_after(agent, revision, epoch=UNKNOWN_EPOCH)
     except RevisionCompacted as error:
         raise web.HTTPGone(text=f"{error}; read the current state and follow from its revision") from error
     return revision

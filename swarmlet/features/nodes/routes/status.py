@@ -68,10 +68,10 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     )
     service_problems += single_voter_warnings(snapshot.state, counted_services)
 
-    # A caller who may read only some stacks sees no problems of nodes.
-    problems = service_problems
-    if principal.has_permission(Permission.READ):
+    if principal.has_permission(Permission.READ):  # cluster-wide
         problems = [*agent.problems(), *node_problems, *service_problems]
+    else:
+        problems = service_problems  # a caller who may read only some stacks sees no problems of nodes
 
     architectures = (node.facts.architecture for node in nodes if node.facts)
     # The response names one builder per platform, the last in this list. Sorting this node last makes it preferred.

@@ -94,7 +94,7 @@ def logs(
     # The printer reads each task's line prefix from `names`, which is filled below as tasks become known.
     names = dict[str, str]()
     is_single_task = TASK_ID.fullmatch(target) is not None
-    print_line = make_log_printer(timestamps, {} if is_single_task else names, color)
+    print_line = make_log_printer(timestamps, {} if is_single_task else names, color)  # one task needs no prefix
     if previous:
         runs = select_previous_runs(fetch_crash_records(client, target, include_normal_exits=True))
         if not runs:
@@ -103,14 +103,15 @@ def logs(
         print_run_logs(client, runs, options, print_line)
         return
 
-    # The nodes' log archives are searched for filters, and for targets that no longer have tasks.
+    # The nodes' log archives are read in two cases. `is_search`: an option selects past lines. `reads_only_archives`:
+    # nothing is followed, and either --grep is given or the target has no tasks left.
     is_search = bool(all_tasks or since or until or revision)
     is_following = follow and options.until > now  # no new line can precede an `--until` in the past
     known_tasks = _list_known_tasks(client, target, may_be_removed=not follow)
     reads_only_archives = not follow and bool(grep or not known_tasks)
     if is_search or reads_only_archives:
         # The lines of tasks that are followed below are left out here, so that they are not printed twice.
-        followed_ids = {task.id for task in known_tasks if is_following}
+        followed_ids = {task.id for task in known_tasks} if is_following else set()
         stack, query = build_search(target, known_tasks, options, grep, revision)
         lines = search_logs(client, stack, query, allow_unreached=follow)
         archived = (line for line in lines if line.task not in followed_ids)
@@ -136,9 +137,8 @@ def logs(
         return select_and_name(_list_current_tasks(client, target))
 
     if is_following:
-        follow_task_logs(
-            client, select_and_name(selected_tasks), options, print_line, None if is_single_task else list_current
-        )
+        list_new_tasks = None if is_single_task else list_current  # a service or a stack can gain tasks
+        follow_task_logs(client, select_and_name(selected_tasks), options, print_line, list_new_tasks)
     else:
         print_task_logs(client, select_and_name(selected_tasks), options, print_line)
 
@@ -153,12 +153,13 @@ def _print_archived(
     lines: Iterable[LogLineView], print_line: LogLineHandler, names: dict[str, str], with_ids: bool
 ) -> bool:
     """Print lines from the log archives, record their tasks' prefixes in `names`, and return whether there were any."""
-    line = None
+    has_output = False
     for line in lines:
         if isinstance(line, ArchivedLine):
             names[line.task] = f"{line.service}.{line.slot}" + (f" {line.task}" if with_ids else "")
         print_line(line)
-    return line is not None
+        has_output = True
+    return has_output
 
 
 def _list_known_tasks(client: ApiClient, target: str, may_be_removed: bool) -> list[TaskView]:

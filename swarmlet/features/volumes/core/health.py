@@ -90,6 +90,7 @@ def find_faults(
         if latest and latest.kind is OperationKind.FAILOVER:
             latest = None  # the primary is available again, so a failover that did not complete no longer matters
 
+    # Report the latest operation if it has failed, unless a user has cancelled it.
     if latest and latest.step is OperationStep.FAILED and not latest.is_cancelled:
         summary = f"the {describe_operation(latest)} failed"
         faults.append(VolumeFault(FaultKind.OPERATION_FAILED, summary, latest.error))
@@ -170,7 +171,8 @@ def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volu
         return reason
     if state.operation_of(volume):
         return ""
-    if any(_check_primary(inputs, volume)):
+    primary_faults = _check_primary(inputs, volume)
+    if any(primary_faults):
         return f"its data is not available: see 'swarmlet volume inspect {volume.name}'"
 
     refusals = find_refusals(inputs, group)
@@ -270,6 +272,7 @@ def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFa
         if report and report.error:
             reasons.append(f"on {name}: {escape_unprintable(report.error)}")
         elif (report is None or report.role is CopyRole.INCOMING) and not volume.is_initialized and is_up:
+            # A volume is not replicated before its services have been ready for the first time.
             reasons.append(f"{name} is filled once its services have started")
         elif report is None or not has_role(inputs, node, volume, CopyRole.REPLICA):
             reasons.append(f"{name} {'is being filled' if is_up else 'is not up'}")

@@ -89,6 +89,7 @@ def build_failure(
     """
     error = error[:ERROR_CHARACTERS_MAX]
     source = operation.restore_from
+    was_restoring_data = source is not None and source.kind is not RestoreSourceKind.EMPTY
     transaction = state.volume_operations[operation.id].build_update(
         f"volume {describe_operation(operation)} failed: {error}",
         step=OperationStep.FAILED,
@@ -103,7 +104,7 @@ def build_failure(
         existed_before = volume.epoch != 0
         if existed_before:
             volume_change = stored.build_update(operation="")  # releases the operation's claim on the volume
-        elif source and source.kind is not RestoreSourceKind.EMPTY and VolumeUsage(state).services_of(volume):
+        elif was_restoring_data and VolumeUsage(state).services_of(volume):
             # Services wait for this volume's data, so it stays as a volume whose data is missing. It needs a new id,
             # because nodes delete all copies with the id of a failed creation.
             id_ = hashlib.sha256(f"{volume.id} {operation.id}".encode()).hexdigest()[:16]
@@ -158,6 +159,7 @@ def find_origins(state: ClusterState) -> dict[VolumeId, VolumeOperation]:
         if operation.step is OperationStep.DONE and operation.kind in EPOCH_CHANGING_KINDS:
             for ref in operation.volumes:
                 stored = state.volumes.get(ref.name)
+                # `next_ref` is the epoch that the operation began. The volume may have moved on since.
                 if stored and stored.value.ref == operation.next_ref(ref):
                     origins[ref.id] = operation
     return origins

@@ -167,7 +167,7 @@ class _Progress:
             return None
 
         reports = self._reports(operation.target)
-        # The group's replicas are all from one instant, so one age applies to all. The other reports have None.
+        # A group's replicas are all from one instant, so the age from any report that has one applies to all.
         age_s = min((report.replica_age_s for report in reports if report.replica_age_s is not None), default=None)
         if not operation.is_forced and (refusal := self._find_excessive_loss(age_s)):
             return self._fail(refusal)
@@ -176,8 +176,9 @@ class _Progress:
         skips_grace_period = operation.is_forced or self._state.is_down(operation.source)
         grace_s = 0.0 if skips_grace_period else inputs.settings.agent_grace_s
         is_primary_lost = is_lost(inputs, operation.source, grace_s)
-        # A primary that is up but reports all its data as missing is not worth waiting for either.
-        if not is_primary_lost and not all(is_missing(inputs, volume) for volume in self._volumes):
+        # Keep waiting, unless the primary is lost, or is up but reports all its data as missing.
+        is_data_gone = is_primary_lost or all(is_missing(inputs, volume) for volume in self._volumes)
+        if not is_data_gone:
             return None
 
         losses = {}
@@ -208,6 +209,7 @@ class _Progress:
         if adopted_epoch is not None:
             since = volume.created_at  # the data is from an earlier epoch, whose end is not recorded
         elif age_s is None:
+            # Only the former primary's clock tells the replica's age, so widen the window to allow for clock skew.
             since = min(report.synced_at, fenced_at) - CLOCK_SLACK_S
         else:
             since = fenced_at - age_s
@@ -260,10 +262,12 @@ class _Progress:
         """Return why an operation that is waiting will not complete; empty if it still may."""
         inputs = self._inputs
         operation = self._operation
+        # An operation that has stopped its tasks waits only briefly for its target, since the service is down.
         grace_s = BLOCKED_GRACE_S if operation.blocks_tasks else inputs.settings.agent_grace_s
         if is_lost(inputs, operation.target, grace_s):
             return f"{self._name(operation.target)} was lost: try again when it is back, or choose another node"
 
+        # Find the node from which the operation still has to read data, if there is one.
         data_node = None
         restore_from = operation.restore_from
         if operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT):

@@ -117,6 +117,7 @@ class EngineHost(Struct, frozen=True):
 
         As root this skips `podman info`, which can take a second.
         """
+        # These values apply to a Podman that runs as root.
         is_rootless = False
         controllers = kernel_controllers()
         if os.geteuid() != 0 and (info := await engine.info()).is_rootless:

@@ -90,6 +90,7 @@ class ContainerLister:
         longer_prefixes = [id_prefix + digit for digit in HEX_DIGITS]
         results = await asyncio.gather(*map(self._list_prefix, longer_prefixes), return_exceptions=True)
         refusal_count = sum(isinstance(result, EngineRefused) for result in results)
+        # Give up if too many parts fail for a few broken containers to be the cause, or at the longest prefix.
         if refusal_count > FAILED_PARTS_MAX or len(id_prefix) == PREFIX_LENGTH_MAX:
             raise RuntimeUnavailable(RUNTIME_NAME, str(refused))
         rows: list[ContainerSummary] = []

@@ -57,11 +57,13 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
         task_profile_fix=INSTALL_TASK_PROFILE if lacks_profile else "",
         runc_version=_read_runc_version(),
         has_hybrid_cgroups=v2_controllers_file.exists() and bool(v2_controllers_file.read_text().strip()),
+        # Rootless Podman can enforce resource limits only with cgroup v2 controllers that are delegated to it.
         has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),
         network_backend=host.get("networkBackend", ""),
         storage_driver=store["graphDriverName"],
         event_logger=host.get("eventLogger", ""),
         free_locks=host.get("freeLocks"),
+        # If `base_hosts_file` is not set, Podman uses /etc/hosts.
         copies_hosts_file=settings.get("base_hosts_file", "") in ("", "/etc/hosts"),
         idle_timeout_s=parse_idle_timeout_s(command, settings.get("service_timeout", DEFAULT_IDLE_TIMEOUT_S)),
         listing_s=listing_s,

@@ -54,13 +54,15 @@ def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unre
                 gaps[f"more than a page of lines has the time {since}, and the rest is not shown"] = None
                 since += TIMESTAMP_RESOLUTION_S
             lines = [line for line in lines if line.at < since]
-            # Fix the end of the search, or it would never finish if a task writes faster than this reads.
+            # Give the search a fixed end, or it would never finish if a task writes faster than this reads.
             until = max(query.until or time.time(), since)
             just_before_since = since - TIMESTAMP_RESOLUTION_S / 2  # includes the lines at exactly `since`
             query = query.model_copy(update={"since": just_before_since, "until": until})
-        elif reply.is_truncated and (len(lines) < query.tail or len(lines) == query.tail == LINES_MAX):
-            # The reply is short of `tail`, or `tail` was capped at the limit, so the user may want more lines.
-            gaps["earlier lines do not fit in one reply: omit --tail"] = None
+        elif reply.is_truncated:
+            is_short_of_tail = len(lines) < query.tail
+            is_tail_capped = len(lines) == query.tail == LINES_MAX  # the user may have asked for more
+            if is_short_of_tail or is_tail_capped:
+                gaps["earlier lines do not fit in one reply: omit --tail"] = None
 
         yield from lines
         if not has_more:

@@ -159,8 +159,11 @@ def _empty_tree(path: Path) -> None:
 def _delete_subvolumes(path: Path) -> None:
     """Delete a btrfs subvolume, or else make all subvolumes below the path writable so that rm can delete them."""
     if path.stat().st_ino == SUBVOLUME_INODE:
-        with suppress(Refused):  # fails if it has nested subvolumes
+        try:
             run("btrfs", "subvolume", "delete", path)
+        except Refused:
+            pass  # it has nested subvolumes, so fall back to making them writable
+        else:
             return
     make_writable = ("btrfs", "property", "set", "-f", "-ts", "{}", "ro", "false")
     run("find", path, "-type", "d", "-inum", str(SUBVOLUME_INODE), "-exec", *make_writable, ";")

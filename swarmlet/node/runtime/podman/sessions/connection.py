@@ -129,6 +129,7 @@ class EngineConnection:
             if tty:
                 yield STDOUT_DESCRIPTOR, self._take_from_buffer(PAYLOAD_BYTES_MAX)
                 continue
+            # A frame's header has the file descriptor in its first byte, and the payload's size in its last four.
             header = self._take_from_buffer(FRAME_HEADER_BYTES)
             size_bytes = int.from_bytes(header[4:], "big")
             if size_bytes > PAYLOAD_BYTES_MAX or not await self._fill_buffer(size_bytes):
