@@ -76,7 +76,8 @@ class HandshakeLimiter:
 
         # Make room by evicting a silent or slow handshake, or else a member's oldest one if its pool is full.
         if is_full or not has_descriptor:
-            # A full pool must give up one of its own. A missing descriptor is taken from the fullest pool.
+            # A full pool must give up one of its own. For a missing descriptor, a member turns to the fullest pool of
+            # any member, and an unknown host to the pool of the unknown hosts.
             pool = own_pool if is_full else self._fullest_pool(is_member)
             for pending in pool:
                 if not pending.has_sent_data or now - pending.began_at > EVICTABLE_AFTER_S:

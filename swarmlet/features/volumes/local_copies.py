@@ -1,6 +1,7 @@
 """This node's copies of volumes: one `CopyWorker` for each, which gets its assignment from the state and gossip."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -148,12 +149,10 @@ class LocalCopies:
     async def _catch_up(self) -> None:
         """Wait until this node has applied everything that the leader has committed."""
         while True:
-            try:
+            with suppress(SwarmletError, TimeoutError):
                 await self._consensus.read_barrier()
-            except (SwarmletError, TimeoutError):
-                await asyncio.sleep(RETRY_S)
-            else:
                 return
+            await asyncio.sleep(RETRY_S)
 
     async def _run_worker(self, id_: VolumeId) -> None:
         """Run a worker until it has nothing to do, and remember the assignment that needs no worker."""
