@@ -59,8 +59,9 @@ class LocalCopies:
         self._loops = LoopSupervisor()
         self._needs_update = ChangeSignal()
         self._assignments: dict[VolumeId, Assignment] = {}
+        """What this node has to do with each volume that it tracks."""
         self._idle: dict[VolumeId, Assignment] = {}
-        """Assignments that needed no worker, such as a volume that is not provisioned yet."""
+        """Those assignments whose worker has ended because it had nothing to do, as for an unprovisioned volume."""
         self._cached: _CachedAssignments | None = None
         self._on_disk: list[VolumeId] = []
         """The volumes that were found on disk and have not been handed to a worker yet."""
