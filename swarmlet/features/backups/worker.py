@@ -150,10 +150,9 @@ class BackupWorker:
     async def _request_grant(self, volume: str) -> Grant:
         """Ask the leader for a volume's repository credentials, with retries. The last attempt's error is raised."""
         for _ in range(GRANT_ATTEMPTS):
-            try:
+            with suppress(SwarmletError):
                 return await self._consensus.leader_calls.call(GRANT_RPC, GrantRequest(volume))
-            except SwarmletError:
-                await asyncio.sleep(RETRY_PAUSE_S)
+            await asyncio.sleep(RETRY_PAUSE_S)
         return await self._consensus.leader_calls.call(GRANT_RPC, GrantRequest(volume))
 
     @asynccontextmanager

@@ -51,7 +51,6 @@ start() {{
 leased || exit {LEASE_EXPIRED_EXIT_CODE}
 exec 5<<END
 END
-# Descriptor 3 becomes a pipe that never has data, and descriptor 4 a copy of standard input for the task.
 exec 3<>/proc/self/fd/5 5<&- 4<&0
 start "$@" <&4 3<&- 4<&- &
 task=$!
@@ -64,7 +63,6 @@ while leased; do
     wait $task
     exit $?
   fi
-  # Sleep for a quarter of a second, without forking.
   read -r -t 0.25 line <&3
 done
 exit {LEASE_EXPIRED_EXIT_CODE}
