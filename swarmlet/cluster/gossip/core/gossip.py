@@ -133,7 +133,7 @@ class Gossip(GossipComponent):
 
     def _run_timers(self, now: float) -> None:
         """Run the components' timers if any is due, and compute the next deadline."""
-        # The event may have raised this node's generation, and so may a timer. Check after each.
+        # The event may have raised this node's generation.
         self._republish_if_generation_changed()
         due_at = min([component.deadline() for component in self._components_with_timers])
         if due_at <= now:
