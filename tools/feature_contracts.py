@@ -64,7 +64,8 @@ def find_interface_violations(graph: ImportGraph, public_by_package: Mapping[str
             if not matches and not is_declaration:
                 violations.append(
                     f"{importer} imports {imported}, which is private. "
-                    f"Use a module that {package}.feature lists in `public`, or add this one there."
+                    f"Use a module that {package}.feature lists in `public`, or add this one there. "
+                    "Routes stay private: move the code that you need out of them."
                 )
         for name in sorted(unused):
             violations.append(f"Nothing outside {package} imports its module {name}. Remove it from `public`.")

@@ -92,7 +92,7 @@ class UpstreamRegistries:
             sources = await asyncio.to_thread(settings.list_sources, image)
             locations = []
             for source in sources:
-                cluster_login = find_login(source.location.registry)
+                cluster_login = find_login(source.location.registry) or ""
                 try:
                     login = cluster_login or await asyncio.to_thread(load_host_login, settings, source.location)
                 except UpstreamDenied:
