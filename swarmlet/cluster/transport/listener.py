@@ -126,7 +126,11 @@ class InboundConnection(ServedConnection):
         self.handshake = handshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Authorize the peer and hand the connection over."""
+        """Authorize the peer and hand the connection over.
+
+        Normally the peer that has dialled sends the requests, and this node serves them. An offered connection
+        (`is_offered`) reverses the roles: a peer that can't be dialled opens it to serve this node's requests.
+        """
         super().connection_made(transport)
         try:
             self.proof = identify_peer(transport.get_extra_info("ssl_object"))
@@ -138,11 +142,12 @@ class InboundConnection(ServedConnection):
         is_rpc = self.proof.protocol == ALPN_RPC
         rejection = self._listener.rejection_reason(self.proof)
         if rejection is not None:
-            # The removal is explained in responses to calls, so only on a connection on which the peer is the caller.
+            # A removed node is told of its removal by an error response to its RPC calls. It makes no RPC calls on a
+            # relay connection or an offered connection, so these are closed at once.
             explains_removal = rejection is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered
             self._reject(transport, explains_removal=explains_removal)
         elif self.proof.is_offered:
-            # The peer can't be dialled, and has opened this connection for requests from this node to the peer.
+            # This node will be the client, so the listener gives the connection away instead of serving it.
             self._listener.forget(self)
             self._listener.on_offer(transport, self.proof)
         else:

@@ -7,8 +7,8 @@
   starting.
 - Sticky routes select by client address (weighted rendezvous hashing: Schindelhauer and Schomaker 2005, section 3).
   With slow start, a new endpoint's weight grows over time.
-- Round robin ignores connection counts, and lighter endpoints skip turns (deficit round robin: Shreedhar and Varghese
-  1995).
+- Round robin ignores connection counts, and endpoints with a lower weight skip turns (deficit round robin: Shreedhar
+  and Varghese 1995).
 """
 
 import math
@@ -173,7 +173,10 @@ class Balancer:
         return self._loads.values()
 
     def usable_endpoints(self, now: float) -> Iterator[EndpointLoad]:
-        """Return the ready endpoints that are not penalized or unconfirmed, however far they are."""
+        """Return the endpoints that are ready, have a reachable agent, and are not in backoff after a failure.
+
+        Distant endpoints (`is_far`) are included, although `select_endpoint` prefers closer ones.
+        """
         return (load for load in self._loads.values() if not _avoidance_reason(load, now))
 
     def select_endpoint(
@@ -209,7 +212,10 @@ class Balancer:
         return min(best, key=lambda load: _rendezvous_score(client, load) / self._weight(load, now))
 
     def _least_loaded(self, loads: Collection[EndpointLoad], now: float) -> EndpointLoad:
-        """Select by weighted load. Lighter endpoints earn a fraction of a connection on each turn."""
+        """Select the next endpoint, ordered by active connections per weight or, in round robin, by last selection.
+
+        An endpoint whose weight is below the highest skips some of its turns: at half that weight, every second turn.
+        """
         weights = {load: self._weight(load, now) for load in loads}
         max_weight = max(weights.values())
         uses_connection_counts = not self._options.is_round_robin
@@ -218,7 +224,7 @@ class Balancer:
         )
 
         # Deficit round robin: on its turn, an endpoint earns credit by its weight, and a connection costs one credit.
-        # The loop always ends with a `break`, because the heaviest endpoint earns a whole credit per turn.
+        # The loop always ends with a `break`, because the endpoint with `max_weight` earns a whole credit per turn.
         for chosen in least_loaded_first:
             chosen.credit += weights[chosen] / max_weight
             if chosen.credit >= 1:

@@ -101,6 +101,8 @@ class BackupController:
         if assignment is None:
             raise BackupFailed("this node has no backup or restore of that volume")
 
+        # `record` lists the backups of the source volume. In a restore, `volume_name` is the destination, which may be
+        # another volume.
         record, run_or_backup = assignment
         access = decrypt_access(state, self._vault, require_repository(state, run_or_backup.repository).value)
         database = (
@@ -122,10 +124,16 @@ class BackupController:
         return ReconcileInput(self._state, self._membership.observed(), self._clocks.now(), voters=voters)
 
     def _decrypt_database(self, volume: Volume, record: VolumeBackups) -> Database:
-        """Return the decrypted service, secrets and hooks that a node needs to dump or load a database volume."""
+        """Return the decrypted service, secrets and hooks that a node needs to dump or load a database volume.
+
+        Args:
+            volume: The volume that the node works on: the source of a backup, or the destination of a restore.
+            record: The backup record of the source volume, whose data is in the dump. It names a volume other than
+                `volume` only in a restore under a new name or into a copy of the stack.
+        """
         state = self._state
         vault = self._vault
-        # A restore into a new volume carries the backup policy of the original volume, which has the load command.
+        # A restore into a new volume carries the backup policy of the source volume, which has the load command.
         operation = self._state.operation_of(volume)
         policies = operation.restore_from.policies if operation and operation.restore_from else {}
         encrypted_policy = policies.get(volume.name) or policy_of(volume)
@@ -133,10 +141,11 @@ class BackupController:
         if list_encrypted_texts(policy):  # some texts are still encrypted
             raise BackupFailed(f"the hooks of volume {volume.name} cannot be decrypted: deploy its stack again")
 
-        # Find the service that dumps or loads the data. A restore within the backup's own stack may go to a new volume
-        # that no service mounts, so take the service of the backed-up volume. In a copy of the stack, take `volume`'s.
-        mounted_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
-        service, target = require_writer(state, mounted_volume, policy)
+        # Find the database service through the volume that it mounts:
+        # - Within the source's stack, that is the source volume. The destination may be new, and have no service.
+        # - In a copy of the stack, that is the destination volume, which the copy's own service mounts.
+        service_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
+        service, mount_path = require_writer(state, service_volume, policy)
         template = decrypt_spec(state, vault, service.id, service.spec).template
 
         # Embed the contents of the service's secrets and configs, which the temporary load container mounts.
@@ -150,7 +159,7 @@ class BackupController:
             files.append(file.model_copy(update={"content_base64": content}))
 
         template = template.model_copy(update={"files": tuple(files)})
-        return Database(service=service.id, template=template, target=target, policy=policy)
+        return Database(service=service.id, template=template, target=mount_path, policy=policy)
 
     async def schedule(self) -> StepResult:
         """Start the backup runs that are due, and advance the runs, restores and test restores in progress."""

@@ -53,8 +53,9 @@ class LogCollector:
         """The error of the last write to the archive, or ""."""
         self.counters = {"archived": 0, "gaps": 0}
         self._readers: dict[ContainerId, LogReader] = {}
+        """All readers, by container. An ended reader stays at least until its last lines are written."""
         self._reader_by_task: dict[TaskId, LogReader] = {}
-        """The reader of each task's current container."""
+        """An index into `_readers` for each task's current container, to notice when it is replaced or removed."""
         self._flush_requested = asyncio.Event()
         """Set when there is something to write."""
         self._flush_is_urgent = asyncio.Event()
@@ -68,9 +69,10 @@ class LogCollector:
         container = task_state.container
         task = task_state.task
         reader = self._reader_by_task.get(task_state.task_id)
-        # The reader ends if the task has another container, or is confirmed to have none.
-        is_container_known = bool(container) or not task_state.needs_inspection
-        if reader and reader.container != container and is_container_known:
+        # End the reader if the task has another container, or is confirmed to have none. While an inspection is
+        # pending, `container is None` may only mean that the container has not been found yet.
+        has_container_or_confirmed_none = bool(container) or not task_state.needs_inspection
+        if reader and reader.container != container and has_container_or_confirmed_none:
             self._reader_by_task.pop(task_state.task_id).end()
         if container is None:
             return

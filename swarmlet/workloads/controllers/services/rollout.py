@@ -125,33 +125,40 @@ def stop_obsolete_tasks(
 def _stop_replaced_tasks(
     view: ClusterView, slot: ReplicaSlot, context: RolloutContext, service_guard: RevisionPrecondition
 ) -> Iterator[StopDecision]:
-    """Yield stop decisions for the old tasks in one slot (replica) that are no longer needed to serve traffic."""
-    # Find the old tasks that stop as soon as this slot's new task takes over.
+    """Yield stop decisions for the old tasks in one slot (replica) that are no longer needed to serve traffic.
+
+    An old (outdated) task has an earlier revision, or is being evicted from its node, or both. It normally stops when
+    the slot's new task takes over. A blue-green rollout has three cases:
+    - An evicted task of the new revision follows the normal rule.
+    - Before the traffic switch, a task of an earlier revision is not replaced by the new task, which gets no traffic.
+    - After the switch, a task of an earlier revision stops at once, since it gets no traffic any more.
+    """
+    # `replaceable_tasks` follow the normal rule: they stop as soon as this slot's new task takes over.
     if not context.is_blue_green:
         replaceable_tasks = slot.outdated
     else:
         replaceable_tasks = []
-        for old_task in slot.outdated:
-            if old_task.task.revision == context.revision:
+        for outdated_task in slot.outdated:
+            if outdated_task.task.revision == context.revision:
                 # This task has the new revision, and counts as old only because it is being evicted.
-                replaceable_tasks.append(old_task)
+                replaceable_tasks.append(outdated_task)
             elif context.has_switched_traffic:
-                # In a blue-green rollout, the tasks of earlier revisions all stop when the traffic switches.
-                yield StopDecision(old_task, "replaced by a new revision", (service_guard,))
+                yield StopDecision(outdated_task, "replaced by a new revision", (service_guard,))
 
     new_task = slot.new_task
     has_new_task_taken_over = new_task is not None and any(
-        has_replaced_old_task(view, new_task, old_task, context) for old_task in replaceable_tasks
+        has_replaced_old_task(view, new_task, outdated_task, context) for outdated_task in replaceable_tasks
     )
     is_after_blue_green_switch = context.is_blue_green and context.has_switched_traffic
     if new_task is not None and has_new_task_taken_over:
-        for old_task in replaceable_tasks:
-            reason = old_task.eviction_reason or "replaced by a new revision"
+        for outdated_task in replaceable_tasks:
+            reason = outdated_task.eviction_reason or "replaced by a new revision"
             # The stop commits only if the new task is unchanged. If something else has stopped the new task meanwhile,
             # stopping the old task too would leave the slot empty.
-            yield StopDecision(old_task, reason, (service_guard, new_task.unchanged_precondition))
+            yield StopDecision(outdated_task, reason, (service_guard, new_task.unchanged_precondition))
     elif not is_after_blue_green_switch:
-        # No new task has taken over yet, so the slot still needs an old task, but only one.
+        # No new task has taken over yet, so the slot still needs an old task, but only one. After a blue-green switch
+        # this step is skipped, because the tasks of earlier revisions were all stopped above.
         yield from _stop_superseded_tasks(slot, context, service_guard)
 
 

@@ -109,7 +109,9 @@ class VacancyFinder(Struct, frozen=True):
     def _service_for_replacement(self, slot: ReplicaSlot, evicted: TaskRecord) -> Service | None:
         """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
         current = self.plan.service
-        # If the slot already has a new task that cannot take over, only the evicted task's own revision can help.
+        # `slot.updated` holds the slot's tasks of the new revision that are not being evicted. If there is one, it has
+        # failed or awaits a blue-green switch: otherwise it would take over, and `slots_needing_replacement` would have
+        # skipped the slot. So use the evicted task's revision. If that is the new revision too, the result is None.
         if slot.updated:
             return revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
 
