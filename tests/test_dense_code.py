@@ -5,7 +5,7 @@ import pytest
 from dense_code import Rule, Violation, describe_violations, find_violations
 from lab.cluster import ROOT
 
-EXEMPT_PACKAGES = ("features/clones", "features/git", "features/revisions", "features/stacks/deploy")
+EXEMPT_PACKAGES = ("features/clones", "features/git", "features/deployments", "features/stacks/deploy")
 """Stored deployments will replace most of their code. Do not add to this list."""
 
 

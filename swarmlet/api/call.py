@@ -18,7 +18,7 @@ from swarmlet.api.authorization import catch_up_with_leader, check_path_owner, p
 from swarmlet.api.endpoint import DryRun, Endpoint
 from swarmlet.api.queries import Consistency, ReadQuery
 from swarmlet.api.schema import DRY_RUN_PREFIX, WriteReply
-from swarmlet.api.schema.stacks import PlanView, SentPathView
+from swarmlet.api.schema.stacks import PlanView, RiskView, SentPathView
 from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.store import check_transaction
@@ -155,6 +155,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         warnings: Iterable[str] = (),
         sent_paths: Iterable[SentPathView] = (),
         *,
+        risks: Iterable[RiskView] = (),
         reveals: bool = False,
     ) -> NoReturn:
         """End a dry run by raising `DryRunEnded` with the simulated effects of a transaction.
@@ -164,6 +165,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
             parsed: The parsed Compose files, if the change is a deploy.
             warnings: Messages to add to the plan.
             sent_paths: The relative paths that the deploy sends, to list in the plan.
+            risks: The risks of the deploy.
             reveals: Show changed values even if they may come from the stack's stored variables.
         """
         if self.endpoint.dry_run is not DryRun.PLAN:
@@ -175,6 +177,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         _, plan = await self.compute_in_thread(lambda view: plan_change(view, vault, transaction, parsed, reveals))
         plan.warnings += warnings
         plan.sent_paths += sent_paths
+        plan.risks += risks
         plan.other_stacks = [task for task in plan.other_stacks if self.principal.can_read(task.service)]
         raise DryRunEnded(plan)
 

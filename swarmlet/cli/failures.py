@@ -19,8 +19,8 @@ from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
 FAILURE_STATUS = 1
 USAGE_STATUS = 2
-UNSAFE_STATUS = 3
-"""The exit status of a trial deploy (`--rehearse`) that passed, but showed that a rollback would need the old data."""
+RISK_STATUS = 3
+"""The exit status of a deployment that is held for approval, and of a rehearsal that has found a risk."""
 NEXT_STEPS: dict[int | str, str] = {
     "BadOption": "see the command's --help",
     "CommandFailed": "try that command by itself",

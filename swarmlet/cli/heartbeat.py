@@ -16,7 +16,6 @@ from swarmlet.errors import HEARTBEAT_PREFIX, escape_unprintable
 SILENCE_S = 4.5
 SAME_WAIT_GAP_S_MAX = 0.1
 """Blocks that follow each other within this time share one silence timer, like the many requests of an upload."""
-_STARTED_AT = time.monotonic()
 
 
 class Heartbeat:
@@ -25,6 +24,7 @@ class Heartbeat:
     def __init__(self) -> None:
         self.status = ""
         """What the command is waiting for."""
+        self._started_at = time.monotonic()
         self._is_muted = False
         self._active_lock = threading.Lock()
         self._last_output_at = -math.inf
@@ -57,6 +57,10 @@ class Heartbeat:
         finally:
             self._is_muted = False
 
+    def restart_clock(self) -> None:
+        """Count from now, so that heartbeats show the same times as a progress display that begins now."""
+        self._started_at = time.monotonic()
+
     def record_output(self) -> None:
         """Postpone the next heartbeat, because the command has just printed something."""
         self._last_output_at = time.monotonic()
@@ -69,7 +73,7 @@ class Heartbeat:
             self.record_output()
             # Write to the original stderr, because `--watch` captures `sys.stderr` until its refresh has ended.
             if not self._is_muted and sys.__stderr__ is not None:
-                line = f"{HEARTBEAT_PREFIX} after {time.monotonic() - _STARTED_AT:.0f} s: {self.status}"
+                line = f"{HEARTBEAT_PREFIX} after {time.monotonic() - self._started_at:.0f} s: {self.status}"
                 with suppress(OSError):  # a closed pipe must not print a traceback
                     sys.__stderr__.write(f"{escape_unprintable(line)}\n")
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import typer
 
-from swarmlet.api.schema.stacks import PlanView, SentPathView, ServicePlanView, TaskPlanView
+from swarmlet.api.schema.stacks import PlanView, RiskView, SentPathView, ServicePlanView, TaskPlanView
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.listing import show_table
@@ -44,10 +44,19 @@ def print_plan(view: PlanView) -> PlanView:
         for warning in view.warnings:
             print(f"warning: {warning}", file=sys.stderr)
         _print_plan_table(view)
+        for line in format_risks(view.risks):
+            print(line)
     # A truncated plan was too long to simulate to its end, so it may still converge.
     if not (view.settled or view.truncated):
         raise typer.Exit(FAILURE_STATUS)
     return view
+
+
+def format_risks(risks: Iterable[RiskView]) -> Iterator[str]:
+    """Format each risk of a deployment, with the id by which it is approved."""
+    for risk in risks:
+        approval = f"approved by {risk.approved_by}" if risk.approved_by else "needs approval"
+        yield escape_unprintable(f"risk {risk.id} ({approval}): {risk.text}")
 
 
 def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequence[SentPathView] = ()) -> Iterator[str]:

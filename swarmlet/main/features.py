@@ -12,6 +12,7 @@ from swarmlet.features.alerts.feature import ALERTS
 from swarmlet.features.backups.feature import BACKUPS
 from swarmlet.features.clones.feature import CLONES
 from swarmlet.features.dashboard.feature import DASHBOARD
+from swarmlet.features.deployments.feature import DEPLOYMENTS
 from swarmlet.features.diagnosis.feature import DIAGNOSIS
 from swarmlet.features.git.feature import GIT
 from swarmlet.features.images.feature import IMAGES
@@ -25,7 +26,6 @@ from swarmlet.features.nodes.feature import NODES
 from swarmlet.features.policies.feature import POLICIES
 from swarmlet.features.pools.feature import POOLS
 from swarmlet.features.projects.feature import PROJECTS
-from swarmlet.features.revisions.feature import REVISIONS
 from swarmlet.features.scanning.feature import SCANNING
 from swarmlet.features.secrets.feature import SECRETS
 from swarmlet.features.sessions.feature import SESSIONS
@@ -55,8 +55,8 @@ FEATURES = (
     ACCESS,
     POLICIES,
     BACKUPS,
-    REVISIONS,
     CLONES,
+    DEPLOYMENTS,
     GIT,
     METRICS,
     MACHINES,

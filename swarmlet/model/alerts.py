@@ -39,6 +39,9 @@ class AlertRule(StrEnum):
 
     SERVICE_DEGRADED = "service-degraded"
     ROLLOUT_FAILED = "rollout-failed"
+    DEPLOYMENT_HELD = "deployment-held"
+    DEPLOYMENT_FAILED = "deployment-failed"
+    REPOSITORY_UNREADABLE = "repository-unreadable"
     CRASH_LOOP = "crash-loop"
     JOB_FAILED = "job-failed"
     MEMORY_NEAR_LIMIT = "memory-near-limit"

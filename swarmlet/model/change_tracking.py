@@ -14,12 +14,12 @@ from msgspec import Struct, field
 from swarmlet.model.backups import BACKUP_REPOSITORIES, RESTORE_TESTS, VOLUME_BACKUPS
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS
 from swarmlet.model.clones import CLONES
+from swarmlet.model.deployments import SPECS
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, PORTS, SERVICES, STACKS
 from swarmlet.model.observed import ObservedNode, ObservedState
 from swarmlet.model.secrets import DATA_KEYS, RECIPIENTS, SECRET_VALUES, SECRETS
-from swarmlet.model.stack_revisions import SPECS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 

@@ -30,6 +30,7 @@ from swarmlet.model.backups import (
 )
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.clones import CLONES, Clone
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, SPECS, Deployment, DeploymentInput
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.git import GIT_KEYS, GIT_RUNS, GIT_SOURCES, GitKeys, GitRun, GitSource
 from swarmlet.model.identity import IDENTITIES, REGISTRATION_LOCK, NodeIdentity, RegistrationLock
@@ -67,7 +68,6 @@ from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun
 from swarmlet.model.settings import SETTINGS, Setting
 from swarmlet.model.spec import ServiceSpec, TaskTemplate, get_autoscale_settings
-from swarmlet.model.stack_revisions import SPECS, STACK_REVISIONS, StackRevision
 from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
 
@@ -191,11 +191,21 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(SPECS, ServiceSpec, parts=TEMPLATE_PARTS),
         ObjectKind(objects.STACKS, objects.Stack),
         ObjectKind(
-            STACK_REVISIONS,
-            StackRevision,
+            DEPLOYMENTS,
+            Deployment,
             (FieldIndex("stack", by="number"),),
             parts=(DeduplicatedField(("services", EVERY_KEY), SPECS),),
             stack=OF_STACK,
+        ),
+        # Inputs are omitted on restore, so that a restored cluster does not deploy what was waiting back then.
+        ObjectKind(
+            DEPLOYMENT_INPUTS,
+            DeploymentInput,
+            (FieldIndex("stack"),),
+            encrypted="content",
+            is_node_bound=True,
+            stack=OF_STACK,
+            is_user_data=True,
         ),
         ObjectKind(STACK_VARIABLES, StackVariables, encrypted="values", stack=OF_STACK, is_user_data=True),
         ObjectKind(CLONES, Clone, stack=StackField("name"), is_user_data=True),

@@ -40,8 +40,8 @@ class Stack(StoredModel, key=STACKS + "{name}"):
     """Names of its services, sorted."""
     deployed_at: float
     """Unix time of the last deploy."""
-    revision_number: int = 0
-    """The number of its current revision (`stack_revisions`)."""
+    deployment: int = 0
+    """The number of its current deployment (`deployments`)."""
 
 
 class Service(StoredModel, key=SERVICES + "{id}"):

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from swarmlet.model import objects
 from swarmlet.model.clones import CLONES, Clone
+from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, is_test_copy
 from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageBlob, ImageManifest, ImageTag
@@ -26,7 +27,6 @@ from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcom
 from swarmlet.model.secrets import DATA_KEYS, STATE_KEYS
 from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun, RunId
-from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
 from swarmlet.model.stored_texts import TEXT_EXT_TYPE, UNREADABLE_TEXT, NoTextKeys, TextKeys
 from swarmlet.model.tables import REFERENCE_EXT_TYPE, ObjectTable, ReferenceIndex
 from swarmlet.model.transaction import Transaction, Versioned
@@ -73,8 +73,8 @@ class ClusterState:
 
         # Typed views of the tables.
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
-        revisions = self.tables[STACK_REVISIONS].by["stack"]
-        self.stack_revisions: Mapping[StackName, Mapping[int, Versioned[StackRevision]]] = revisions
+        deployments = self.tables[DEPLOYMENTS].by["stack"]
+        self.deployments: Mapping[StackName, Mapping[int, Versioned[Deployment]]] = deployments
         """Keyed by stack, then by number."""
         self.clones: Mapping[str, Versioned[Clone]] = self.tables[CLONES].objects
         self.services: Mapping[ServiceId, Versioned[objects.Service]] = self.tables[objects.SERVICES].objects
@@ -322,16 +322,22 @@ class ClusterState:
         stored = self.clones.get(stack)
         return stored.value if stored is not None and stored.value.is_unsanitized else None
 
-    def current_stack_revision(self, stack: StackName) -> Versioned[StackRevision] | None:
-        """Return the revision that a stack's services are at or moving to, or None if there is no such stack."""
+    def current_deployment(self, stack: StackName) -> Versioned[Deployment] | None:
+        """Return the deployment that a stack's services are at or moving to, or None if there is no such stack."""
         stored = self.stacks.get(stack)
-        return self.stack_revisions.get(stack, {}).get(stored.value.revision_number) if stored else None
+        return self.deployments.get(stack, {}).get(stored.value.deployment) if stored else None
 
-    def last_healthy_stack_revision(self, stack: StackName, before: int) -> StackRevision | None:
-        """Return a stack's newest healthy revision with a lower number than `before`."""
-        earlier = (stored.value for number, stored in self.stack_revisions.get(stack, {}).items() if number < before)
-        healthy = (revision for revision in earlier if revision.outcome is RevisionOutcome.HEALTHY)
-        return max(healthy, key=lambda revision: revision.number, default=None)
+    def list_activated_deployments(self, stack: StackName) -> list[Deployment]:
+        """Return the deployments that a stack's services have been at, in that order."""
+        activated = [stored.value for stored in self.deployments.get(stack, {}).values() if stored.value.position]
+        return sorted(activated, key=lambda deployment: deployment.position)
+
+    def last_healthy_deployment(self, successor: Deployment) -> Deployment | None:
+        """Return the last healthy deployment that its stack was at before an activated one."""
+        for deployment in reversed(self.list_activated_deployments(successor.stack)):
+            if deployment.position < successor.position and deployment.status is DeploymentStatus.HEALTHY:
+                return deployment
+        return None
 
     def operation_of(self, volume: Volume) -> VolumeOperation | None:
         """Return the unfinished operation that a volume takes part in, if any."""

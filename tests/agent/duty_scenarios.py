@@ -13,6 +13,7 @@ from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 from swarmlet.model.authority import JoinToken
 from swarmlet.model.backups import BackupRepository, RestoreTestMode, RestoreTestRun, RestoreTestStep, VolumeBackups
 from swarmlet.model.clones import Clone, CloneStep, OriginalService, Restrictions
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.git import GitRun
 from swarmlet.model.identity import NodeRole
@@ -25,7 +26,6 @@ from swarmlet.model.releases.features import FEATURE_LEVEL
 from swarmlet.model.releases.upgrades import Upgrade, UpgradeState
 from swarmlet.model.secrets import Secret, SecretKind
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
-from swarmlet.model.stack_revisions import StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOperation
@@ -62,9 +62,9 @@ async def a_new_service(leader: Agent, now: float) -> Work:
 
 
 async def a_revision_without_an_outcome(_leader: Agent, now: float) -> Work:
-    stack = Stack(name="empty", services=(), deployed_at=now, revision_number=1)
-    revision = StackRevision(stack=stack.name, number=1, services={}, created_at=now, applied_at=now)
-    return Work(storing(stack, revision), revision.key, lambda state: state.last_healthy_stack_revision(stack.name, 2))
+    stack = Stack(name="empty", services=(), deployed_at=now, deployment=1)
+    revision = Deployment(stack=stack.name, number=1, services={}, created_at=now, applied_at=now)
+    return Work(storing(stack, revision), revision.key, lambda state: state.last_healthy_deployment(stack.name, 2))
 
 
 async def a_removed_clone(_leader: Agent, now: float) -> Work:

@@ -230,7 +230,7 @@ def fill_pool(_shop: Stack, primary: Agent) -> Callable[[], object]:
 def test_fault_during_a_clone_and_a_rollback_leaves_one_revision_with_its_data(
     shop: Stack, fault: Callable[[Stack, Agent], Callable[[], object]], delay_s: float
 ) -> None:
-    """The simulation in tests/features/revisions strikes at every step. This shows that real hosts behave alike."""
+    """The simulation in tests/features/deployments strikes at every step. This shows that real hosts behave alike."""
     for version in (1, 2):
         shop.deploy(release(version), data=BTRFS)
     primary, agent = shop.volume().primary(), shop.cluster.alive()[0]

@@ -1,13 +1,18 @@
 """Models for deploying and planning stacks."""
 
+from typing import Annotated, Literal
+
 from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, EncryptedSecretValue, RequestModel, WriteReply
 from swarmlet.api.schema.services import FieldChangeView, PortView, ServiceState, ServiceView
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
+from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus, Origin, RiskKind
 from swarmlet.model.images import Digest
 from swarmlet.model.volumes import Delivery
+
+RiskId = Annotated[str, Field(max_length=400)]
 
 
 class DeliveryView(ApiModel):
@@ -25,8 +30,10 @@ class StackView(ApiModel):
     name: str
     revision: int
     deployed_at: float
-    revision_number: int = 0
-    """The number of its current revision in its history."""
+    deployment: int = 0
+    """The number of its current deployment."""
+    problem: str = ""
+    """Set while a deployment is held or has failed, and no later one has succeeded."""
     parent: str = ""
     """For a clone, the stack that it was cloned from."""
     state: ServiceState
@@ -47,7 +54,21 @@ class ComposeFileText(RequestModel):
     compose: str
 
 
-class DeployRequest(RequestModel):
+class DeploymentIntent(RequestModel):
+    """Where a deployment comes from, and whether it is rehearsed first."""
+
+    commit: str = Field(default="", pattern=r"^([0-9a-f]{7,64})?$")
+    """The Git commit of the files, for the stack's history."""
+    message: str = Field(default="", max_length=MESSAGE_CHARACTERS_MAX)
+    """The first line of that commit's message."""
+    commit_author: str = Field(default="", max_length=MESSAGE_CHARACTERS_MAX)
+    origin: Literal[Origin.USER, Origin.MCP] = Origin.USER
+    """`mcp` marks a coding agent's deployment, whose risks its author cannot approve."""
+    rehearsal: Literal["only", "first"] | None = None
+    """Try the release on a clone of the stack. With `first` it is then deployed. Needs the permission `exec`."""
+
+
+class DeployRequest(DeploymentIntent):
     """A request to deploy a stack: its Compose files and everything that they reference."""
 
     compose: str
@@ -82,14 +103,18 @@ class DeployRequest(RequestModel):
     digests: dict[str, Digest] = Field(default_factory=dict, max_length=1_000)
     """By service: the digest to use for its image, whatever its tag points to now."""
     based_on: int | None = None
-    """Deploy only if this is the number of the stack's current revision. 0 means that there is no such stack."""
+    """Deploy only if this is the number of the stack's current deployment. 0 means that there is no such stack."""
     reveals: bool = False
     """A dry run shows changed values even if the stack stores variables. By default they stay out of CI logs."""
     edits: str = Field(default="", max_length=64)
     """The `version` of the source that these files were edited from. The deploy is refused if that is no longer
     current. Otherwise it keeps the variables, secrets, configs, mounted files and built images that it lacks."""
-    commit: str = Field(default="", pattern=r"^([0-9a-f]{7,64})?$")
-    """The Git commit of the files, for the stack's history."""
+    deployment: int | None = Field(default=None, ge=1)
+    """The deployment that the caller has opened for its build. It keeps the intent with which it was opened."""
+    check: list[Annotated[str, Field(max_length=65_536)]] = Field(default_factory=list, max_length=256, repr=False)
+    """For a rehearsal: a service and a command that must succeed."""
+    accepted_risks: list[RiskId] = Field(default_factory=list, max_length=100)
+    """The ids of the risks that the caller approves in advance. Any other risk holds the deployment."""
 
     def collect_texts(self) -> dict[str, str]:
         """Return the Compose files in merge order, and then the text files that they refer to, by path."""
@@ -131,23 +156,32 @@ class SentPathView(ApiModel):
     """Why it is not sent."""
 
 
+class RiskView(ApiModel):
+    """A way in which a deployment could lose data, and which therefore needs an approval."""
+
+    id: str
+    """`KIND:SUBJECT`, by which an approval names it."""
+    kind: RiskKind
+    text: str
+    approved_by: str = ""
+
+
 class DeployReply(ApiModel):
-    """The result of a committed deploy."""
+    """The plan of an accepted deploy. The cluster carries it out unless it is held."""
 
     revision: int
+    deployment: int = 0
+    """The number of the deployment to follow. If a request has changed and opened nothing, it is the current one."""
+    status: DeploymentStatus | None = None
+    """That deployment's status. Null if uploads are missing."""
+    risks: list[RiskView] = Field(default_factory=list)
     changed: list[str]
-    """Ids of the services that were added, changed or removed; empty when nothing differs."""
+    """Ids of the services that it adds, changes or removes; empty when nothing differs."""
     removed: list[str] = Field(default_factory=list)
-    """Those of `changed` that were removed."""
+    """Those of `changed` that it removes."""
     warnings: list[str] = Field(default_factory=list)
     revisions: dict[str, str] = Field(default_factory=dict)
     """The target revision of each service, by service id."""
-    stack_revision: int = 0
-    """The number of the stack's current revision."""
-    awaits_snapshot: bool = False
-    """The changed services start once the volumes have a snapshot."""
-    images: dict[str, str] = Field(default_factory=dict)
-    """For a rehearsal: the pinned image of each service, by name."""
     imported: list[str] = Field(default_factory=list)
     """Hosts whose certificate was updated from the stack's secrets."""
     volumes: list[VolumePlanView] = Field(default_factory=list)
@@ -270,3 +304,5 @@ class PlanView(ApiModel):
     sent_paths: list[SentPathView] = Field(default_factory=list)
     volumes: list[VolumePlanView] = Field(default_factory=list)
     warnings: list[str] = Field(default_factory=list)
+    risks: list[RiskView] = Field(default_factory=list)
+    """For a deploy, the risks that would hold it until they are approved."""

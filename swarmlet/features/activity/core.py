@@ -14,13 +14,12 @@ from typing import NamedTuple
 from swarmlet.model.activity import ACTIVITY, Activity, ActivityKind, create_activity, is_temporary_copy
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import VOLUME_BACKUPS
+from swarmlet.model.deployments import DEPLOYMENTS, DeploymentStatus
 from swarmlet.model.evidence import TerminationCause
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.quantities import format_duration, format_size
-from swarmlet.model.revisions import RevisionOutcome
-from swarmlet.model.stack_revisions import STACK_REVISIONS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep
@@ -33,10 +32,11 @@ ENTRIES_MAX = 3000
 ENTRIES_PER_KIND_MAX = 200
 CHANGES_PER_TRANSACTION_MAX = 100
 OUTCOMES = {
-    RevisionOutcome.HEALTHY: "is healthy",
-    RevisionOutcome.FAILED: "has failed",
-    RevisionOutcome.ABORTED: "was aborted",
-    RevisionOutcome.SUPERSEDED: "was superseded",
+    DeploymentStatus.HEALTHY: "is healthy",
+    DeploymentStatus.FAILED: "has failed",
+    DeploymentStatus.ROLLED_BACK: "was rolled back",
+    DeploymentStatus.CANCELLED: "was cancelled",
+    DeploymentStatus.SUPERSEDED: "was superseded",
 }
 NODE_STATES = {NodeStatus.UP: "is up", NodeStatus.DOWN: "has stopped responding", NodeStatus.LEFT: "has shut down"}
 CRASH_CAUSES: dict[str, str] = {
@@ -90,46 +90,58 @@ def _interleave(entries: list[Activity], group_of: Callable[[Activity], Hashable
 
 
 def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
-    """Yield an entry for the start of each stack deploy, and another for its outcome."""
-    for stored in state.tables[STACK_REVISIONS].objects.values():
-        revision = stored.value
-        stack = revision.stack
-        author = revision.author or "the cluster"
-        outcome = revision.outcome
-        # Revision numbers start again when a stack is removed and deployed anew, so the key includes the time.
-        dedup_key = f"{revision.number} {revision.created_at}"
-        name = f"revision {revision.number} of {stack}"
-        if revision.commit:
-            name += f" (commit {revision.commit[:8]})"
-        if revision.rollback_to:
-            name += f" (a rollback to revision {revision.rollback_to})"
+    """Yield entries for the approvals of each deployment, its activation and its outcome."""
+    for stored in state.tables[DEPLOYMENTS].objects.values():
+        deployment = stored.value
+        if deployment.is_only_rehearsal:
+            continue
+        stack = deployment.stack
+        author = deployment.author or "the cluster"
+        status = deployment.status
+        # Numbers start again when a stack is removed and deployed anew, so the key includes the time.
+        dedup_key = f"{deployment.number} {deployment.created_at}"
+        name = f"deployment {deployment.number} of {stack}"
+        if deployment.commit:
+            name += f" (commit {deployment.commit[:8]})"
+        if deployment.rollback_to:
+            name += f" (a rollback to deployment {deployment.rollback_to})"
+        if deployment.rolled_back_service:
+            name += f" (a rollback of {deployment.rolled_back_service})"
 
-        text = f"{author} deployed {name}"
-        if revision.changed:
-            text += f", changing {', '.join(revision.changed)}"
-        yield create_activity(dedup_key, revision.created_at, stack, text, ActivityKind.ROLLOUT, is_failure=False)
+        for approval in deployment.approvals:
+            text = f"{approval.author} approved the risk {approval.risk} of {name}"
+            event = f"{dedup_key} {approval.risk}"
+            yield create_activity(event, approval.at, stack, text, ActivityKind.ROLLOUT, is_failure=False)
 
-        if revision.ended_at and outcome in OUTCOMES:
-            text = f"{name} by {author} {OUTCOMES[outcome]}"
-            if revision.reason:
-                text += f": {revision.reason}"
-            # Alert receivers are notified of `DEPLOY` entries. Being superseded is not a result that they need.
-            kind = ActivityKind.ROLLOUT if outcome is RevisionOutcome.SUPERSEDED else ActivityKind.DEPLOY
-            is_failure = outcome in (RevisionOutcome.FAILED, RevisionOutcome.ABORTED)
-            yield create_activity(f"{dedup_key} {outcome}", revision.ended_at, stack, text, kind, is_failure)
+        if deployment.activated_at:
+            text = f"{author} started {name}"
+            if deployment.changed:
+                text += f", changing {', '.join(deployment.changed)}"
+            yield create_activity(
+                dedup_key, deployment.activated_at, stack, text, ActivityKind.ROLLOUT, is_failure=False
+            )
+
+        if status in OUTCOMES:
+            text = f"{name} by {author} {OUTCOMES[status]}"
+            if deployment.reason:
+                text += f": {deployment.reason}"
+            # Alert receivers are notified of `DEPLOY` entries. A withdrawn deployment has no result that they need.
+            is_withdrawn = status in (DeploymentStatus.SUPERSEDED, DeploymentStatus.CANCELLED)
+            kind = ActivityKind.ROLLOUT if is_withdrawn else ActivityKind.DEPLOY
+            yield create_activity(f"{dedup_key} {status}", deployment.ended_at, stack, text, kind, status.is_failure)
 
 
 def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:
-    """Yield the rollouts that are no part of a deploy: restarts, rotated secrets and rollbacks of one service."""
+    """Yield the rollouts that are no part of a deploy: restarts, rotated secrets and automatic rollbacks."""
     for service, stored in state.rollouts.items():
         rollout = stored.value
         stack = stack_of(service)
-        deploy = state.current_stack_revision(stack)
+        deploy = state.current_deployment(stack)
         _, _, service_name = service.partition(".")
         # Skip a rollout that the stack's current deploy has started, since the deploy has its own entry.
         if deploy is None or deploy.value.changed.get(service_name) == rollout.revision:
             continue
-        began_after_deploy = deploy.value.created_at < rollout.started_at
+        began_after_deploy = deploy.value.activated_at < rollout.started_at
         if began_after_deploy:
             text = f"{service} began {'a rollback' if rollout.rollback else 'to replace its tasks'}"
             dedup_key = f"{service} {rollout.started_at}"

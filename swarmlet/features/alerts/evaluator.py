@@ -12,6 +12,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.features.alerts.core.deliveries import delivery_problems
+from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_rules
 from swarmlet.features.alerts.core.image_rules import check_image_copies
 from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.pool_rules import evaluate_pool_rules
@@ -32,6 +33,7 @@ HEALTHY_INTERVAL_S = 10.0
 RULES = (
     evaluate_cluster_rules,
     evaluate_service_rules,
+    evaluate_deployment_rules,
     evaluate_volume_rules,
     evaluate_pool_rules,
     check_image_copies,

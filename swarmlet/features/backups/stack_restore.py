@@ -21,6 +21,7 @@ from typing_extensions import override
 
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.call import Call, note_for_audit
+from swarmlet.api.transactions import commit_change
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
@@ -56,7 +57,7 @@ from swarmlet.features.images.catalog.queries import find_image, find_manifest, 
 from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
-from swarmlet.features.stacks.deploy.workflow import Deployment
+from swarmlet.features.stacks.deploy.workflow import StackUpdate
 from swarmlet.features.volumes.protection.records import find_state_nodes
 from swarmlet.model.backups import Backup
 from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
@@ -66,6 +67,7 @@ from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission.policies.inheritance import build_policy_copy, find_restrictions_to_inherit
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.seeds import find_desired_seed
 
@@ -79,15 +81,10 @@ class SavedStack(NamedTuple):
     """The stack's volumes that had data, each with its usable backups, oldest first."""
 
 
-class _RestoringDeployment(Deployment):
+class _RestoringUpdate(StackUpdate):
     """A deploy whose transaction also marks the stack's volumes for a restore from `backups`."""
 
     backups: dict[str, Backup]
-
-    @override
-    async def build_transaction(self, state: ClusterState, *, is_dry_run: bool) -> Transaction:
-        deploy = await super().build_transaction(state, is_dry_run=is_dry_run)
-        return replace(deploy, reason=f"restore stack {self.parsed.name}")
 
     @override
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
@@ -138,22 +135,28 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
         if not file.is_external:
             envelopes[secret_id] = saved_cluster.load_envelope(file.value)
     parsed = ParsedStack(stack, specs, errors=(), warnings=())
-    deployment = _RestoringDeployment(agent, call.principal, parsed, secrets=envelopes, certificates=())
-    deployment.saved_bundles = {}
+    update = _RestoringUpdate(agent, call.principal, parsed, secrets=envelopes, certificates=())
+    update.saved_bundles = {}
     for name, value in _find_bundles(saved_cluster.state, stack).items():
-        deployment.saved_bundles[name] = saved_cluster.vault.load_envelope(saved_cluster.state, value)
-    deployment.backups = _select_newest_backups(saved_stack)
-    deployment.images.refuses_missing = False  # an image that was deleted upstream must not block the restore
-    reply = await deployment.apply(partial(note_for_audit, call.request))
-    call.revision = reply.revision
+        update.saved_bundles[name] = saved_cluster.vault.load_envelope(saved_cluster.state, value)
+    update.backups = _select_newest_backups(saved_stack)
+    update.images.refuses_missing = False  # an image that was deleted upstream must not block the restore
+
+    async def build_restore(_state: ClusterState) -> Transaction:
+        transaction = await update.build_transaction(None, is_dry_run=False)
+        return replace(transaction, reason=f"restore stack {stack}")
+
+    call.revision, _ = await commit_change(agent, build_restore, partial(note_for_audit, call.request))
+    await update.finish()
+    restored_services = list_services(update.effects.after, stack)
 
     return StackRestoreReply(
-        revision=reply.revision,
+        revision=call.revision,
         saved_at=saved_stack.saved_at,
         data_at=_find_oldest_backup_time(saved_stack),
-        volumes={name: backup.id for name, backup in deployment.backups.items()},
-        revisions=reply.revisions,
-        warnings=[*_warn_about_backups(saved_stack), *deployment.images.warnings],
+        volumes={name: backup.id for name, backup in update.backups.items()},
+        revisions={service.id: service.revision for service in restored_services},
+        warnings=[*_warn_about_backups(saved_stack), *update.images.warnings],
     )
 
 

@@ -22,7 +22,7 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
-from swarmlet.workloads.controllers.stacks.revisions import is_rolled_out, list_services
+from swarmlet.workloads.controllers.stacks.deployments import is_rolled_out, list_services
 
 FAILED_KEPT_S = 900.0
 """Time to read the logs of a clone that has failed."""

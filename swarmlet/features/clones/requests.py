@@ -5,7 +5,7 @@ from math import inf
 
 from swarmlet.features.backups.stack_copies import CopyRequest, SnapshotSource, find_newest_backups
 from swarmlet.features.clones.endpoints import CloneRequest
-from swarmlet.features.revisions.core.saved_data import find_data_at
+from swarmlet.features.stacks.saved_data import find_data_at
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.backups import Backup
 from swarmlet.model.clones import CLONES, Clone, CloneStep
@@ -19,8 +19,8 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, Refus
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.revisions import check_no_pending_revision, list_services
-from swarmlet.workloads.controllers.stacks.rollback import require_revision
+from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_idle, list_services
+from swarmlet.workloads.controllers.stacks.rollback import require_activated
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 
 # A rehearsal runs under its parent's permissions, so the number of rehearsals per stack and their lifetime are limited.
@@ -44,8 +44,8 @@ def plan_clone(
     state = inputs.state
     name = StackName(request.name)
     now = inputs.now
-    revision = require_revision(state, parent, None)
-    check_no_pending_revision(state, parent)
+    deployment = require_activated(state, parent, None, now)
+    check_volumes_are_idle(state, parent)
     _check_name(state, parent, request)
     present_specs = {service.spec.name: service.spec for service in list_services(state, parent)}
     specs = present_specs
@@ -64,8 +64,8 @@ def plan_clone(
             raise refuse(name, f"{parent} has no backup{when}: see 'swarmlet volume backup ls'")
         capture_times += (backup.created_at for backup in backups.values())
     elif request.at is not None:
-        revision, saved = find_data_at(inputs, parent, request.at)
-        specs = revision.services
+        deployment, saved = find_data_at(inputs, parent, request.at)
+        specs = deployment.services
         snapshots = {part.volume.name: SnapshotSource(part.node, part.snapshot) for part in saved}
         capture_times += (part.taken_at for part in saved)
 
@@ -108,7 +108,7 @@ def plan_clone(
         warnings=tuple(warnings),
         lacks_database=lacks_database,
     )
-    # Take the restrictions from the parent's present specs, because an earlier revision may have allowed more access.
+    # Take the restrictions from the parent's present specs, because an earlier deployment may have allowed more access.
     restrictions = Isolation(state, parent, name, clone=clone).record_restrictions(present_specs)
     clone = clone.model_copy(update={"restrictions": restrictions})
     holds = {}
@@ -118,7 +118,7 @@ def plan_clone(
     # Services that have run to completion, such as a migration, are skipped only if the clone's data has their effects.
     # A backup may predate them.
     has_their_effects = not (request.from_backup or request.is_empty or lacks_database)
-    release = Release(author, skipped=revision.completed if has_their_effects else (), holds=holds)
+    release = Release(author, skipped=deployment.completed if has_their_effects else (), holds=holds)
     return CopyRequest(
         parent,
         name,

@@ -18,5 +18,13 @@ def _load() -> "AgentParts":
 DIAGNOSIS = Feature(
     _load,
     commands={"diagnose": "swarmlet.features.diagnosis.commands.diagnose"},
-    public=("commands.crash_records", "commands.failed_rollouts", "crashes.service", "endpoints", "schema", "summary"),
+    public=(
+        "commands.crash_records",
+        "commands.failed_rollouts",
+        "crashes.service",
+        "endpoints",
+        "schema",
+        "stack_verdict",
+        "summary",
+    ),
 )

@@ -46,7 +46,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.token_formats import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.revisions import list_services
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import ensure_state_key
 
 POLL_INTERVAL_S, POLL_INTERVAL_S_PER_SOURCE = 30.0, 5.0
@@ -221,7 +221,7 @@ class Follower:
 
     async def _start(self, run: GitRun, token: str, start: Transaction) -> None:
         state = self._term.state
-        source, current = state.tables[GIT_SOURCES].objects.get(run.source), state.current_stack_revision(run.stack)
+        source, current = state.tables[GIT_SOURCES].objects.get(run.source), state.current_deployment(run.stack)
         if source and await self._term.commit(start):
             self._active[run.credential] = run
             self._term.spawn(self._carry_out(source.value, run, token, current.value.number if current else 0))
@@ -322,7 +322,7 @@ class Follower:
         await commit_change(agent, build, lambda _: None)
         await wait_until(is_settled, agent.consensus.replica.changed)
         state = self._term.state
-        if (current := state.current_stack_revision(name)) is None:
+        if (current := state.current_deployment(name)) is None:
             raise GitFailed("its clone was removed: see 'swarmlet events'")
         if error := state.clones[name].value.error:
             await self._term.commit(build_stack_removal(state, name))  # so that the next attempt makes a new one

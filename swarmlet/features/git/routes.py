@@ -98,7 +98,7 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
             known_hosts=known_hosts,
             author=call.principal.name,
             changed_at=call.agent.take_snapshot().now,
-            since_revision=max(state.stack_revisions.get(stack, ()), default=0),
+            since_revision=max(state.deployments.get(stack, ()), default=0),
             data_from_created=_identify_data_source(state, stack, options),
             approved=approved,
             paused=before.value.paused if before else "",
@@ -160,7 +160,7 @@ async def resume_following(call: Call) -> WriteReply:
     stack = StackName(call.path["stack"])
 
     def build(state: ClusterState) -> Transaction:
-        now, number = call.agent.take_snapshot().now, max(state.stack_revisions.get(stack, ()), default=0)
+        now, number = call.agent.take_snapshot().now, max(state.deployments.get(stack, ()), default=0)
         reason = f"git {stack}: resumed"
         return _require_source(state, stack).build_update(reason, paused="", changed_at=now, since_revision=number)
 

@@ -18,7 +18,7 @@ class LogSearchQuery(Query):
     """`web`, `shop.web`, or a replica such as `shop.web.2`."""
     task: str | None = Field(default=None, max_length=200)
     revision: WholeNumber | None = None
-    """A number from `swarmlet stack history`."""
+    """A number from `swarmlet history`."""
     since: UnixTime = 0.0
     until: UnixTime | None = None
     grep: str | None = Field(default=None, max_length=1000)

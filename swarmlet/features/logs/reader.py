@@ -40,26 +40,25 @@ log = structlog.get_logger()
 
 
 def list_revisions(state: ClusterState, task: Task) -> list[tuple[float, int]]:
-    """Return the creation time and number of each stack revision that contains a task's version of its service."""
+    """Return the activation time and number of each deployment that contains a task's version of its service."""
     service_name = task.service.partition(".")[2]
-    stored_revisions = state.stack_revisions.get(stack_of(task.service), {})
-    history = [stored.value for _, stored in sorted(stored_revisions.items())]
-    # `changed` has the new version of each service that a stack revision changed.
-    was_version_deployed = any(revision.changed.get(service_name) == task.revision for revision in history)
+    history = state.list_activated_deployments(stack_of(task.service))
+    # `changed` has the new version of each service that a deployment changed.
+    was_version_deployed = any(deployment.changed.get(service_name) == task.revision for deployment in history)
 
-    revisions = []
-    has_task_version = True  # carries over to the stack revisions that leave the service unchanged
-    for revision in history:
-        service_revision = revision.changed.get(service_name)
+    deployments = []
+    has_task_version = True  # carries over to the deployments that leave the service unchanged
+    for deployment in history:
+        service_revision = deployment.changed.get(service_name)
         if service_revision and was_version_deployed:
             has_task_version = service_revision == task.revision
         elif service_revision:
-            # The task's version came from no deploy, as when a secret is rotated. Time then decides: a stack revision
+            # The task's version came from no deploy, as when a secret is rotated. Time then decides: a deployment
             # that changed the service after the task's creation has another version.
-            has_task_version = revision.created_at <= task.created_at
-        if has_task_version and service_name in revision.services:
-            revisions.append((revision.created_at, revision.number))
-    return revisions
+            has_task_version = deployment.activated_at <= task.created_at
+        if has_task_version and service_name in deployment.services:
+            deployments.append((deployment.activated_at, deployment.number))
+    return deployments
 
 
 class Batch(Struct, frozen=True):

@@ -15,6 +15,6 @@ async def search_logs(call: Call[None, LogSearchQuery]) -> LogSearchReply:
     stack = StackName(call.path["stack"])
     revision = call.query.revision
     reply = await call.agent.get(LogsComponent).search(stack, call.query)
-    if revision is not None and not reply.lines and revision not in call.state.stack_revisions.get(stack, ()):
-        reply.gaps.append(f"the history of {stack} has no revision {revision}: see 'swarmlet stack history {stack}'")
+    if revision is not None and not reply.lines and revision not in call.state.deployments.get(stack, ()):
+        reply.gaps.append(f"the history of {stack} has no deployment {revision}: see 'swarmlet history {stack}'")
     return reply

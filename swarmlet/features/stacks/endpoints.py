@@ -22,8 +22,6 @@ from swarmlet.api.schema.services import (
     ServiceConfigView,
 )
 from swarmlet.api.schema.stacks import (
-    DeployReply,
-    DeployRequest,
     SelectionReply,
     ServiceSelection,
     StackRemovalReply,
@@ -46,14 +44,6 @@ class LogsQuery(Query):
 
 
 GET_STACK = Endpoint("GET /v1/stacks/{stack}", in_stack(Permission.READ), reply=StackView)
-DEPLOY_STACK = Endpoint(
-    "PUT /v1/stacks/{stack}",
-    in_stack(Permission.DEPLOY),
-    body=DeployRequest,
-    reply=DeployReply,
-    dry_run=DryRun.PLAN,
-    consumes=("application/yaml", "application/x-yaml", "text/yaml"),
-)
 REMOVE_STACK = Endpoint(
     "DELETE /v1/stacks/{stack}",
     in_stack(Permission.DEPLOY),

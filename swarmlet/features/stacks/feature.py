@@ -28,11 +28,8 @@ def _load() -> "AgentParts":
 STACKS = Feature(
     _load,
     commands={
-        "deploy": "swarmlet.features.stacks.commands.deploy",
-        "plan": "swarmlet.features.stacks.commands.plan",
         "ps": "swarmlet.features.stacks.commands.ps",
         "logs": "swarmlet.features.stacks.commands.logs",
-        "run": "swarmlet.features.stacks.commands.run",
         "top": "swarmlet.features.stacks.commands.top",
         "stack": "swarmlet.features.stacks.commands.stack",
         "service": "swarmlet.features.stacks.commands.service",
@@ -42,17 +39,17 @@ STACKS = Feature(
     },
     subcommands={"image": "swarmlet.features.stacks.commands.images.build"},
     public=(
-        "commands.deploy",
-        "commands.deploy_output",
+        "commands.endpoints_output",
         "commands.images.build_step",
         "commands.one_off",
-        "commands.sent_paths",
+        "commands.past_times",
         "commands.task_tables",
         "commands.variables",
-        "deploy.loading",
+        "deploy.risks",
         "deploy.workflow",
         "endpoints",
         "overrides",
+        "saved_data",
         "schema",
     ),
 )

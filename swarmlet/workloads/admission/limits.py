@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
+from swarmlet.model.deployments import DEPLOYMENTS
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId, stack_of
 from swarmlet.model.kinds import kind_of
@@ -21,7 +22,6 @@ from swarmlet.model.revisions import HISTORY
 from swarmlet.model.service.job import ConcurrencyPolicy
 from swarmlet.model.spec import ServiceMode, ServiceSpec
 from swarmlet.model.spec_size import BYTES_PER_TASK, measure_spec
-from swarmlet.model.stack_revisions import STACK_REVISIONS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import STATUS_CHANGE_BYTES, Transaction
 from swarmlet.workloads.admission.change import AdmissionReview, Initiator
@@ -130,7 +130,7 @@ def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[st
     growth = Counter[str]()
     for key, value in transaction.final_values().items():
         kind = kind_of(key)
-        if kind is None or kind.stack is None or kind.prefix in (HISTORY, STACK_REVISIONS):
+        if kind is None or kind.stack is None or kind.prefix in (HISTORY, DEPLOYMENTS):
             continue
         stored = state.tables[kind.prefix].objects.get(key.removeprefix(kind.prefix))
         if stored:

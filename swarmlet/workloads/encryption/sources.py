@@ -1,4 +1,4 @@
-"""The source of a stack revision: its Compose files and variables, encrypted at rest and masked for display."""
+"""The source of a deployment: its Compose files and variables, encrypted at rest and masked for display."""
 
 import hashlib
 import re
@@ -10,16 +10,16 @@ from pydantic import Field
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.bundles import Bundle, PathKind
+from swarmlet.model.deployments import DEPLOYMENTS, Deployment
 from swarmlet.model.frozen import FrozenModel, decode, encode
 from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, Redactor, is_reference
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption import state_keys
 
 SOURCE_BYTES_MAX = 256 << 10
-"""The largest source that is stored, after compression. It is limited because each stack revision stores one."""
+"""The largest source that is stored, after compression. It is limited because each deployment stores one."""
 MASKED_TEXTS_MAX = 500
 """The most secret values to search for. If there are more, whole files are hidden instead."""
 MASKED_CHARACTERS_MIN = 6
@@ -118,12 +118,12 @@ def describe_source(
     )
 
 
-def identify_source(revision: StackRevision) -> str:
-    """Return a version string for a stack revision's source files.
+def identify_source(deployment: Deployment) -> str:
+    """Return a version string for a deployment's source files.
 
-    It also changes when only a comment in the files changes, which does not create a new revision.
+    It also changes when only a comment in the files changes, which activates no other deployment.
     """
-    return f"{revision.number}-{hashlib.sha256(revision.source.encode()).hexdigest()[:16]}"
+    return f"{deployment.number}-{hashlib.sha256(deployment.source.encode()).hexdigest()[:16]}"
 
 
 def encrypt_source(state: ClusterState, vault: Vault, key: StateKey, stack: str, source: StackSource) -> str:
@@ -131,12 +131,12 @@ def encrypt_source(state: ClusterState, vault: Vault, key: StateKey, stack: str,
     packed = zlib.compress(encode(source))
     if len(packed) > SOURCE_BYTES_MAX:
         return ""
-    return b64encode(state_keys.encrypt(state, vault, key, STACK_REVISIONS + stack, packed)).decode()
+    return b64encode(state_keys.encrypt(state, vault, key, DEPLOYMENTS + stack, packed)).decode()
 
 
 def decrypt_source(state: ClusterState, vault: Vault, stack: str, text: str) -> StackSource:
     """Return the source for its stored form. Raises `NoDataKey` or `SecretUndecryptable`."""
-    packed = state_keys.decrypt(state, vault, STACK_REVISIONS + stack, b64decode(text))
+    packed = state_keys.decrypt(state, vault, DEPLOYMENTS + stack, b64decode(text))
     return decode(StackSource, zlib.decompress(packed))
 
 

@@ -6,9 +6,9 @@ from swarmlet.features.activity.core import ENTRIES_MAX, ENTRIES_PER_KIND_MAX, H
 from swarmlet.model.activity import ACTIVITY, TEXT_BYTES_MAX, Activity, ActivityKind, build_activity
 from swarmlet.model.alerts import Incident
 from swarmlet.model.backups import RestoreTest, VolumeBackups
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.observed import LastCrash, Liveness, Phase
-from swarmlet.model.stack_revisions import StackRevision
 from swarmlet.model.transaction import Transaction, merge_all, put
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from tests.features.backups.support import a_backup
@@ -40,9 +40,9 @@ def texts(cluster: FakeCluster, *kinds: str) -> list[str]:
     return [entry.text for entry in update(cluster) if entry.kind in kinds]
 
 
-def a_revision(cluster: FakeCluster, stack: str = "shop", number: int = 1, **fields: object) -> StackRevision:
+def a_revision(cluster: FakeCluster, stack: str = "shop", number: int = 1, **fields: object) -> Deployment:
     times = {"created_at": cluster.now - 9, "ended_at": cluster.now}
-    return StackRevision(stack=stack, number=number, services={}, **times | {"outcome": "healthy"} | fields)
+    return Deployment(stack=stack, number=number, services={}, **times | {"outcome": "healthy"} | fields)
 
 
 def test_a_deploy_has_an_author_and_one_result_for_each_outcome(cluster: FakeCluster) -> None:

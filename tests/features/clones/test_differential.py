@@ -224,7 +224,7 @@ def build_table(scenario: Scenario) -> RouteTable:
         cluster.deploy(scenario.later_original)
         assert not follow_parents(cluster)
     if scenario.rolls_back:
-        first = cluster.state.stack_revisions[StackName("copy")][1].value
+        first = cluster.state.deployments[StackName("copy")][1].value
         planned = plan_rollback(cluster.state, cluster.observed, first, cluster.now)
         assert cluster.commit(build_rollback(cluster.state, planned, cluster.now))
     table = RouteTable.from_state(cluster.state, cluster.observed, NodeId("n1"))

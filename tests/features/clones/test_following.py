@@ -46,7 +46,7 @@ def change_shop(cluster: FakeCluster, compose: str) -> list[str]:
 
 
 def roll_back_stack(cluster: FakeCluster) -> None:
-    first = cluster.state.stack_revisions[StackName("copy")][1].value
+    first = cluster.state.deployments[StackName("copy")][1].value
     planned = plan_rollback(cluster.state, cluster.observed, first, cluster.now)
     assert cluster.commit(build_rollback(cluster.state, planned, cluster.now))
 
@@ -228,7 +228,7 @@ async def test_rotated_password_is_stored_for_the_clone_and_its_rollbacks(tmp_pa
         for transaction in plan_writes():
             await consensus.submit(transaction)
 
-        first = state.stack_revisions[StackName("copy")][1].value
+        first = state.deployments[StackName("copy")][1].value
         snapshot = api.agent.take_snapshot()
         planned = plan_rollback(state, snapshot.observed, first, snapshot.now)
         assert (await consensus.submit(build_rollback(state, planned, snapshot.now))).succeeded

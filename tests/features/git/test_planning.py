@@ -82,7 +82,7 @@ class Followed:
         self.end(HEALTHY)
 
     def judge(self, outcome: RevisionOutcome) -> None:
-        stored = self.cluster.state.current_stack_revision(STACK)
+        stored = self.cluster.state.current_deployment(STACK)
         assert stored is not None
         self.cluster.commit(stored.build_update(outcome=outcome, ended_at=self.cluster.now))
 
@@ -180,9 +180,7 @@ def test_the_revert_of_a_commit_that_was_rolled_back_succeeds_although_it_change
     followed.deploy(B)
     followed.deploy(A, author="")  # the cluster's own rollback
     followed.judge(RevisionOutcome.HEALTHY)
-    followed.cluster.commit(
-        followed.cluster.state.stack_revisions[STACK][2].build_update(outcome=RevisionOutcome.FAILED)
-    )
+    followed.cluster.commit(followed.cluster.state.deployments[STACK][2].build_update(outcome=RevisionOutcome.FAILED))
     followed.end(RunResult(state=GitRunState.FAILED, summary="rolled back"))
 
     followed.start(C)
@@ -243,7 +241,7 @@ def test_a_rollout_that_completes_after_its_run_gave_up_is_a_success() -> None:
     followed.start(A)
     followed.deploy(A)
     followed.end(RunResult(state=GitRunState.FAILED, summary="not healthy yet"))
-    revision = followed.cluster.state.stack_revisions[STACK][1]
+    revision = followed.cluster.state.deployments[STACK][1]
     followed.cluster.commit(revision.build_update(outcome=RevisionOutcome.HEALTHY, ended_at=followed.cluster.now + 1))
 
     followed.plan(A)

@@ -106,7 +106,7 @@ async def test_rotation_rolls_out_all_stacks_unless_done_by_signal(desk: Desk) -
 
 async def forget_first_revision(desk: Desk) -> None:
     """Do what later deploys would, and collect the spec and then the template that only this revision had."""
-    await desk.agent.consensus.submit(desk.state.stack_revisions[StackName("shop")][1].build_delete())
+    await desk.agent.consensus.submit(desk.state.deployments[StackName("shop")][1].build_delete())
     for _ in range(2):
         await desk.agent.consensus.submit(collect_garbage(desk.state, ())[0])
 

@@ -20,8 +20,8 @@ from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.clones.endpoints import CLONE_STACK, LIST_CLONES, CloneRequest, CloneView
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
 from swarmlet.features.projects.commands.compose_files import StackArgument
-from swarmlet.features.revisions.commands import AtOption, parse_past_time
-from swarmlet.features.stacks.commands.deploy_output import format_endpoints
+from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
+from swarmlet.features.stacks.commands.past_times import AtOption, parse_past_time
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.clones import CloneAllowance
 

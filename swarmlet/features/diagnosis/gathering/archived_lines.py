@@ -1,4 +1,4 @@
-"""Adds lines from the log archive: the latest ones, and the first and last of the last healthy stack revision."""
+"""Adds lines from the log archive: the latest ones, and the first and last of the last healthy deployment."""
 
 import asyncio
 from collections.abc import Iterable
@@ -26,18 +26,16 @@ async def add_archived_lines(
     gaps = set[str]()
 
     async def search(service: ServiceFacts) -> None:
-        """Fetch a service's recent lines, and its first and last lines in the last healthy stack revision."""
+        """Fetch a service's recent lines, and its first and last lines in the last healthy deployment."""
         stack = StackName(service.stack)
-        current_revision = state.current_stack_revision(stack)
-        healthy_revision = (
-            state.last_healthy_stack_revision(stack, current_revision.value.number) if current_revision else None
-        )
+        current = state.current_deployment(stack)
+        last_healthy = state.last_healthy_deployment(current.value) if current else None
         query = LogSearchQuery(service=service.id, tail=SEARCHED_LINES_MAX)
         filters: list[dict[str, float]] = [{"since": facts.at - RECENT_WORK_S}]
-        if healthy_revision:
-            # Search twice: for the revision's first lines, and for its last ones.
-            filters.append({"revision": healthy_revision.number, "from_start": True})
-            filters.append({"revision": healthy_revision.number, "from_start": False})
+        if last_healthy:
+            # Search twice: for that deployment's first lines, and for its last ones.
+            filters.append({"revision": last_healthy.number, "from_start": True})
+            filters.append({"revision": last_healthy.number, "from_start": False})
         try:
             async with asyncio.timeout(timeout_s):
                 replies = await asyncio.gather(
@@ -56,10 +54,10 @@ async def add_archived_lines(
             healthy_lines += [line.text[:TEXT_CHARS_MAX] for line in reply.lines]
         # A task that was started before the healthy revision printed its startup lines under an earlier revision. Add
         # those lines, so that they are not mistaken for new messages.
-        if healthy_lines and healthy_revision:
+        if healthy_lines and last_healthy:
             for task in service.tasks:
                 if snapshot := task.now:
-                    healthy_lines += [line.text for line in snapshot.lines if line.at < healthy_revision.created_at]
+                    healthy_lines += [line.text for line in snapshot.lines if line.at < last_healthy.created_at]
         update = {"archived_lines": latest_lines, "healthy_lines": tuple(dict.fromkeys(healthy_lines))}
         services[service.id] = service.model_copy(update=update)
 

@@ -108,7 +108,7 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
     ]
     decrypt = partial(decrypt_spec, state, vault, service.id)
     policy = summarize_policy(state, service, snapshot.now)
-    last_deploy = state.current_stack_revision(service.stack)
+    last_deploy = state.current_deployment(service.stack)
     has_fixed_replica_count = (
         spec.mode is ServiceMode.REPLICATED and spec.job is None and not state.is_scaled_to_zero(service.id)
     )

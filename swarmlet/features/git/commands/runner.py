@@ -23,12 +23,12 @@ from swarmlet.client.errors import ConnectionLostError, NoAgentError, OutcomeUnk
 from swarmlet.compose import CachingLookup, ComposeError, ComposeInputs, check_stack, parse_stack
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.clones.commands.rehearsal import rehearse_deploy
+from swarmlet.features.deployments.commands.deploy import send_deploy
 from swarmlet.features.git.commands import checkout
 from swarmlet.features.git.commands.checkout import ROOT, BranchMoved, CommitRejected, FetchFailed, require_inside
 from swarmlet.features.git.commands.output import RunOutput
 from swarmlet.features.git.core.runs import SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
 from swarmlet.features.projects.commands import compose_files
-from swarmlet.features.stacks.commands.deploy import send_deploy
 from swarmlet.features.stacks.commands.images.build_step import with_built_images
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE

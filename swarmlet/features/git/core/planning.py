@@ -33,7 +33,7 @@ from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, merge_all
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.revisions import judge_revision, list_services
+from swarmlet.workloads.controllers.stacks.deployments import judge_rollouts, list_services
 
 ROLLOUT_WAIT_S = 900.0
 """How long a rollout delays the next commit. One that takes longer is stuck, and that commit may be its fix."""
@@ -82,7 +82,7 @@ def build_run_removal(state: ClusterState, stored: Versioned[GitRun]) -> Transac
 
 def describe_drift(state: ClusterState, stack: StackName) -> str:
     """Describe how a stack differs from what was last deployed from Git; empty if it does not."""
-    stored = state.current_stack_revision(stack)
+    stored = state.current_deployment(stack)
     if stored is None or find_last_git_revision(state, stack) is None:
         return ""
     revision = stored.value
@@ -111,7 +111,7 @@ class SourcePlanner:
         state, source, plan = self._state, self._source, self._plan
         if source.paused:
             return plan
-        history = (stored.value for stored in state.stack_revisions.get(source.stack, {}).values())
+        history = (stored.value for stored in state.deployments.get(source.stack, {}).values())
         for revision in history:
             if revision.rollback_to and revision.author and revision.number > source.since_revision:
                 plan.transactions.append(self._build_pause(f"{revision.author} has rolled it back"))
@@ -256,7 +256,7 @@ class SourcePlanner:
         return due_at is not None and self._has_passed(due_at)
 
     def _find_obstacle(self, stack: StackName, last: GitRun | None, commit: str) -> str:
-        state, current = self._state, self._state.current_stack_revision(stack)
+        state, current = self._state, self._state.current_deployment(stack)
         if stack in state.clones and stack not in state.stacks:
             return "it is still being removed"
         is_new_preview = is_preview(state, stack, self._source.stack) and not (current and current.value.number > 1)
@@ -265,11 +265,11 @@ class SourcePlanner:
         if any(service.is_stopped for service in list_services(state, stack)):
             return f"services are stopped: run 'swarmlet stack start {stack}'"
         revision = current.value
-        if any(stored.value.pending for stored in state.stack_revisions[stack].values()):
+        if any(stored.value.pending for stored in state.deployments[stack].values()):
             return "a snapshot or a restore is in progress"
         has_given_up = last is not None and last.state in GIVEN_UP and last.commit == revision.commit
         is_awaited = revision.commit != commit and not has_given_up
-        is_rolling = is_awaited and judge_revision(state, revision).outcome is RevisionOutcome.ROLLING
+        is_rolling = is_awaited and judge_rollouts(state, revision).outcome is RevisionOutcome.ROLLING
         if is_rolling and not self._has_passed(revision.created_at + ROLLOUT_WAIT_S):
             return f"revision {revision.number} is being rolled out"
         return ""

@@ -6,11 +6,11 @@ from pydantic import Field
 
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.activity import build_activity
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX, GIT_RUNS, FollowOptions, GitRun, GitRunState
 from swarmlet.model.ids import StackName
 from swarmlet.model.revisions import RevisionOutcome
-from swarmlet.model.stack_revisions import StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 
@@ -56,15 +56,15 @@ def list_runs(state: ClusterState, source: str) -> list[Versioned[GitRun]]:
     return list(state.tables[GIT_RUNS].by["source"].get(source, {}).values())
 
 
-def find_last_git_revision(state: ClusterState, stack: StackName, matched: int = 0) -> StackRevision | None:
+def find_last_git_revision(state: ClusterState, stack: StackName, matched: int = 0) -> Deployment | None:
     """Return the newest revision that a run has made, or revision `matched` if that is newer."""
-    for number, stored in sorted(state.stack_revisions.get(stack, {}).items(), reverse=True):
+    for number, stored in sorted(state.deployments.get(stack, {}).items(), reverse=True):
         if number == matched or stored.value.author.startswith(GIT_PRINCIPAL_PREFIX):
             return stored.value
     return None
 
 
-def is_outcome_of(revision: StackRevision, run: GitRun) -> bool:
+def is_outcome_of(revision: Deployment, run: GitRun) -> bool:
     """Return whether a revision's outcome is that of a run, and not of an earlier run of the same commit."""
     return revision.commit == run.commit and revision.ended_at >= run.started_at
 
@@ -103,7 +103,7 @@ def build_end(
     if result.is_deployed:
         number = revision.number if revision else 0
         has_reverted = revision and revision.outcome in FAILED_OUTCOMES and not is_outcome_of(revision, run)
-        if has_reverted and (current := state.current_stack_revision(run.stack)):
+        if has_reverted and (current := state.current_deployment(run.stack)):
             number = current.value.number  # the rollback had already deployed this commit's content
         fields = {"fingerprint": result.fingerprint, "fingerprint_revision": number, "deployed_at": now}
         ended = ended.model_copy(update=fields)

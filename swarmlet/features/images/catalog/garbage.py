@@ -18,6 +18,7 @@ from swarmlet.features.images.catalog.queries import (
     walk_manifests,
 )
 from swarmlet.model import objects
+from swarmlet.model.deployments import DEPLOYMENTS
 from swarmlet.model.images import (
     IMAGE_BLOBS,
     IMAGE_MANIFESTS,
@@ -29,7 +30,6 @@ from swarmlet.model.images import (
 )
 from swarmlet.model.revisions import HISTORY
 from swarmlet.model.secrets import SECRET_VALUES
-from swarmlet.model.stack_revisions import STACK_REVISIONS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Operation, RevisionPrecondition, Transaction, put
 
@@ -40,7 +40,7 @@ _KINDS_READ_BY_MARKING = (
     IMAGE_MANIFESTS,
     IMAGE_TAGS,
     HISTORY,
-    STACK_REVISIONS,
+    DEPLOYMENTS,
     SECRET_VALUES,
     objects.SERVICES,
     objects.TASKS,

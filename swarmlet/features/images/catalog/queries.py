@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.errors import escape_unprintable, quote_for_message
 from swarmlet.features.images.catalog.errors import CatalogError, ErrorCode
+from swarmlet.model.deployments import DEPLOYMENTS
 from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, IMAGE_MANIFESTS, ImageManifest, is_pushed, owning_stack
 from swarmlet.model.secrets import SECRET_VALUES
-from swarmlet.model.stack_revisions import STACK_REVISIONS
 from swarmlet.model.state import ClusterState
 
 REPOSITORY_CHARS_MAX = 255
@@ -216,10 +216,10 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
         for entry in history.values():
             pulled_digests = entry.value.image_digests.values()
             references.update((entry.value.spec.template.image, digest, service) for digest in ("", *pulled_digests))
-    for stored in state.tables[STACK_REVISIONS].objects.values():
-        revision = stored.value
-        for name, spec in revision.services.items():
-            references.add((spec.template.image, "", service_id(revision.stack, name)))
+    for stored in state.tables[DEPLOYMENTS].objects.values():
+        deployment = stored.value
+        for name, spec in deployment.services.items():
+            references.add((spec.template.image, "", service_id(deployment.stack, name)))
 
     # Look up each reference in the catalog. A digest in the name wins over the pulled digest, and that over the tag.
     users: dict[ManifestKey, set[ServiceId]] = {}
@@ -228,6 +228,12 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
             tag_or_digest = parsed.digest or pulled_digest or parsed.effective_tag
             if (manifest := find_manifest(state, parsed.repository, tag_or_digest)) is not None:
                 users.setdefault((manifest.repository, manifest.digest), set()).add(service)
+
+    # A deployment that waits for its rehearsal or an approval has no services yet.
+    for stored in state.tables[DEPLOYMENTS].objects.values():
+        for name in stored.value.reserved_images:
+            if manifest := find_image(state, name):
+                users.setdefault((manifest.repository, manifest.digest), set())
 
     # The record that names a bundle's manifest is kept in the table of secret values.
     for stored_secret in state.tables[SECRET_VALUES].objects.values():

@@ -1,5 +1,6 @@
 """`swarmlet mcp`."""
 
+import os
 from importlib.util import find_spec
 from typing import Annotated
 
@@ -8,6 +9,7 @@ import typer
 from swarmlet.cli.connection import connect
 from swarmlet.errors import ActionFailed
 from swarmlet.features.access.endpoints import WHOAMI
+from swarmlet.features.deployments.commands.arguments import MCP_VARIABLE
 
 app = typer.Typer()
 
@@ -35,4 +37,5 @@ def mcp(
         raise ActionFailed("NoToken", f"a coding agent must not act as {name}: {remedy}")
     from swarmlet.features.mcp.commands.tools import build_server
 
+    os.environ[MCP_VARIABLE] = "1"  # the tools' commands inherit it
     build_server(client, writes=write, clones_only=clones_only).run("stdio")

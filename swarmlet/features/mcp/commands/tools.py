@@ -21,7 +21,7 @@ from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from swarmlet.api.common_endpoints import LIST_STACKS
-from swarmlet.cli.failures import UNSAFE_STATUS
+from swarmlet.cli.failures import RISK_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import SwarmletError
@@ -85,14 +85,14 @@ class Tools:
         """List what has happened to a stack: deploys, crashes, alerts and backups."""
         return await self._run(context, stack, "events", stack, *_format_options(since=since))
 
-    async def history(self, context: Context, stack: Stack, changes_of: Revision = 0) -> str:
-        """List a stack's revisions, or with `changes_of` show how that revision differs from the one before."""
-        revision_before = max(changes_of - 1, 1)  # the first revision is compared with itself
-        command = ("diff", stack, str(revision_before), str(changes_of)) if changes_of else ("history", stack)
-        return await self._run(context, stack, "stack", *command)
+    async def history(self, context: Context, stack: Stack, log_of: Revision = 0, changes_of: Revision = 0) -> str:
+        """List a stack's deployments, or show the log and the risks of one, or how one differs from the one before."""
+        if changes_of:
+            return await self._run(context, stack, "stack", "diff", stack, str(changes_of))
+        return await self._run(context, stack, "history", stack, *([str(log_of)] if log_of else []))
 
     async def source(self, context: Context, stack: Stack, revision: Revision = 0) -> str:
-        """Show the Compose files that the current or an earlier revision was deployed from."""
+        """Show the Compose files that the current or an earlier deployment was deployed from."""
         return await self._run(context, stack, "stack", "source", stack, *([str(revision)] if revision else []))
 
     async def plan(self, context: Context, stack: Stack, file: File = "") -> str:
@@ -115,26 +115,26 @@ class Tools:
         return await self._run_exclusively(context, stack, "deploy", stack, "--rehearse", *options)
 
     async def deploy(self, context: Context, stack: Stack, file: File = "") -> str:
-        """Deploy the project's files to an existing stack or clone, and wait for the outcome. Rehearse first."""
-        is_clone = await self._check_target(stack)
-        # Unless the stack is a clone, snapshot its volumes first, in case the new code destroys data.
-        snapshot = () if is_clone else ("--snapshot",)
-        return await self._run_exclusively(context, stack, "deploy", stack, *snapshot, *_select_file(file))
+        """Deploy the project's files to an existing stack or clone, and wait for the outcome. Rehearse first.
+
+        A deployment that could lose data is held, and only the user can approve it.
+        """
+        await self._check_target(stack)
+        return await self._run_exclusively(context, stack, "deploy", stack, *_select_file(file))
 
     async def rollback(self, context: Context, stack: Stack, to: Revision = 0) -> str:
-        """Return a stack's services to the previous healthy revision, or to another. Its data stays as it is."""
+        """Return a stack's services to the previous healthy deployment, or to another. Its data stays as it is."""
         await self._check_target(stack)
         return await self._run_exclusively(context, stack, "stack", "rollback", stack, *_format_options(to=to))
 
-    async def _check_target(self, stack: str) -> bool:
-        """Raise `ToolError` unless this server may change the stack. Otherwise return whether it is a clone."""
+    async def _check_target(self, stack: str) -> None:
+        """Raise `ToolError` unless this server may change the stack."""
         try:
             is_clone = bool((await run_sync(partial(self._client.latest.call, GET_STACK, stack))).parent)
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
         if self._clones_only and not is_clone:
             raise ToolError(f"{stack} is not a clone, and this server changes only clones: ask the user to deploy it")
-        return is_clone
 
     async def _run_exclusively(self, context: Context, stack: str, *arguments: str) -> str:
         """Run a command that changes the cluster. Only one such command runs at a time."""
@@ -175,8 +175,8 @@ class Tools:
                 process.terminate()
 
         response = format_response(output.decode(errors="replace"), secret_values)
-        # UNSAFE_STATUS means that a rehearsal has passed, but a rollback would need the old data. That is no error.
-        is_unsafe_rehearsal = process.returncode == UNSAFE_STATUS and "--rehearse" in arguments
+        # A rehearsal that has passed but has found a risk is no error. A deployment that is held is one.
+        is_unsafe_rehearsal = process.returncode == RISK_STATUS and "--rehearse" in arguments
         if process.returncode and not is_unsafe_rehearsal:
             raise ToolError(response)
         return response

@@ -19,6 +19,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
 from swarmlet.workloads.admission.volume_warnings import single_voter_warnings
+from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 
 routes = Routes()
 
@@ -62,6 +63,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
             service_problems.append(f"{view.id}: {view.problem}")
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
+    service_problems += list_deployment_problems(snapshot.state, is_counted)
     service_problems += volume_problems(snapshot, principal)
     counted_services = (
         stored.value for _, stored in sorted(snapshot.state.services.items()) if is_counted(stored.value.stack)

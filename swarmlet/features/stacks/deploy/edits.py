@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import STACKS
 from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.secrets import SECRET_VALUES
-from swarmlet.model.stack_revisions import StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.revisions import list_services
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source
 from swarmlet.workloads.encryption.variables import list_variable_names
 
@@ -24,9 +24,9 @@ Origin = tuple[str, str]
 """The path and the variable that a secret or config is declared with. One of them is empty."""
 
 
-def require_edited_revision(state: ClusterState, stack: StackName, version: str) -> StackRevision:
-    """Return the current revision if its source has this version. Raises `AdmissionError`."""
-    current = state.current_stack_revision(stack)
+def require_edited_deployment(state: ClusterState, stack: StackName, version: str) -> Deployment:
+    """Return the current deployment if its source has this version. Raises `AdmissionError`."""
+    current = state.current_deployment(stack)
     if current is None or not current.value.source or identify_source(current.value) != version:
         message = f"stack {stack} has changed since you began to edit it: load its source again, and repeat your edit"
         raise AdmissionError(AdmissionRefusal("edit-conflict", STACKS + stack, message, RefusalKind.CONFLICT))
@@ -41,7 +41,7 @@ def complete_edit(
     Also return, by id, the origins of the secrets and configs for which there is no new value. Their values are never
     added to the request, where they could be interpolated, or be stored in the source.
     """
-    source = decrypt_source(state, vault, stack, require_edited_revision(state, stack, request.edits).source)
+    source = decrypt_source(state, vault, stack, require_edited_deployment(state, stack, request.edits).source)
     texts = request.collect_texts()
     if masked := [name for name, text in texts.items() if HIDDEN in text and HIDDEN not in source.files.get(name, "")]:
         message = f"{masked[0]} has {HIDDEN} in place of a credential: edit the revealed source, or use a variable"

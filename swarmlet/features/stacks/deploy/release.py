@@ -1,4 +1,4 @@
-"""What a deploy records in its stack's history, and how a deploy to a clone stays isolated."""
+"""What a deploy records of its files, and how a deploy to a clone stays isolated."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -7,28 +7,21 @@ from typing import TYPE_CHECKING, NamedTuple
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
-from swarmlet.features.stacks.deploy.edits import require_edited_revision
+from swarmlet.features.stacks.deploy.edits import require_edited_deployment
 from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clones import CloneStep
-from swarmlet.model.frozen import decode
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.objects import STACKS
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
-from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.revisions import (
-    SnapshotChoice,
-    find_endangered_databases,
-    list_small_volumes,
-    list_volume_groups,
-    next_revision_number,
-)
+from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice, list_large_volumes
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source, describe_source, encrypt_source
 from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free
@@ -51,12 +44,13 @@ def describe_release(
     """Return what to record of a deploy. Without a key (dry run), there is no source. Raises `AdmissionError`."""
     if request is None:
         return Release(author)
-    stack, stored = StackName(parsed.name), ""
-    current = state.current_stack_revision(stack)
+    stack = StackName(parsed.name)
+    stored = ""
+    current = state.current_deployment(stack)
     if request.based_on not in (None, current.value.number if current else 0):
-        raise _refuse(stack, f"is no longer at revision {request.based_on}, on which this deploy is based: try again")
+        raise _refuse(stack, f"is no longer at deployment {request.based_on}, on which this deploy is based: try again")
     if request.edits:
-        require_edited_revision(state, stack, request.edits)
+        require_edited_deployment(state, stack, request.edits)
     if key is not None:
         source = describe_source(request.collect_texts(), request.variables, request.profiles, parsed.services.values())
         source = source.model_copy(update={"project": _describe_project(request, parsed)})
@@ -64,10 +58,12 @@ def describe_release(
         with suppress(SecretUndecryptable):  # the same source must keep its form after the key has been rotated
             if current and current.value.source and decrypt_source(state, vault, stack, current.value.source) == source:
                 stored = current.value.source
-    small = list_small_volumes(state, observed, stack)
-    is_edit = bool(request.edits and current and (current.value.is_edit or stored != current.value.source))
+    large = list_large_volumes(state, observed, stack)
+    # Saving the current files unchanged does not make them an edit.
+    differs_from_project = current is not None and (current.value.is_edit or stored != current.value.source)
+    is_edit = bool(request.edits) and differs_from_project
     choice = SNAPSHOT_CHOICES[request.snapshot]
-    return Release(author, stored, choice, commit=request.commit, is_edit=is_edit, small_volumes=small)
+    return Release(author, stored, choice, is_edit=is_edit, large_volumes=large)
 
 
 def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
@@ -93,33 +89,12 @@ def require_credential(state: ClusterState, principal: Principal, stack: str) ->
     return Transaction((stored.unchanged_precondition,), ())
 
 
-def find_revision_after(state: ClusterState, stack: StackName, deploy: Transaction) -> StackRevision:
-    """Return the stack's current revision after a deploy's transaction."""
-    if written := deploy.final_values().get(f"{STACK_REVISIONS}{stack}/{next_revision_number(state, stack)}"):
-        return decode(StackRevision, written)
-    current = state.current_stack_revision(stack)
-    assert current is not None, "the first deploy writes a revision"
-    return current.value
-
-
-def warn_about_missing_snapshots(state: ClusterState, revision: StackRevision) -> Iterator[str]:
-    """Yield a warning for each database whose data a new revision may convert without a snapshot."""
-    if not revision.data_writers or revision.number in state.stack_revisions.get(revision.stack, ()):
-        return
-    unsaved = {volume.name for group in list_volume_groups(state, revision.stack) for volume in group}
-    unsaved -= revision.snapshots.keys()
-    for database in find_endangered_databases(state, revision.stack, revision.services, revision.data_writers):
-        if database.volumes & unsaved:
-            cause = f"{database.writer} may convert the data of {database.name}, and no snapshot is taken to undo that"
-            yield f"{cause}: pass --snapshot, or write 'x-swarmlet: {{btrfs: true}}' under its volumes"
-
-
-def warn_about_replaced_edit(state: ClusterState, revision: StackRevision) -> Iterator[str]:
-    """Yield a warning if a revision from the project's directory succeeds one that was edited in the cluster."""
-    current = state.current_stack_revision(revision.stack)
-    if current is not None and (edited := current.value).is_edit and edited.number != revision.number:
-        cause = f"revision {edited.number} was edited in the cluster, and your files replace that edit"
-        yield f"{cause}: see 'swarmlet stack source {revision.stack} {edited.number}'"
+def warn_about_replaced_edit(before: ClusterState, deployment: Deployment) -> Iterator[str]:
+    """Yield a warning if a deployment from the project's directory succeeds one that was edited in the cluster."""
+    current = before.current_deployment(deployment.stack)
+    if current is not None and current.value.is_edit and current.value.number != deployment.number:
+        cause = f"deployment {current.value.number} was edited in the cluster, and your files replace that edit"
+        yield f"{cause}: see 'swarmlet stack source {deployment.stack} {current.value.number}'"
 
 
 class IsolatedStack(NamedTuple):
@@ -133,7 +108,8 @@ class IsolatedStack(NamedTuple):
 
 def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> IsolatedStack:
     """Return what to deploy. A clone stays isolated, and keeps its parent's restrictions. Raises `AdmissionError`."""
-    stack, stored = StackName(spec.name), state.clones.get(spec.name)
+    stack = StackName(spec.name)
+    stored = state.clones.get(spec.name)
     if is_rehearsal(stack):
         raise _refuse(stack, "has a name that is reserved for rehearsals: choose another")
     if stored is None:
@@ -141,13 +117,19 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
     if stack not in state.stacks or stored.value.step is not CloneStep.CREATED:
         raise _refuse(stack, "is a clone that is incomplete or being removed: see 'swarmlet stack clones'")
     isolation = Isolation(state, stack, stack, clone=decrypt_restrictions(state, vault, stored.value))
+
+    # The clone must not mount the cluster's external secrets, so it gets the copies that were made with it.
+    external_files = []
+    for service in spec.services.values():
+        external_files += [file for file in service.template.files if file.is_external]
     envelopes = {}
-    for file in (file for service in spec.services.values() for file in service.template.files if file.is_external):
+    for file in external_files:
         own = file.model_copy(update={"source": isolation.names.rename_secret(file.source)})
         if (secret := state.tables[SECRETS].objects.get(own.secret_id)) is None:
             raise _refuse(stack, f"is a clone, and cannot get the external {file.kind} {file.source} that it lacks")
         value = state.tables[SECRET_VALUES].objects[secret.value.current].value
         envelopes[own.secret_id] = vault.load_envelope(state, value)
+
     declared = isolation.derive(spec.services)
     copies = isolation.restrict(declared)
     check_names_are_free(state, stack, copies)

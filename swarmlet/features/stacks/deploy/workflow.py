@@ -1,32 +1,33 @@
-"""The steps of a deploy. A plan runs the same steps and stops before the commit.
+"""Turn Compose files into the transaction that gives a stack their services. A plan runs the same steps.
 
-1. `Deployment.load` parses the Compose files and validates the stack's certificates, in a child process.
-2. `build_transaction` pins images, encrypts secrets, and runs admission and the tenancy checks. It runs again
-   whenever the state has changed in the meantime, so it must be safe to repeat.
-3. `apply` commits the transaction.
-4. `_import_certificates` and `_retry_parked_tasks` act on the cluster. They follow the commit, so a plan or a refused
-   deploy never reaches them.
-5. `_collect_warnings` reports problems that do not prevent the deploy.
+1. `StackUpdate.load` parses the Compose files and validates the stack's certificates, in a child process.
+2. `build_transaction` pins images, encrypts secrets, runs admission and the tenancy checks, and finds the risks. It
+   runs again whenever the state has changed in the meantime, so it must be safe to repeat.
+3. `describe` reports what that transaction changes, and the problems that do not prevent it.
+4. The caller commits it. `features.deployments` does so only once all risks are approved.
+5. `finish` acts on the cluster. It follows the commit, so a plan or a refused deploy never reaches it.
 
 The steps whose cost grows with the stack run in a thread, on a copy of the state.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Self, TypeVar
 
 import structlog
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.authorization import catch_up_with_leader
+from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
 from swarmlet.api.schema.volume_plans import VolumePlanView
-from swarmlet.api.service_views import describe_closed_ports, describe_nodes_pinned_by_volumes
-from swarmlet.api.transactions import commit_change, new_salt, preview_change
+from swarmlet.api.service_views import describe_closed_ports, describe_nodes_pinned_by_volumes, service_view
+from swarmlet.api.transactions import new_salt
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.pinning import ImagePinner
@@ -38,17 +39,22 @@ from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
-    find_revision_after,
     isolate_if_clone,
     require_credential,
-    warn_about_missing_snapshots,
     warn_about_replaced_edit,
+)
+from swarmlet.features.stacks.deploy.risks import (
+    find_file_deletions,
+    find_moved_databases,
+    find_unsaved_databases,
+    merge_risks,
 )
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.protection.records import build_restore_release
 from swarmlet.model.access import Principal
 from swarmlet.model.databases import identify_image
-from swarmlet.model.ids import RevisionHash, ServiceId, StackName
+from swarmlet.model.deployments import Deployment, Risk, RiskKind
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import SERVICES, Task
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import StackSpec
@@ -63,7 +69,8 @@ from swarmlet.workloads.admission.ports import find_http_port_owner
 from swarmlet.workloads.admission.tenancy import check_certificate_hosts, check_tenant_isolation
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.controllers.stacks.revisions import SnapshotChoice
+from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice, find_blocking_deployment, list_services
+from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 from swarmlet.workloads.encryption.state_keys import current_state_key
 from swarmlet.workloads.encryption.templates import encrypt_templates, ensure_state_key
 from swarmlet.workloads.encryption.variables import decrypt_variables
@@ -79,8 +86,22 @@ _THREAD = ThreadPoolExecutor(1, "deploy")
 log = structlog.get_logger()
 
 
-class Deployment:
-    """One request to deploy a stack. `load`, `preview` and `apply` raise `AdmissionError`."""
+class UpdateEffects(Struct, frozen=True):
+    """What the transaction of a `StackUpdate` does."""
+
+    before: ClusterSnapshot
+    after: ClusterState
+    activated: Deployment | None
+    """The deployment as the transaction activates it. None if the stack already has these services."""
+    is_blocked: bool
+    """Whether the transaction must not be committed, because a snapshot or a restore of the stack is in progress."""
+    risks: list[Risk]
+    warnings: list[str]
+    """Those about unprotected data, clones and replaced edits, which a plan shows too."""
+
+
+class StackUpdate:
+    """One request to deploy a stack. `load` and `build_transaction` raise `AdmissionError`."""
 
     def __init__(
         self,
@@ -97,22 +118,23 @@ class Deployment:
 
         `kept` has the ids of the secrets and configs whose present values an edit keeps.
         """
-        self.parsed, self._files, self._request = parsed, files, request
-        self._agent, self._principal = agent, principal
-        self._secrets, self._certificates, self._kept = secrets, certificates, kept
-        self._stack, self._salt = StackName(parsed.spec.name), new_salt()
+        self._agent = agent
+        self._principal = principal
+        self.parsed = parsed
+        self._secrets = secrets
+        self._certificates = certificates
+        self._files = files
+        self._request = request
+        self._kept = kept
+        self._stack = StackName(parsed.spec.name)
+        self._salt = new_salt()
         self.images = ImagePinner(agent, principal, self._stack)
-        self._revisions: dict[ServiceId, RevisionHash] = {}
-        """Each service's revision according to the transaction that was built last."""
-        self._stack_revision, self._awaits_snapshot = 0, False
-        self._volume_warnings: list[str] = []
-        self.protection_warnings: list[str] = []
-        self.bundles: BundleWrites
-        """The relative paths according to the transaction that was built last."""
         self.saved_bundles: Mapping[str, SecretEnvelope] = {}
         """For a restore: the indexes of the stack's bundles, by name."""
-        self._before: ClusterSnapshot | None = None
-        """The cluster that this transaction applies to, if the deploy may concern volumes."""
+        self.bundles: BundleWrites
+        """The relative paths according to the transaction that was built last."""
+        self.effects: UpdateEffects
+        """The effects of the transaction that was built last."""
 
     @classmethod
     async def load(
@@ -130,18 +152,25 @@ class Deployment:
             secrets: The values that the client sent encrypted, by secret id.
         """
         await catch_up_with_leader(agent)  # a variable may just have been set through another node
-        origins, kept = dict[str, Origin](), dict[str, SecretEnvelope]()
+
+        # An edit has only the Compose files. It keeps the values of the secrets and configs that the stack has now.
+        origins: dict[str, Origin] = {}
+        kept: dict[str, SecretEnvelope] = {}
         if request.edits:
-            edited = (agent.consensus.replica.state.copy(), agent.vault, stack)
-            request, origins = await asyncio.wrap_future(_THREAD.submit(complete_edit, *edited, request))
-            kept = await asyncio.wrap_future(_THREAD.submit(load_mounted_values, *edited, origins))
+            state = agent.consensus.replica.state.copy()
+            completion = _THREAD.submit(complete_edit, state, agent.vault, stack, request)
+            request, origins = await asyncio.wrap_future(completion)
+            kept = await asyncio.wrap_future(_THREAD.submit(load_mounted_values, state, agent.vault, stack, origins))
+
         stored = decrypt_variables(agent.consensus.replica.state, agent.vault, stack)
         filled = request.model_copy(update={"variables": stored | request.variables})
-        # The revision's source omits stored values, whether or not the client has sent them.
+        # The deployment's source omits stored values, whether or not the client has sent them.
         request = request.model_copy(update={"variables": dict(sorted(request.variables.items() - stored.items()))})
+
         proxy = find_http_port_owner(agent.consensus.replica.state, agent.admission_context(), ignored_stack=stack)
         files = await collect_files(principal.name, stack, filled, {**kept, **secrets}, proxy)
         parsed, certificates = await parse_files(files)
+        # A secret that the edit takes from another file or variable must not keep its old value, so parse again.
         if redeclared := find_redeclared(origins, parsed):
             kept = {id_: envelope for id_, envelope in kept.items() if id_ not in redeclared}
             files = await collect_files(principal.name, stack, filled, {**kept, **secrets}, proxy)
@@ -150,57 +179,56 @@ class Deployment:
             certificates = ()  # they are for the parent's hosts
         return cls(agent, principal, parsed, {**kept, **secrets}, certificates, files, request, kept.keys())
 
-    async def preview(self) -> Transaction:
-        """Return the transaction that `apply` would commit, without changing anything."""
-        return await preview_change(self._agent, partial(self.build_transaction, is_dry_run=True))
-
-    async def apply(self, on_submit: Callable[[Transaction], None]) -> DeployReply:
-        """Deploy the stack. `on_submit` is called before each attempt to commit."""
-        build = partial(self.build_transaction, is_dry_run=False)
-        revision, transaction = await commit_change(self._agent, build, on_submit)
-        if self.bundles.missing:
-            return DeployReply(revision=revision, changed=[], missing_bundles=self.bundles.missing)
-        volumes = await self._run_in_thread(partial(self._describe_volumes, transaction))
-        imported = await self._import_certificates()
-        await self._retry_parked_tasks()
-        distant = await forecast_distance_warnings(self._agent.take_snapshot(), self._stack)
+    async def describe(self, transaction: Transaction) -> DeployReply:
+        """Describe the transaction that was built last. The reply's `revision` is left to the caller."""
+        after = replace(self.effects.before, state=self.effects.after)
+        volumes = await asyncio.wrap_future(_THREAD.submit(self._describe_volumes, transaction))
+        warnings = await asyncio.wrap_future(_THREAD.submit(self._collect_warnings, transaction, after))
+        warnings += await forecast_distance_warnings(after, self._stack)
         keys = (operation.key for operation in transaction.operations)
         changed = [key.removeprefix(SERVICES) for key in keys if key.startswith(SERVICES)]
-        return DeployReply.from_sources(
-            self.parsed,
-            revision=revision,
+        services = stacks.services_of_stack(after.state, self._stack)
+        return DeployReply(
+            revision=0,
             changed=changed,
-            removed=[service for service in changed if service.partition(".")[2] not in self.parsed.services],
-            warnings=[*await self._run_in_thread(self._collect_warnings), *distant],
-            revisions=self._revisions,
-            stack_revision=self._stack_revision,
-            awaits_snapshot=self._awaits_snapshot,
-            images={},
-            imported=imported,
+            removed=[id_ for id_ in changed if id_ not in services],
+            warnings=warnings,
+            revisions={id_: stored.value.revision for id_, stored in services.items()},
             volumes=volumes,
             sent_paths=self.bundles.sent,
-            missing_bundles={},
         )
+
+    async def finish(self) -> list[str]:
+        """Do what follows the commit, and return the hosts whose certificate has changed."""
+        imported = await self._import_certificates()
+        await self._retry_parked_tasks()
+        return imported
 
     async def _run_in_thread(self, step: Callable[[ClusterSnapshot], T]) -> T:
         snapshot = self._agent.take_snapshot()
         snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
         return await asyncio.wrap_future(_THREAD.submit(step, snapshot))
 
-    async def build_transaction(self, _state: ClusterState, *, is_dry_run: bool) -> Transaction:
-        """Return the deploy's transaction. It is empty if `bundles` has some that must be uploaded first."""
-        agent, images = self._agent, self.images
+    async def build_transaction(self, deployment: Deployment | None, *, is_dry_run: bool) -> Transaction:
+        """Return the deploy's transaction. It is empty if `bundles` has some that must be uploaded first.
+
+        Args:
+            deployment: The record to activate. The caller must then respect `UpdateEffects.is_blocked`. Without a
+                record, a new one is made, and a blocked update is refused.
+        """
+        agent = self._agent
+        images = self.images
         try:
             spec = await images.pin_stack(
                 self.parsed.spec, is_dry_run=is_dry_run, digests=self._request.digests if self._request else {}
             )
             context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
-            transaction = await self._run_in_thread(partial(self._build_deploy, spec, key, context))
+            transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
             if key is None and not is_dry_run:
                 # The first key is a commit, which neither a dry run nor a refused deploy may cause.
                 key = await ensure_state_key(agent.consensus, agent.vault)
-                transaction = await self._run_in_thread(partial(self._build_deploy, spec, key, context))
+                transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
         except AdmissionError as refused:
             if self._files is None:
                 raise
@@ -211,37 +239,88 @@ class Deployment:
         return transaction
 
     def _build_deploy(
-        self, spec: StackSpec, key: StateKey | None, context: AdmissionContext, snapshot: ClusterSnapshot
+        self,
+        deployment: Deployment | None,
+        spec: StackSpec,
+        key: StateKey | None,
+        context: AdmissionContext,
+        snapshot: ClusterSnapshot,
     ) -> Transaction:
+        """Build the transaction from a spec with pinned images, and record its `effects`."""
         state = snapshot.state
-        spec, own_secrets, clone_warnings = isolate_if_clone(state, self._agent.vault, spec)
-        rotated = load_mounted_values(state, self._agent.vault, self._stack, self._kept)  # possibly since `load`
+        vault = self._agent.vault
+        spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, spec)
+        rotated = load_mounted_values(state, vault, self._stack, self._kept)  # possibly since `load`
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
-        release = describe_release(
-            state, snapshot.observed, self._agent.vault, key, self._principal.name, self._request, self.parsed
-        )
-        transaction = self.images.protect(state, spec, self._admit(state, spec, context, release), self.bundles.uploads)
-        revision = find_revision_after(state, self._stack, transaction)
-        self._stack_revision, self._awaits_snapshot = revision.number, bool(revision.pending)
-        self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
-        self._volume_warnings = volume_warnings(state, self._stack, transaction)
-        self.protection_warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, transaction)]
-        if release.snapshots is SnapshotChoice.AUTO:
-            self.protection_warnings += warn_about_missing_snapshots(state, revision)
-        if self._request is not None and not self._request.edits:
-            self.protection_warnings += warn_about_replaced_edit(state, revision)
-        if state.volumes or any(service.template.mounts for service in spec.services.values()):
-            self._before = snapshot
-        return secret_writes.merge_into(transaction.merge(self._build_restore_changes(state)))
 
-    def _find_protection_warnings(self, snapshot: ClusterSnapshot, deploy: Transaction) -> list[str]:
+        release = describe_release(
+            state, snapshot.observed, vault, key, self._principal.name, self._request, self.parsed
+        )
+        is_blocked = find_blocking_deployment(state, self._stack) is not None
+        if deployment is not None:
+            unhealthy = self._list_services_to_retry(snapshot, deployment)
+            release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
+        transaction = self.images.protect(state, spec, self._admit(state, spec, context, release), self.bundles.uploads)
+        restore_changes = self._build_restore_changes(state)
+        transaction = secret_writes.merge_into(transaction.merge(restore_changes))
+
+        # Compare the states before and after the transaction.
+        after = state.after(transaction)
+        current = after.current_deployment(self._stack)
+        assert current is not None, "the first deploy activates a deployment"
+        previous = state.current_deployment(self._stack)
+        activated = None if previous and previous.value.number == current.value.number else current.value
+        warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
+        if self._request is not None and not self._request.edits:
+            warnings += warn_about_replaced_edit(state, current.value)
+        risks = list(self._find_risks(state, after, activated, release, restore_changes))
+        self.effects = UpdateEffects(snapshot, after, activated, is_blocked, merge_risks(risks), warnings)
+        return transaction
+
+    def _list_services_to_retry(self, snapshot: ClusterSnapshot, deployment: Deployment) -> list[str]:
+        """Return the services for whose health a deploy waits even if it changes nothing."""
+        state = snapshot.state
+        current = state.current_deployment(self._stack)
+        has_own_record = deployment.number in state.deployments.get(self._stack, ())
+        # A request that is merely repeated joins the deployment that it has begun, instead of superseding it.
+        if current is None or not (current.value.status.is_outcome or has_own_record):
+            return []
+        starts = self._request is None or self._request.starts
+        names = []
+        for service in list_services(state, self._stack):
+            should_run = starts or not service.is_stopped
+            if should_run and service_view(snapshot, service).state is not ServiceState.HEALTHY:
+                names.append(service.spec.name)
+        return names
+
+    def _find_risks(
+        self,
+        before: ClusterState,
+        after: ClusterState,
+        activated: Deployment | None,
+        release: stacks.Release,
+        restore_changes: Transaction,
+    ) -> Iterator[Risk]:
+        if self._stack in before.clones:
+            return  # a clone's data is a disposable copy
+        if restore_changes.operations:
+            text = "the stack's restore has failed, so some volumes start with UNRESTORED data"
+            yield Risk(kind=RiskKind.DETACHES_DATA, subject=self._stack, text=text)
+        yield from find_file_deletions(self.bundles.sent)
+        yield from find_detached_data(before, after, self._stack)
+        yield from find_moved_databases(before, after, self._agent.vault, self._stack)
+        # With --no-snapshot, the user has already chosen to go without one.
+        if activated is not None and release.snapshots is SnapshotChoice.AUTO:
+            yield from find_unsaved_databases(before, activated)
+
+    def _find_protection_warnings(self, snapshot: ClusterSnapshot, after: ClusterState) -> list[str]:
         services = self.parsed.services
         if not any(spec.volume_options or identify_image(spec.template.image) for spec in services.values()):
             return []
         from swarmlet.features.volumes.protection.warnings import find_protection_warnings
 
-        after = replace(snapshot.reconcile_input, state=snapshot.state.after(deploy))
-        return find_protection_warnings(snapshot.state, after, self._stack, services)
+        inputs = replace(snapshot.reconcile_input, state=after)
+        return find_protection_warnings(snapshot.state, inputs, self._stack, services)
 
     async def _warn_about_moved_tags(self) -> None:
         """Warn where Docker Compose would have kept the old image, since a new version may convert its data."""
@@ -253,10 +332,8 @@ class Deployment:
             self.images.warnings.append(f"{where}the tag has moved, so '{name}' gets a new image: {advice}")
 
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
-        release = build_restore_release(state, self._stack)
-        if release.operations:
-            self._volume_warnings.append("the stack's restore has failed: some volumes start with UNRESTORED data")
-        return release
+        """Return the writes that let services start on volumes whose restore has failed."""
+        return build_restore_release(state, self._stack)
 
     def _encrypt_secrets(
         self, state: ClusterState, spec: StackSpec, key: StateKey | None, secrets: Mapping[str, SecretEnvelope]
@@ -301,17 +378,23 @@ class Deployment:
         except SwarmletError as error:  # the task's node retries on its own later
             log.info("task_not_retried", task=task.id, reason=str(error))
 
-    def _describe_volumes(self, transaction: Transaction, after: ClusterSnapshot) -> list[VolumePlanView]:
-        if self._before is None:
+    def _describe_volumes(self, transaction: Transaction) -> list[VolumePlanView]:
+        before = self.effects.before
+        after = self.effects.after
+        if not before.state.volumes and not any(spec.template.mounts for spec in self.parsed.services.values()):
             return []
-        services = {*self._revisions, *stacks.services_of_stack(self._before.state, self._stack)}
-        return describe_volume_changes(self._before, after.state, transaction, services)
+        service_ids = {
+            *stacks.services_of_stack(before.state, self._stack),
+            *stacks.services_of_stack(after, self._stack),
+        }
+        return describe_volume_changes(before, after, transaction, service_ids)
 
-    def _collect_warnings(self, snapshot: ClusterSnapshot) -> list[str]:
+    def _collect_warnings(self, transaction: Transaction, snapshot: ClusterSnapshot) -> list[str]:
+        """Return the warnings about a transaction, given the cluster as it would be afterwards."""
         stack = self._stack
         warnings = [
-            *self._volume_warnings,
-            *self.protection_warnings,
+            *volume_warnings(self.effects.before.state, stack, transaction),
+            *self.effects.warnings,
             *self.bundles.warnings,
             *self.images.warnings,
             *map(str, self.parsed.warnings),

@@ -32,6 +32,7 @@ from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks.diff import declared_fields
+from swarmlet.workloads.controllers.stacks.rollback import record_service_rollback
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 routes = Routes()
@@ -137,5 +138,12 @@ async def control_rollout(call: Call[RolloutRequest]) -> WriteReply:
 
 
 async def _commit_rollback(call: Call, make: Callable[[ClusterState], Transaction]) -> WriteReply:
-    """Commit a rollback after a tenancy check: the old revision may use a network or volume that the stack has lost."""
-    return await call.commit(lambda state: check_tenant_isolation(state, call.principal, make(state)))
+    """Commit the rollback of one service as a deployment of its stack."""
+    service = ServiceId(call.path["service"])
+
+    def build(state: ClusterState) -> Transaction:
+        # The old revision may use a network or a volume that the stack has lost since.
+        rollback = check_tenant_isolation(state, call.principal, make(state))
+        return record_service_rollback(state, rollback, service, call.principal.name, call.now())
+
+    return await call.commit(build)

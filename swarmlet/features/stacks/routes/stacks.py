@@ -1,20 +1,17 @@
-"""Routes that deploy, inspect, stop, start and remove stacks."""
+"""Routes that inspect, stop, start and remove stacks."""
 
 import re
-from functools import partial
 from secrets import token_hex
 
 from aiohttp import web
 
 from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.api.call import PLANNER, Call, note_for_audit
+from swarmlet.api.call import PLANNER, Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import (
     DeliveryView,
-    DeployReply,
-    DeployRequest,
     SelectionReply,
     ServiceSelection,
     StackRemovalReply,
@@ -25,7 +22,6 @@ from swarmlet.api.schema.stacks import (
 )
 from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
-from swarmlet.features.stacks.deploy.loading import load_deployment
 from swarmlet.features.stacks.deploy.plan import plan_change
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS
@@ -36,6 +32,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import stopping
+from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
 from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables, list_variable_names
 
 routes = Routes()
@@ -51,25 +48,6 @@ async def list_stacks(snapshot: ClusterSnapshot, _call: Call) -> list[StackView]
 def get_stack(snapshot: ClusterSnapshot, call: Call) -> StackView:
     """Return a stack and the status of its services."""
     return stack_view(snapshot, StackName(call.path["stack"]))
-
-
-@routes.handle(endpoints.DEPLOY_STACK)
-async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
-    """Deploy a stack from Compose files, or from a bare one that needs only stored variables and no other files."""
-    # The body is either the text of one Compose file (a media type in `consumes`), or a JSON `DeployRequest`.
-    is_bare = call.request.content_type in call.endpoint.consumes
-    request = DeployRequest(compose=_text(call.content)) if is_bare else call.body
-    deployment = await load_deployment(call, request)
-    if call.is_dry_run:
-        transaction = await deployment.preview()
-        warnings = [*deployment.protection_warnings, *deployment.bundles.warnings, *deployment.images.warnings]
-        # This does not return, so a dry run ends here.
-        await call.end_with_plan(
-            transaction, deployment.parsed, warnings, deployment.bundles.sent, reveals=request.reveals
-        )
-    reply = await deployment.apply(partial(note_for_audit, call.request))
-    call.revision = reply.revision
-    return reply
 
 
 @routes.handle(endpoints.REMOVE_STACK)
@@ -148,13 +126,6 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     return VariablesReply(revision=call.revision, changed=changed)
 
 
-def _text(content: bytes) -> str:
-    try:
-        return content.decode()
-    except UnicodeDecodeError as error:
-        raise web.HTTPBadRequest(text=f"not UTF-8 text: {error.reason} at byte {error.start}") from error
-
-
 def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     """Build the API representation of a stack. Raises `AdmissionError` if it does not exist."""
     stored = require_stack(snapshot.state, name)
@@ -173,11 +144,13 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
             deliveries.append(DeliveryView(volume=volume.name, revision=stored_volume.revision, result=volume.delivery))
 
     clone = snapshot.state.clones.get(name)
+    troubled = find_troubled_deployment(snapshot.state, name)
     return StackView.from_sources(
         stored.value,
         revision=stored.revision,
         state=state,
         services=services,
+        problem=describe_trouble(troubled) if troubled else "",
         deliveries=deliveries,
         parent=clone.value.parent if clone else "",
     )

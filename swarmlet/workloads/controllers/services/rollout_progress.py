@@ -386,8 +386,8 @@ class RolloutProgress(Struct):
         elif target is not None:
             self._roll_back(target, reason)
         elif self._should_fail_stack_deploy():
-            # This service has no revision to return to, but its stack has. `stacks.revisions` treats the paused rollout
-            # as a failure of the whole deploy.
+            # This service has no revision to return to, but its stack has. `stacks.deployments` treats the paused
+            # rollout as a failure of the whole deploy.
             self._pause(reason)
         else:
             self.message = f"{reason}; there is no healthy revision to roll back to"
@@ -402,11 +402,11 @@ class RolloutProgress(Struct):
         """
         state = self.view.state
         service = self.service.value
-        stored = state.current_stack_revision(service.stack)
+        stored = state.current_deployment(service.stack)
         if stored is None:
             return False
         deploy = stored.value
-        if deploy.rollback_to:
+        if deploy.is_rollback:
             return False  # the deploy is itself a rollback, which is never rolled back
         deployed_revision = deploy.changed.get(service.spec.name)
         if deployed_revision != service.revision:
@@ -417,7 +417,7 @@ class RolloutProgress(Struct):
             dependency_rollout = state.rollouts.get(dependency_id)
             if dependency_rollout is not None and dependency_rollout.value.state is RolloutState.RUNNING:
                 return False
-        return state.last_healthy_stack_revision(service.stack, deploy.number) is not None
+        return state.last_healthy_deployment(deploy) is not None
 
     def _rollback_target(self) -> Revision | None:
         """Return the service's last healthy revision other than the current one, or None."""

@@ -11,16 +11,15 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, SnapshotRef
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id, stack_of
 from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service
 from swarmlet.model.releases.features import downgrade_to_level
 from swarmlet.model.revision_links import link_service_revisions
-from swarmlet.model.revisions import RevisionOutcome
 from swarmlet.model.service.job import JOBS
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
-from swarmlet.model.stack_revisions import PendingStep, SnapshotRef, StackRevision
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import (
@@ -48,8 +47,8 @@ from swarmlet.workloads.controllers import dependencies
 from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.stacks import revisions
-from swarmlet.workloads.controllers.stacks.revisions import SnapshotChoice
+from swarmlet.workloads.controllers.stacks import deployments
+from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
 from swarmlet.workloads.controllers.view import pods
 
@@ -65,12 +64,16 @@ class Release(Struct, frozen=True):
     """The names of the services that do not run, because they have already run to completion on the stack's data."""
     holds: Mapping[str, str] = {}
     """For each service that may not start yet, by name, the reason to show."""
-    commit: str = ""
-    """The Git commit that the files come from, if known."""
     is_edit: bool = False
     """Whether the files were edited in the cluster, rather than sent from a project directory."""
-    small_volumes: frozenset[str] = frozenset()
-    """The names of the volumes that are small enough for a default snapshot to copy."""
+    large_volumes: frozenset[str] = frozenset()
+    """The names of the volumes that are too large for a default snapshot to copy."""
+    deployment: Deployment | None = None
+    """The record to activate, if the request already has one. Otherwise a new one is made for `author`."""
+    unhealthy: Collection[str] = ()
+    """The names of the services that the deploy gives another attempt, if it changes none."""
+    is_plan: bool = False
+    """The transaction will not be committed, so it may be built while a snapshot or a restore is in progress."""
 
 
 ANONYMOUS_RELEASE = Release()
@@ -97,22 +100,23 @@ def build_deploy(
     for id_, service_spec in specs.items():
         new_services[id_] = _build_service(id_, service_spec, old_services.get(id_), starts, release)
 
-    # A deploy with unchanged specs needs no new stack revision, unless the current one is stuck: its snapshot has
-    # failed, so its services were never allowed to start (`applied_at`) and no step is pending that would change that.
-    current = state.current_stack_revision(stack)
-    is_current_stuck = current is not None and not current.value.applied_at and not current.value.pending
+    # A deploy with unchanged specs activates no deployment, unless it has a reason to try again. One is that the
+    # current deployment is stuck: its snapshot has failed, so its services were never allowed to start (`applied_at`).
+    current = state.current_deployment(stack)
+    is_current_stuck = current is not None and not current.value.applied_at and not current.value.status.blocks_volumes
     stored_specs = {id_: stored.value.spec for id_, stored in old_services.items()}
-    if current is None or is_current_stuck or specs != stored_specs:
-        revisions.check_no_pending_revision(state, stack)
-        revision = _build_stack_revision(state, stack, new_services, now, release)
-        new_services = {id_: _with_hold(service, revision, release) for id_, service in new_services.items()}
-        revision_write = revisions.build_revision_activation(state, revision, now)
+    if current is None or is_current_stuck or release.unhealthy or specs != stored_specs:
+        if not release.is_plan:
+            deployments.check_volumes_are_idle(state, stack)
+        deployment = _describe_deployment(state, stack, new_services, now, release)
+        new_services = {id_: _with_hold(service, deployment, release) for id_, service in new_services.items()}
+        record_write = deployments.build_activation(state, deployment, now)
     elif release.source and (release.source, release.is_edit) != (current.value.source, current.value.is_edit):
         # The Compose files have changed but yield the same services, so only update the stored copy of the files.
-        revision_write = current.build_update(source=release.source, is_edit=release.is_edit)
+        record_write = current.build_update(source=release.source, is_edit=release.is_edit)
     else:
-        revision_write = Transaction((), ())
-    steps = [guards, build_service_writes(state, stack, new_services), revision_write]
+        record_write = Transaction((), ())
+    steps = [guards, build_service_writes(state, stack, new_services), record_write]
 
     # Even an unchanged deploy starts stopped services, and gives failed init services and jobs another attempt.
     for id_ in new_services:
@@ -126,18 +130,18 @@ def build_deploy(
     return merge_all(steps, f"deploy {stack}: {changed_count} services changed, {removed_count} removed")
 
 
-def _with_hold(service: Service, revision: StackRevision, release: Release) -> Service:
+def _with_hold(service: Service, deployment: Deployment, release: Release) -> Service:
     """Return the service with its `hold` set to the reason why its tasks may not start yet, or cleared if they may."""
     name = service.spec.name
     hold = ""
     if name in release.holds:
         hold = release.holds[name]
-    elif revision.pending and name in revision.changed:
+    elif deployment.status is DeploymentStatus.SNAPSHOTTING and name in deployment.changed:
         # Changed services wait until the volumes have a snapshot. A service that is already rolling out because of an
         # earlier deploy is not interrupted, unless that deploy had not let it start either.
-        is_already_rolling_out = name in revision.inherited and not service.hold
+        is_already_rolling_out = name in deployment.inherited and not service.hold
         if not is_already_rolling_out:
-            hold = f"waits for the snapshot before revision {revision.number}"
+            hold = f"waits for the snapshot before deployment {deployment.number}"
     return service.model_copy(update={"hold": hold})
 
 
@@ -223,17 +227,17 @@ def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Tra
     return merge_all(releases + deadline_restarts)
 
 
-def _build_stack_revision(
+def _describe_deployment(
     state: ClusterState, stack: StackName, new_services: Mapping[ServiceId, Service], now: float, release: Release
-) -> StackRevision:
-    """Return the stack revision that records a deploy: its changed services and the snapshots to take first."""
-    current = state.current_stack_revision(stack)
+) -> Deployment:
+    """Return the deployment to activate, with its changed services and the snapshots to take first."""
+    current = state.current_deployment(stack)
     unfinished_names: Collection[str] = ()
-    if current and current.value.outcome is not RevisionOutcome.HEALTHY:
+    if current and current.value.status is not DeploymentStatus.HEALTHY:
         unfinished_names = current.value.changed
 
-    # The outcome of the stack revision depends on the services in `changed`. These are the services that get a new
-    # revision, and the "inherited" ones, whose rollout from the previous deploy is still unfinished.
+    # The deployment's outcome depends on the rollouts of the services in `changed`. These are the services that get a
+    # new revision, and the "inherited" ones, whose rollout from the previous deploy is still unfinished.
     changed = {}
     inherited = []
     for id_, service in new_services.items():
@@ -241,41 +245,43 @@ def _build_stack_revision(
         stored = state.services.get(id_)
         if stored is None or stored.value.revision != service.revision:
             changed[name] = service.revision
-        elif name in unfinished_names and not service.is_stopped and not revisions.is_rolled_out(state, service):
+        elif name in unfinished_names and not service.is_stopped and not deployments.is_rolled_out(state, service):
             changed[name] = service.revision
             inherited.append(name)
 
+    # It also depends on the services that change without new tasks. If none changes at all, the deploy is a retry.
+    differing_services = _list_changed_services(services_of_stack(state, stack), new_services)
+    differing_names = {service.spec.name for service in differing_services} or set(release.unhealthy)
+    adjusted = tuple(sorted(differing_names - changed.keys()))
+
     # Choose the volumes to snapshot first. Data writers are the services that may migrate or upgrade the data.
-    data_writers = tuple(revisions.find_data_writers(state, new_services))
+    data_writers = tuple(deployments.find_data_writers(state, new_services))
     volumes: list[Volume] = []
-    is_redeploy = stack in state.stacks  # a first deploy has no earlier revision to roll back to
+    is_redeploy = stack in state.stacks  # a first deploy has nothing to roll back to
     if is_redeploy and release.snapshots is SnapshotChoice.ALL:
-        for group in revisions.list_volume_groups(state, stack):
+        for group in deployments.list_volume_groups(state, stack):
             volumes += group
     elif is_redeploy and release.snapshots is SnapshotChoice.AUTO:
-        volumes = revisions.select_default_snapshots(
-            state, stack, new_services.values(), data_writers, release.small_volumes
+        volumes = deployments.select_default_snapshots(
+            state, stack, new_services.values(), data_writers, release.large_volumes
         )
 
-    # Revision numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. Adding the
+    # Deployment numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. The
     # store's revision counter keeps the snapshot name unique.
-    number = revisions.next_revision_number(state, stack)
-    snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{number}-{state.revision}"
-    return StackRevision(
-        stack=stack,
-        number=number,
-        services=revisions.index_specs_by_name(new_services.values()),
+    deployment = release.deployment or deployments.create_deployment(state, stack, release.author, now)
+    snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{deployment.number}-{state.revision}"
+    return deployment.with_status(
+        DeploymentStatus.SNAPSHOTTING if volumes else DeploymentStatus.ROLLING_OUT,
+        now,
+        services=deployments.index_specs_by_name(new_services.values()),
         source=release.source,
-        author=release.author,
-        commit=release.commit,
         is_edit=release.is_edit,
-        created_at=now,
         applied_at=0.0 if volumes else now,  # stays 0 until the snapshots are taken and the services may start
         changed=changed,
         inherited=tuple(inherited),
+        adjusted=adjusted,
         data_writers=data_writers,
         snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot_name) for volume in volumes},
-        pending=PendingStep.SNAPSHOT if volumes else PendingStep.NONE,
     )
 
 
@@ -354,13 +360,16 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     keeps_secrets = bool(state.volumes_of_stack(stack)) and not is_clone
     prefixes = (GIT_SOURCES,) if keeps_secrets else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
     settings_keys = [prefix + stack for prefix in prefixes if stack in state.tables[prefix].objects]
-    if not services and not settings_keys:
+    history = state.deployments.get(stack, {})
+    if not services and not settings_keys and not history:
         require_stack(state, stack)  # raises if the stack does not exist either, so that there is nothing to remove
     admission = admit_change(state, DesiredChange(deployed_stack=stack))
 
     operations = _delete_services(state, services)
-    revision_keys = [stored.key for stored in state.stack_revisions.get(stack, {}).values()]
-    operations += map(Delete, [*revision_keys, STACKS + stack, *settings_keys])
+    waiting_inputs = state.tables[DEPLOYMENT_INPUTS].by["stack"].get(stack, {})
+    deployment_keys = [stored.key for stored in history.values()]
+    input_keys = [stored.key for stored in waiting_inputs.values()]
+    operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
     return Transaction(admission.compares, tuple(operations), reason=f"remove {stack}")
 
 
@@ -395,7 +404,7 @@ def build_restart(state: ClusterState, service: ServiceId, salt: str) -> Transac
     """
     current = require_service(state, service).value
     stack_services = services_of_stack(state, current.stack)
-    specs = revisions.index_specs_by_name(stored.value for stored in stack_services.values())
+    specs = deployments.index_specs_by_name(stored.value for stored in stack_services.values())
     template = current.spec.template.model_copy(update={"salt": salt})
     specs[current.spec.name] = current.spec.model_copy(update={"template": template})
     stack_spec = StackSpec(name=current.stack, services=specs)

@@ -1,7 +1,7 @@
-"""Return all services of a stack to an earlier revision, in one transaction.
+"""Return all services of a stack to an earlier deployment, in one transaction.
 
-- A rollback adds a revision. Services that the earlier one lacks are removed, and those that it has are created again.
-- A service that has already run to completion at that revision does not run again. An old migration cannot undo a new
+- A rollback is a new deployment. Services that the earlier one lacks are removed, and those that it has are created again.
+- A service that has already run to completion in that deployment does not run again. An old migration cannot undo a new
   one, and may fail on its schema.
 - A database keeps an image that may have converted its files, unless the rollback restores them.
 """
@@ -13,14 +13,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.databases import looks_like_database
+from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
 from swarmlet.model.git import GIT_SOURCES
-from swarmlet.model.ids import ServiceId, StackName, service_id
+from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.secrets import SECRETS
 from swarmlet.model.spec import ServiceSpec, StackSpec
-from swarmlet.model.stack_revisions import STACK_REVISIONS, PendingStep, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import list_written_volumes
@@ -34,7 +34,7 @@ from swarmlet.workloads.admission import (
 from swarmlet.workloads.admission.refusals import format_name_list, require_stack
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import may_have_started, may_have_upgraded_files
-from swarmlet.workloads.controllers.stacks import revisions
+from swarmlet.workloads.controllers.stacks import deployments
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 
@@ -43,72 +43,83 @@ RESTORE_HOLD = "waits until the tasks from before the restore have stopped"
 
 
 class _DataChanges(Struct, frozen=True):
-    """How a stack's data differs now from the data that the target revision of a rollback ran on."""
+    """How a stack's data differs now from the data that the target deployment of a rollback ran on."""
 
     writers: set[str]
     """The names of the services that may have migrated or upgraded the data since."""
     predates_target: bool = False
-    """Whether the data was restored from a time before the target revision had finished deploying."""
+    """Whether the data was restored from a time before the target deployment had finished deploying."""
 
 
-def require_revision(state: ClusterState, stack: StackName, number: int | None) -> StackRevision:
-    """Return a revision of a stack, by default the current one. Raises `AdmissionError`."""
-    current_number = require_stack(state, stack).value.revision_number
-    history = state.stack_revisions.get(stack, {})
-    stored = history.get(number or current_number)
-    if stored is None:
+def require_deployment(state: ClusterState, stack: StackName, number: int) -> Versioned[Deployment]:
+    """Return a deployment of a stack. Raises `AdmissionError`."""
+    history = state.deployments.get(stack, {})
+    if not history:
+        require_stack(state, stack)
+    if number not in history:
         available = ", ".join(map(str, sorted(history))) or "none"
-        raise refuse(stack, f"has no revision {number} in its history; available: {available}", RefusalKind.UNKNOWN)
-    # The stored record of the current revision lacks changes made since its deploy, such as scaling.
-    if stored.value.number == current_number:
-        return revisions.refresh_revision(state, stored.value)
-    return stored.value
+        raise refuse(stack, f"has no deployment {number} in its history; available: {available}", RefusalKind.UNKNOWN)
+    return history[number]
 
 
-def choose_target(state: ClusterState, stack: StackName, number: int | None, *, with_data: bool) -> StackRevision:
-    """Return the revision to roll back to, by default the last healthy one that differs. Raises `AdmissionError`."""
-    current = require_revision(state, stack, None)
+def require_activated(state: ClusterState, stack: StackName, number: int | None, now: float) -> Deployment:
+    """Return a deployment that a stack has been at, by default the current one. Raises `AdmissionError`."""
+    current_number = require_stack(state, stack).value.deployment
+    deployment = require_deployment(state, stack, number or current_number).value
+    if not deployment.position:
+        raise refuse(stack, f"has never run deployment {number} ({deployment.status}): see 'swarmlet history {stack}'")
+    # The stored record of the current deployment lacks changes made since its activation, such as scaling.
+    if deployment.number == current_number:
+        return deployments.refresh_deployment(state, deployment, now)
+    return deployment
+
+
+def choose_target(
+    state: ClusterState, stack: StackName, number: int | None, now: float, *, with_data: bool
+) -> Deployment:
+    """Return the deployment to roll back to, by default the last healthy one that differs. Raises `AdmissionError`."""
+    current = require_activated(state, stack, None, now)
     if number is not None:
-        return require_revision(state, stack, number)
+        return require_activated(state, stack, number, now)
 
     # If the last rollback left the data as it was, a rollback with data completes it, and so has the same target.
     is_rollback_without_data = bool(current.rollback_to) and not current.data_at
     if with_data and is_rollback_without_data:
-        return require_revision(state, stack, current.rollback_to)
+        return require_activated(state, stack, current.rollback_to, now)
 
-    # Go back through the healthy revisions. Unless data is restored too, skip those whose specs equal the running ones,
-    # because rolling back to them would change nothing.
-    running_specs = revisions.index_specs_by_name(revisions.list_services(state, stack))
-    target = state.last_healthy_stack_revision(stack, current.number)
+    # Go back through the healthy deployments. Unless data is restored too, skip those whose specs equal the running
+    # ones, because rolling back to them would change nothing.
+    running_specs = deployments.index_specs_by_name(deployments.list_services(state, stack))
+    target = state.last_healthy_deployment(current)
     while target and not with_data and target.services == running_specs:
-        target = state.last_healthy_stack_revision(stack, target.number)
+        target = state.last_healthy_deployment(target)
     if target is None:
-        raise refuse(stack, f"has no other healthy revision to roll back to: see 'swarmlet stack history {stack}'")
+        raise refuse(stack, f"has no other healthy deployment to roll back to: see 'swarmlet history {stack}'")
     return target
 
 
-def list_later_revisions(state: ClusterState, target: StackRevision) -> list[StackRevision]:
-    """Return the revisions after `target`, oldest first, leaving out any whose services never got to start."""
-    history = sorted(state.stack_revisions[target.stack].items())
-    return [stored.value for number, stored in history if number > target.number and stored.value.applied_at]
+def list_later_deployments(state: ClusterState, target: Deployment) -> list[Deployment]:
+    """Return the deployments after `target`, oldest first, leaving out any whose services never got to start."""
+    activated = state.list_activated_deployments(target.stack)
+    return [later for later in activated if later.position > target.position and later.applied_at]
 
 
 def plan_rollback(
     state: ClusterState,
     observed: ObservedState,
-    target: StackRevision,
+    target: Deployment,
     now: float,
     author: str = "",
     restored_volumes: Collection[str] = (),
-) -> StackRevision:
-    """Return the new stack revision that rolls back to `target`, with notes on what it does not undo.
+) -> Deployment:
+    """Return the new deployment that rolls back to `target`, with notes on what it does not undo.
 
     `restored_volumes` names the volumes whose data is restored to the target's state.
     """
-    current = require_revision(state, target.stack, None)
-    later_revisions = list_later_revisions(state, target)
-    deployed_specs = state.stack_revisions[target.stack][current.number].value.services
-    running_specs = revisions.index_specs_by_name(revisions.list_services(state, target.stack))
+    current = require_activated(state, target.stack, None, now)
+    later_deployments = list_later_deployments(state, target)
+    deployed_specs = state.deployments[target.stack][current.number].value.services
+    running_specs = deployments.index_specs_by_name(deployments.list_services(state, target.stack))
 
     # Each service returns to the target's spec, except for the parts that must stay as they are now.
     services = {}
@@ -117,7 +128,7 @@ def plan_rollback(
         spec = _with_current_secrets(state, old_spec)
         if spec != old_spec:
             notes.append(f"{name} keeps the present values of its external secrets and configs")
-        database_spec = _find_upgraded_database(state, observed, target, old_spec, later_revisions, restored_volumes)
+        database_spec = _find_upgraded_database(state, observed, target, old_spec, later_deployments, restored_volumes)
         running_spec = running_specs.get(name)
         deployed_spec = deployed_specs.get(name)
         if database_spec is not None:
@@ -131,56 +142,56 @@ def plan_rollback(
             spec = spec.model_copy(update={"replicas": replicas})
         services[name] = spec
 
-    # Without a restore, the old release runs on the data as the later revisions have left it, so warn about changes.
+    # Without a restore, the old release runs on the data as the later deployments have left it, so warn about changes.
     # `completed` names the run-once services, such as migrations, that the rollback does not run again.
     completed = target.completed
     if not restored_volumes:
-        data_changes = _assess_data_changes(state, observed, target, later_revisions)
+        data_changes = _assess_data_changes(state, observed, target, later_deployments)
         if data_changes.writers:
-            notes.append(_describe_changed_data(target, later_revisions[0], data_changes.writers))
+            notes.append(_describe_changed_data(target, later_deployments[0], data_changes.writers))
         if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
 
     is_requested_by_user = bool(author)
     if is_requested_by_user and target.stack in state.tables[GIT_SOURCES].objects:
         notes.append(f"this pauses deploys from Git until 'swarmlet stack resume {target.stack}'")
-    return StackRevision(
-        stack=target.stack,
-        number=revisions.next_revision_number(state, target.stack),
-        services=services,
-        source=target.source,
-        author=author,
-        commit=target.commit,
-        is_edit=target.is_edit,
-        created_at=now,
-        completed=completed,
-        rollback_to=target.number,
-        notes=tuple(notes),
-    )
+    fields = {
+        "services": services,
+        "source": target.source,
+        "commit": target.commit,
+        "message": target.message,
+        "commit_author": target.commit_author,
+        "is_edit": target.is_edit,
+        "completed": completed,
+        "rollback_to": target.number,
+        "notes": tuple(notes),
+    }
+    return deployments.create_deployment(state, target.stack, author, now).model_copy(update=fields)
 
 
-def build_rollback(state: ClusterState, revision: StackRevision, now: float, why: str = "requested") -> Transaction:
+def build_rollback(state: ClusterState, deployment: Deployment, now: float, why: str = "requested") -> Transaction:
     """Return the transaction that applies a planned rollback. Raises `AdmissionError`.
 
     If the rollback restores data, all tasks are replaced. No new task starts while an earlier task could still write to
     the restored data.
     """
-    stack = revision.stack
+    stack = deployment.stack
     # `data_at` is the time of the restored data, or 0 if the rollback restores none.
-    is_restore = bool(revision.data_at)
-    is_automatic = not revision.author
-    is_deferred = bool(revision.operations)  # the cluster applies it after its volume operations have ended
+    is_restore = bool(deployment.data_at)
+    is_automatic = not deployment.author
+    is_deferred = bool(deployment.operations)  # the cluster applies it after its volume operations have ended
     initiator = Initiator.CLUSTER if is_automatic or is_deferred else Initiator.PERSON
-    stack_spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, revision.services))
+    stack_spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, deployment.services))
     specs, guards = admit_stack(state, stack_spec, now, EMPTY_ADMISSION_CONTEXT, initiator=initiator)
 
-    # Build the services. The outcome of the new stack revision will depend on those in `changed_revisions`.
+    # Build the services. The outcome of the new deployment will depend on those in `changed_revisions`.
     new_services = {}
     changed_revisions = {}
+    adjusted_names = []
     rollout_starts: list[Transaction] = []
     for id_, spec in specs.items():
         old_service = state.services[id_].value if id_ in state.services else None
-        service = _build_service(id_, spec, old_service, revision)
+        service = _build_service(id_, spec, old_service, deployment)
         new_services[id_] = service
 
         # A service's tasks are replaced if the data is restored, if the service is created again, or if its revision
@@ -188,6 +199,8 @@ def build_rollback(state: ClusterState, revision: StackRevision, now: float, why
         replaces_tasks = is_restore or old_service is None or old_service.revision != service.revision
         if replaces_tasks or _has_unfinished_rollout(state, service):
             changed_revisions[spec.name] = service.revision
+        elif service != old_service:
+            adjusted_names.append(spec.name)
         # Start the rollout here, marked as a rollback. The next reconcile pass would start an unmarked one.
         if replaces_tasks and old_service is not None and spec.job is None:
             reason = f"back with its stack: {why}"[:REASON_CHARS_MAX]
@@ -199,43 +212,82 @@ def build_rollback(state: ClusterState, revision: StackRevision, now: float, why
             )
             rollout_starts.append(step)
 
-    # After a restore, the revision counts as applied only when the earlier tasks have stopped.
-    fields = {
-        "services": revisions.index_specs_by_name(new_services.values()),
-        "changed": changed_revisions,
-        "applied_at": 0.0 if is_restore else now,
-        "pending": PendingStep.STOP if is_restore else PendingStep.NONE,
-        "operations": (),
-    }
-    activation = revisions.build_revision_activation(state, revision.model_copy(update=fields), now)
-    transaction = merge_all([guards, build_service_writes(state, stack, new_services), *rollout_starts, activation])
-    return replace(transaction, reason=f"{stack} back to revision {revision.rollback_to}: {why}"[:REASON_CHARS_MAX])
+    # After a restore, the deployment counts as applied only when the earlier tasks have stopped.
+    activated = deployment.with_status(
+        DeploymentStatus.STOPPING if is_restore else DeploymentStatus.ROLLING_OUT,
+        now,
+        services=deployments.index_specs_by_name(new_services.values()),
+        changed=changed_revisions,
+        adjusted=tuple(adjusted_names),
+        applied_at=0.0 if is_restore else now,
+        operations=(),
+    )
+    steps = [guards, build_service_writes(state, stack, new_services), *rollout_starts]
+    steps.append(deployments.build_activation(state, activated, now))
+    # An automatic rollback leaves waiting deployments alone, since one of them may be the fix.
+    if not is_automatic:
+        steps.append(deployments.build_supersession(state, activated, now))
+    transaction = merge_all(steps)
+    return replace(transaction, reason=f"{stack} back to deployment {deployment.rollback_to}: {why}"[:REASON_CHARS_MAX])
+
+
+def record_service_rollback(
+    state: ClusterState, service_rollback: Transaction, id_: ServiceId, author: str, now: float
+) -> Transaction:
+    """Add a deployment to the transaction that rolls one service back. Raises `AdmissionError`."""
+    stack = stack_of(id_)
+    deployments.check_volumes_are_idle(state, stack)
+    current = require_activated(state, stack, None, now)
+    after = state.after(service_rollback)
+    service = after.services[id_].value
+    services = deployments.list_services(after, stack)
+
+    # The rollouts that the current deployment has not completed become part of the new one.
+    inherited = {}
+    for other in services:
+        is_unfinished = other.spec.name in current.changed and _has_unfinished_rollout(state, other)
+        if other.id != id_ and is_unfinished:
+            inherited[other.spec.name] = other.revision
+
+    deployment = deployments.create_deployment(state, stack, author, now).with_status(
+        DeploymentStatus.ROLLING_OUT,
+        now,
+        services=deployments.index_specs_by_name(services),
+        source=current.source,  # no files describe this mixture, and these are the closest
+        is_edit=current.is_edit,
+        applied_at=now,
+        changed={**inherited, service.spec.name: service.revision},
+        inherited=tuple(inherited),
+        rolled_back_service=service.spec.name,
+    )
+    activation = deployments.build_activation(state, deployment, now)
+    return service_rollback.merge(activation).merge(deployments.build_supersession(state, deployment, now))
 
 
 def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:
     """Return the error for a rollback that is not possible. `why` follows the stack's name."""
-    return AdmissionError(AdmissionRefusal("stack-rollback", STACK_REVISIONS + stack, f"stack {stack} {why}", kind))
+    return AdmissionError(AdmissionRefusal("stack-rollback", DEPLOYMENTS + stack, f"stack {stack} {why}", kind))
 
 
-def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, revision: StackRevision) -> Service:
-    """Return the service that the rollback `revision` stores."""
+def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, deployment: Deployment) -> Service:
+    """Return the service that the rollback `deployment` stores."""
     revision_hash = spec.template.revision()
     if old_service is not None and old_service.revision == revision_hash:
         is_skipped = old_service.is_skipped  # the rollback does not change this service's revision
     else:
         # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
-        is_skipped = spec.name in revision.completed
+        is_skipped = spec.name in deployment.completed
 
     # After a data restore, all tasks must be replaced. Raising `incarnation`, the service's restart counter, stops the
     # existing tasks. The hold keeps new tasks from starting until the old ones are gone.
     incarnation = old_service.incarnation if old_service else 0
     hold = ""
-    if revision.data_at:
+    if deployment.data_at:
         incarnation += 1
         hold = RESTORE_HOLD
     return Service(
         id=id_,
-        stack=revision.stack,
+        stack=deployment.stack,
         spec=spec,
         revision=revision_hash,
         is_stopped=old_service is not None and old_service.is_stopped,
@@ -246,11 +298,11 @@ def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | Non
 
 
 def _assess_data_changes(
-    state: ClusterState, observed: ObservedState, target: StackRevision, later_revisions: Sequence[StackRevision]
+    state: ClusterState, observed: ObservedState, target: Deployment, later_deployments: Sequence[Deployment]
 ) -> _DataChanges:
-    """Work out how the revisions after `target` may have changed the stack's data, by migrations or by restores."""
-    writers = set(_list_past_writers(state, observed, later_revisions))
-    restores = [revision for revision in later_revisions if revision.data_at]
+    """Work out how the deployments after `target` may have changed the stack's data, by migrations or by restores."""
+    writers = set(_list_past_writers(state, observed, later_deployments))
+    restores = [deployment for deployment in later_deployments if deployment.data_at]
     if not restores:
         return _DataChanges(writers)
 
@@ -258,7 +310,7 @@ def _assess_data_changes(
     last_restore = restores[-1]
     data_origin = _find_original_deploy(state, last_restore)
     target_origin = _find_original_deploy(state, target)
-    if data_origin.number > target_origin.number:
+    if data_origin.position > target_origin.position:
         writers.update(data_origin.data_writers)  # the data includes the migrations of a newer deploy
         predates_target = False
     elif data_origin.number == target_origin.number:
@@ -268,11 +320,11 @@ def _assess_data_changes(
     return _DataChanges(writers, predates_target)
 
 
-def _find_original_deploy(state: ClusterState, revision: StackRevision) -> StackRevision:
-    """Return the deploy that a revision goes back to, following rollbacks to their targets while those are stored."""
-    while stored := state.stack_revisions[revision.stack].get(revision.rollback_to):
-        revision = stored.value
-    return revision
+def _find_original_deploy(state: ClusterState, deployment: Deployment) -> Deployment:
+    """Return the deploy that a deployment goes back to, following rollbacks to their targets while those are stored."""
+    while stored := state.deployments[deployment.stack].get(deployment.rollback_to):
+        deployment = stored.value
+    return deployment
 
 
 def _with_current_secrets(state: ClusterState, spec: ServiceSpec) -> ServiceSpec:
@@ -291,19 +343,19 @@ def _with_current_secrets(state: ClusterState, spec: ServiceSpec) -> ServiceSpec
 def _find_upgraded_database(
     state: ClusterState,
     observed: ObservedState,
-    target: StackRevision,
+    target: Deployment,
     old_spec: ServiceSpec,
-    later_revisions: Sequence[StackRevision],
+    later_deployments: Sequence[Deployment],
     restored_volumes: Collection[str],
 ) -> ServiceSpec | None:
     """Return the spec of the database whose newer image may have upgraded the files in `old_spec`'s volumes, or None.
 
-    The database is identified by its volumes, because it may have been renamed or removed since the target revision.
+    The database is identified by its volumes, because it may have been renamed or removed since the target deployment.
     """
     stack = target.stack
     # Find the volumes at risk. A restored volume has the old files again, and a volume that was created after the
-    # target revision was replaced never had them.
-    target_replaced_at = later_revisions[0].created_at if later_revisions else inf
+    # target deployment was replaced never had them.
+    target_replaced_at = later_deployments[0].activated_at if later_deployments else inf
     volume_names = set()
     for name in _list_written_volumes(state, stack, old_spec).difference(restored_volumes):
         stored = state.volumes.get(name)
@@ -314,7 +366,7 @@ def _find_upgraded_database(
 
     def is_same_database(spec: ServiceSpec) -> bool:
         """Return whether `spec` is a later version of the old service, and a database that writes to its volumes."""
-        # Only a database is followed across a rename, and only to a name that the target revision did not have.
+        # Only a database is followed across a rename, and only to a name that the target deployment did not have.
         is_new_name = spec.name not in target.services
         may_be_same_service = spec.name == old_spec.name or (is_new_name and looks_like_database(old_spec))
         if not may_be_same_service:
@@ -322,7 +374,9 @@ def _find_upgraded_database(
         return looks_like_database(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
     # If the database is still deployed, its tasks show whether the new image has run.
-    current_databases = [service for service in revisions.list_services(state, stack) if is_same_database(service.spec)]
+    current_databases = [
+        service for service in deployments.list_services(state, stack) if is_same_database(service.spec)
+    ]
     for service in current_databases:
         if may_have_upgraded_files(state, observed, service, old_spec.template):
             return service.spec
@@ -330,8 +384,8 @@ def _find_upgraded_database(
         return None
 
     # The database has been removed, so assume that its last image in the history has run.
-    for revision in reversed(later_revisions):
-        for spec in revision.services.values():
+    for deployment in reversed(later_deployments):
+        for spec in deployment.services.values():
             if is_same_database(spec):
                 return spec if spec.template.image != old_spec.template.image else None
     return None
@@ -370,31 +424,32 @@ def _with_upgraded_image(
 
 def _has_unfinished_rollout(state: ClusterState, service: Service) -> bool:
     """Return whether a running service is still rolling out its revision, for example after rolling itself back."""
-    return service.spec.job is None and not service.is_stopped and not revisions.is_rolled_out(state, service)
+    return service.spec.job is None and not service.is_stopped and not deployments.is_rolled_out(state, service)
 
 
 def _list_past_writers(
-    state: ClusterState, observed: ObservedState, later_revisions: Collection[StackRevision]
+    state: ClusterState, observed: ObservedState, later_deployments: Collection[Deployment]
 ) -> Iterator[str]:
-    """Yield the names of the services that may have migrated or upgraded data in the given revisions."""
-    for revision in later_revisions:
-        # Assume that all writers have run if the revision is healthy, or so old that its tasks may have been deleted.
-        is_latest = revision.number == state.stacks[revision.stack].value.revision_number
-        if not is_latest or revision.outcome is RevisionOutcome.HEALTHY:
-            yield from revision.data_writers
+    """Yield the names of the services that may have migrated or upgraded data in the given deployments."""
+    for deployment in later_deployments:
+        # Assume that all writers have run if the deployment is healthy, or so old that its tasks may have been deleted.
+        is_latest = deployment.number == state.stacks[deployment.stack].value.deployment
+        if not is_latest or deployment.status is DeploymentStatus.HEALTHY:
+            yield from deployment.data_writers
             continue
         # Otherwise the stored tasks show which writers may have started.
-        for name in revision.data_writers:
-            for stored in state.tasks_of(service_id(revision.stack, name)):
-                if stored.value.revision == revision.changed[name] and may_have_started(observed, stored.value):
+        for name in deployment.data_writers:
+            new_revision = deployment.changed.get(name)  # None for a scheduled job that was only on hold
+            for stored in state.tasks_of(service_id(deployment.stack, name)):
+                if stored.value.revision == new_revision and may_have_started(observed, stored.value):
                     yield name
                     break
 
 
-def _describe_changed_data(target: StackRevision, successor: StackRevision, writers: Collection[str]) -> str:
+def _describe_changed_data(target: Deployment, successor: Deployment, writers: Collection[str]) -> str:
     """Return the warning that a rollback leaves changed data in place, with the command that can restore it."""
     changed = f"{format_name_list(sorted(writers))} may have changed the data, and that is NOT undone"
     if successor.snapshots:
         return f"{changed}: 'swarmlet stack rollback {target.stack} --to {target.number} --with-data' restores it"
     remedy = "'swarmlet volume restore VOLUME --backup ID' restores a backup"
-    return f"{changed}: no snapshot was taken before revision {successor.number}, but {remedy}"
+    return f"{changed}: no snapshot was taken before deployment {successor.number}, but {remedy}"

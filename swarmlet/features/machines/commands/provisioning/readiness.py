@@ -17,11 +17,12 @@ from swarmlet.cli.convergence import NotConverged, wait_converged, wait_removed
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.features.deployments.endpoints import DEPLOY_STACK
 from swarmlet.features.machines.commands.provisioning.logins import run_on_all
 from swarmlet.features.machines.endpoints import EXAMINE_CLUSTER
 from swarmlet.features.machines.ssh.facts import parse_port
 from swarmlet.features.sessions.client.tasks import SessionsApi
-from swarmlet.features.stacks.endpoints import DEPLOY_STACK, GET_STACK, REMOVE_STACK
+from swarmlet.features.stacks.endpoints import GET_STACK, REMOVE_STACK
 from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.image_reference import CHECK_IMAGE
 

@@ -1,0 +1,97 @@
+"""The leader's access to one waiting deployment while it plans or rehearses it."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.transactions import commit_change
+from swarmlet.cluster.duty import Term
+from swarmlet.features.deployments.core.gate import refuse
+from swarmlet.features.deployments.core.log import LineKind, LogEvent
+from swarmlet.features.deployments.inputs import load_inputs
+from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.planning import Planner
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.workloads.controllers.stacks.deployments import build_end
+
+Build = Callable[[ClusterState, Versioned[Deployment]], Transaction | Awaitable[Transaction]]
+
+
+class DeploymentMoved(Exception):
+    """The deployment has left the stage that is being worked on, as by being cancelled or superseded."""
+
+
+class Background:
+    """One stage of one deployment, in one term."""
+
+    def __init__(self, agent: AgentContext, term: Term, logs: DeploymentLogs, deployment: Deployment) -> None:
+        self.agent = agent
+        self._term = term
+        self._logs = logs
+        self.deployment = deployment
+        """The deployment as it was when this stage began."""
+
+    def has_moved(self) -> bool:
+        """Return whether the deployment has left this stage."""
+        return self._find(self._term.state) is None
+
+    async def commit(self, build: Build) -> None:
+        """Commit a transaction, provided that the deployment is still in this stage. Raises `DeploymentMoved`."""
+
+        async def build_guarded(state: ClusterState) -> Transaction:
+            self._term.require_current()
+            stored = self._find(state)
+            if stored is None:
+                raise DeploymentMoved
+            transaction = build(state, stored)
+            if not isinstance(transaction, Transaction):
+                transaction = await transaction
+            return transaction.with_preconditions(stored.unchanged_precondition)
+
+        await commit_change(self.agent, build_guarded, on_submit=lambda _: None)
+
+    async def load_planner(self) -> Planner:
+        """Parse the deployment's stored request. Raises `AdmissionError`."""
+        inputs = await asyncio.to_thread(load_inputs, self._term.state.copy(), self.agent.vault, self.deployment)
+        return await Planner.load(self.agent, self.deployment.stack, inputs)
+
+    async def plan(self) -> None:
+        """Plan the deployment again, and activate it or let it wait. Raises `AdmissionError`."""
+        planner = await self.load_planner()
+
+        async def build(_state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
+            transaction = await planner.build(stored.value, stored)
+            self.require_uploads(planner)
+            return transaction
+
+        await self.commit(build)
+        if planner.is_applied:
+            await planner.update.finish()
+
+    def require_uploads(self, planner: Planner) -> None:
+        """Raise `AdmissionError` if the last plan needs files that only the client has."""
+        if planner.update.bundles.missing:
+            raise refuse(self.deployment, "needs mounted files that the cluster no longer has: deploy again")
+
+    async def log(self, kind: LineKind, *lines: str) -> None:
+        """Add lines to the deployment's log."""
+        now = self._term.now()
+        # The index keeps equal lines of a program's output, which would otherwise be logged only once.
+        events = [LogEvent(kind, line, now, f"{now} {index}") for index, line in enumerate(lines)]
+        await self._logs.add_events(self.deployment, events)
+
+    async def fail(self, reason: str, details: str) -> None:
+        """End the deployment as failed. Every reader of the stack sees `reason`, and `details` go to the log."""
+        if details and details != reason:
+            await self.log(LineKind.ERROR, *details.splitlines())
+        now = self._term.now()
+        await self.commit(lambda state, stored: build_end(state, stored, DeploymentStatus.FAILED, now, reason))
+
+    def _find(self, state: ClusterState) -> Versioned[Deployment] | None:
+        stored = state.deployments.get(self.deployment.stack, {}).get(self.deployment.number)
+        if stored is None:
+            return None
+        is_same_deployment = stored.value.created_at == self.deployment.created_at
+        return stored if is_same_deployment and stored.value.status is self.deployment.status else None

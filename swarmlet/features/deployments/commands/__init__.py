@@ -1,0 +1,1 @@
+"""The commands that create deployments and watch them. They have no rules of their own."""

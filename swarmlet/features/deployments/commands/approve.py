@@ -1,0 +1,78 @@
+"""`swarmlet approve`: accept the risks of a held deployment."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health
+from swarmlet.cli.options import DRY_RUN, DryRunOption, is_interactive
+from swarmlet.cli.output import ProgressPrinter, print_result
+from swarmlet.cli.waiting import DetachOption, TimeoutOption
+from swarmlet.client import ApiClient
+from swarmlet.errors import ActionFailed
+from swarmlet.features.deployments.commands.arguments import AcceptRiskOption, StackOrNumberArgument, resolve_deployment
+from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, require_success
+from swarmlet.features.deployments.endpoints import (
+    APPROVE_DEPLOYMENT,
+    GET_DEPLOYMENT,
+    LIST_DEPLOYMENTS,
+    ApprovalRequest,
+    DeploymentView,
+)
+from swarmlet.features.stacks.endpoints import GET_STACK
+from swarmlet.model.deployments import DeploymentStatus
+
+app = typer.Typer()
+
+
+@app.command()
+def approve(
+    stack: StackOrNumberArgument = None,
+    number: Annotated[
+        int | None, typer.Argument(metavar="N", min=1, help="The deployment. Default: the one that is held.")
+    ] = None,
+    accept_risk: AcceptRiskOption = None,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = None,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Accept the risks of a held deployment, and watch it.
+
+    On a terminal, it shows the risks and asks. A script names the deployment and each risk. An approval counts for no
+    other deployment.
+    """
+    stack, number = resolve_deployment(stack, number)
+    if accept_risk and number is None:
+        raise typer.BadParameter("--accept-risk needs the deployment's number, since a newer one may be held by now")
+    client = connect()
+    view = client.latest.call(GET_DEPLOYMENT, stack, str(number)) if number else _find_held(client, stack)
+    path = (stack, str(view.number))
+    progress = ProgressPrinter()
+    watcher = Watcher(client, stack, view.number, progress)
+    watcher.skip_earlier_lines()
+
+    if accept_risk:
+        client.call(APPROVE_DEPLOYMENT, *path, body=ApprovalRequest(risks=accept_risk))
+    elif view.status is not DeploymentStatus.HELD:
+        raise ActionFailed(
+            "NotHeld", f"deployment {view.number} is not held, but {view.status}: see 'swarmlet history'"
+        )
+    elif is_interactive() or DRY_RUN.get():
+        ask_for_approval(client, view)
+
+    view = client.latest.call(GET_DEPLOYMENT, *path)
+    if detach and view.status is not DeploymentStatus.HELD:
+        print_result(view, f"{stack}: deployment {view.number} is approved")
+        return
+    view = watcher.wait(timeout)
+    require_success(client, view)
+    services = client.latest.call(GET_STACK, stack).services
+    print_result(view, f"{stack}: deployment {view.number} is {summarize_health(services, progress)}")
+
+
+def _find_held(client: ApiClient, stack: str) -> DeploymentView:
+    for view in client.latest.call(LIST_DEPLOYMENTS, stack):
+        if view.status is DeploymentStatus.HELD:
+            return view
+    raise ActionFailed("NotHeld", f"no deployment of {stack} is held: see 'swarmlet history {stack}'")

@@ -1,0 +1,33 @@
+"""The arguments by which commands name a deployment and its risks."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.cli.completion import complete_names
+from swarmlet.features.projects.commands.names import find_project, require_project
+
+MCP_VARIABLE = "SWARMLET_IN_MCP"
+"""Set by `swarmlet mcp` for the commands that it runs, so that their deployments have that origin."""
+StackOrNumberArgument = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="STACK", help="The stack. Default: this directory's.", autocompletion=complete_names(LIST_STACKS)
+    ),
+]
+AcceptRiskOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--accept-risk", metavar="RISK", help="Approve the risk with this id, as 'plan' shows it. Repeatable."
+    ),
+]
+
+
+def resolve_deployment(stack: str | None, number: int | None) -> tuple[str, int | None]:
+    """Return the stack and the number for the arguments `[STACK] [N]`. In a project, a lone number is `N`."""
+    if stack is None:
+        return require_project(), number
+    if number is None and stack.isdecimal() and (project := find_project()) not in (None, stack):
+        return str(project), int(stack)
+    return stack, number

@@ -1,0 +1,263 @@
+"""`swarmlet deploy`: build a project, send it to the cluster as a deployment, and watch that."""
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import chain
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest
+from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health
+from swarmlet.cli.failures import RISK_STATUS
+from swarmlet.cli.heartbeat import HEARTBEAT
+from swarmlet.cli.options import DRY_RUN, DryRunOption, is_interactive
+from swarmlet.cli.output import (
+    ProgressPrinter,
+    is_machine_readable,
+    print_if_machine_readable,
+    print_result,
+    print_text,
+)
+from swarmlet.cli.plan_output import format_risks, format_volume_changes
+from swarmlet.cli.remedies import retry_after_remedies
+from swarmlet.cli.waiting import DetachOption, TimeoutOption
+from swarmlet.client import ApiClient
+from swarmlet.client.blocking import limit_slow_responses
+from swarmlet.compose import ComposeInputs
+from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.features.clones.commands.clone import split_service_command
+from swarmlet.features.deployments.commands.arguments import MCP_VARIABLE, AcceptRiskOption
+from swarmlet.features.deployments.commands.build_log import BuildLog, summarize_error
+from swarmlet.features.deployments.commands.deploy_output import format_rehearsal, summarize_changes
+from swarmlet.features.deployments.commands.sent_paths import (
+    deploy_with_uploads,
+    report_conflicts_on_failure,
+    report_deliveries,
+)
+from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, require_success
+from swarmlet.features.deployments.endpoints import (
+    CANCEL_DEPLOYMENT,
+    DEPLOY_STACK,
+    GET_DEPLOYMENT,
+    OPEN_DEPLOYMENT,
+    DeploymentView,
+)
+from swarmlet.features.projects.commands.compose_files import (
+    FilesOption,
+    ProfilesOption,
+    ProjectArgument,
+    build_encrypted_deploy_request,
+)
+from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
+from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, RemoteOption, with_built_images
+from swarmlet.features.stacks.commands.variables import read_project
+from swarmlet.features.stacks.endpoints import GET_STACK
+from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus, Origin
+from swarmlet.model.redaction import Redactor, label_variables
+
+GIT_TIMEOUT_S = 5.0
+
+app = typer.Typer()
+
+
+@app.command()
+def deploy(
+    stack: ProjectArgument = None,
+    files: FilesOption = None,
+    profile: ProfilesOption = None,
+    remote: RemoteOption = False,
+    no_build: NoBuildOption = False,
+    no_start: Annotated[
+        bool, typer.Option("--no-start", help="Start no service that is new or stopped. Running ones are updated.")
+    ] = False,
+    snapshot: Annotated[
+        bool | None,
+        typer.Option(
+            "--snapshot/--no-snapshot",
+            show_default=False,
+            help="Snapshot all volumes first, or none. Default: btrfs and small databases, if data may change.",
+        ),
+    ] = None,
+    rehearse: Annotated[
+        bool, typer.Option("--rehearse", help="Try the release on a clone of the stack, and leave the stack as it is.")
+    ] = False,
+    check: Annotated[
+        str | None, typer.Option(metavar="'SERVICE COMMAND'", help="With --rehearse: a command that must succeed.")
+    ] = None,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="With --rehearse: deploy the rehearsed images if they have passed.")
+    ] = False,
+    commit: Annotated[str, typer.Option(metavar="HASH", help="Record this Git commit in the stack's history.")] = "",
+    detach: DetachOption = False,
+    timeout: TimeoutOption = None,
+    accept_risk: AcceptRiskOption = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Ask nothing. This approves no risk.")] = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Create or update a stack from Compose files.
+
+    Builds the images whose sources have changed, changes only the services that differ, and waits until they are
+    healthy. Without arguments it deploys ./compose.yaml under Compose's project name. If it fails, the whole
+    stack is rolled back. Once the files are sent, the cluster continues without this command.
+
+    A deployment that could lose data is held. A terminal asks for approval. Otherwise the command exits with 3, as it
+    does if a rehearsal finds a risk.
+    """
+    if (check is not None or apply) and not rehearse:
+        raise typer.BadParameter("--check and --apply need --rehearse")
+    if commit and not re.fullmatch("[0-9a-f]{7,64}", commit):
+        raise typer.BadParameter("expected the output of 'git rev-parse HEAD'", param_hint="'--commit'")
+    if rehearse and (no_start or DRY_RUN.get()):
+        raise typer.BadParameter("--rehearse starts a clone, so omit --no-start and --dry-run")
+
+    check_command = split_service_command(check)
+    stack, given = read_project(files, profile, stack)
+    client = connect()
+    progress = ProgressPrinter()
+    HEARTBEAT.restart_clock()
+
+    def build_request(log: BuildLog | None) -> DeployRequest:
+        inputs = given
+        if not no_build:
+            record = log.add_or_stop if log else None
+            inputs = with_built_images(
+                client, stack, given, progress, record, is_dry_run=DRY_RUN.get(), is_remote=remote
+            )
+        request = build_encrypted_deploy_request(client, stack, inputs)
+        request.starts = not no_start
+        request.snapshot = snapshot
+        request.check = check_command
+        request.accepted_risks = accept_risk or []
+        return request
+
+    if DRY_RUN.get():
+        client.call(DEPLOY_STACK, stack, body=build_request(None))  # prints the plan and exits
+        return
+
+    # The deployment is recorded before the build, so that the history has it even if that fails.
+    intent = _describe_intent(given, commit, rehearses=rehearse, applies=apply)
+    number = client.call(OPEN_DEPLOYMENT, stack, body=intent).number
+    log = BuildLog(client, stack, number)
+    with log.sending(), _end_on_error(log, given):
+        request = build_request(log)
+        request.deployment = number
+        log.flush()
+        with limit_slow_responses(timeout):
+            reply = retry_after_remedies(client, stack, lambda: deploy_with_uploads(client, stack, request))
+
+    _print_plan(reply)
+    may_ask = is_interactive() and not yes
+    if reply.status is DeploymentStatus.HELD:
+        _approve_or_exit(client, client.latest.call(GET_DEPLOYMENT, stack, str(number)), may_ask=may_ask)
+    if detach or no_start:
+        outcome = "rehearsing" if rehearse else "committed"
+        print_result(reply, f"{stack}: {outcome}, {summarize_changes(reply)} (deployment {number})")
+        return
+    _watch(client, stack, reply, progress, timeout, may_ask=may_ask)
+
+
+def _describe_intent(given: ComposeInputs, commit: str, *, rehearses: bool, applies: bool) -> DeploymentIntent:
+    """Return what the history shows of a deployment, with the commit's author and message if Git knows them."""
+    intent = DeploymentIntent(commit=commit, origin=Origin.MCP if MCP_VARIABLE in os.environ else Origin.USER)
+    if rehearses:
+        intent.rehearsal = "first" if applies else "only"
+    if commit:
+        command = ["git", "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", commit, "--"]
+        with suppress(OSError, subprocess.SubprocessError):
+            shown = subprocess.run(
+                command, cwd=given.folder or None, capture_output=True, timeout=GIT_TIMEOUT_S, check=True
+            )
+            author, _, message = shown.stdout.decode(errors="replace").strip().partition("\n")
+            intent.commit_author = author[:MESSAGE_CHARACTERS_MAX]
+            intent.message = message[:MESSAGE_CHARACTERS_MAX]
+    return intent
+
+
+@contextmanager
+def _end_on_error(log: BuildLog, given: ComposeInputs) -> Iterator[None]:
+    """End the deployment if its files are not accepted. One that the cluster has planned meanwhile continues."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        log.end(DeploymentStatus.CANCELLED, "it was interrupted before its files were sent")
+        raise
+    except SwarmletError as error:
+        # An error may quote a variable, and others can read the log.
+        redactor = Redactor(label_variables(given.variables.items()))
+        for line in redactor.redact(str(error)).splitlines():
+            log.add(line)
+        log.end(DeploymentStatus.FAILED, summarize_error(error))
+        raise
+
+
+def _print_plan(reply: DeployReply) -> None:
+    for warning in reply.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if not is_machine_readable():
+        for line in format_volume_changes(reply.volumes, reply.sent_paths):
+            print(line)
+    for line in format_risks(risk for risk in reply.risks if risk.approved_by):
+        print(line, file=sys.stderr)
+
+
+def _approve_or_exit(client: ApiClient, view: DeploymentView, *, may_ask: bool) -> None:
+    """Ask for the approval of a held deployment, and cancel it if the user declines. Without asking, it stays held."""
+    if view.status is not DeploymentStatus.HELD:
+        return  # another user has decided meanwhile
+    if not may_ask:
+        require_success(client, view)
+    try:
+        ask_for_approval(client, view)
+    except ActionFailed:
+        client.call(CANCEL_DEPLOYMENT, view.stack, str(view.number))
+        raise
+
+
+def _watch(
+    client: ApiClient,
+    stack: str,
+    reply: DeployReply,
+    progress: ProgressPrinter,
+    timeout_s: float | None,
+    *,
+    may_ask: bool,
+) -> None:
+    """Watch a deployment to its outcome, and print that. Raises `SwarmletError` unless it has succeeded."""
+    watcher = Watcher(client, stack, reply.deployment, progress)
+    view = watcher.wait(timeout_s)
+    is_report_shown = False
+    while True:
+        if view.rehearsal is not None and not is_report_shown and not is_machine_readable():
+            print_text("\n".join(format_rehearsal(stack, view.rehearsal)))
+            is_report_shown = True
+        if view.status is not DeploymentStatus.HELD:
+            break
+        _approve_or_exit(client, view, may_ask=may_ask)
+        view = watcher.wait(timeout_s)
+
+    if view.is_only_rehearsal:
+        _report_rehearsal(client, view)
+        return
+    with report_conflicts_on_failure(client, stack, reply):
+        require_success(client, view)
+    stack_view = client.latest.call(GET_STACK, stack)
+    changes = summarize_changes(reply, undelivered=report_deliveries(reply, stack_view.deliveries))
+    summary = f"{stack}: {summarize_health(stack_view.services, progress)}, {changes}"
+    print_result(stack_view, chain([summary], format_endpoints(client, stack_view)))
+
+
+def _report_rehearsal(client: ApiClient, view: DeploymentView) -> None:
+    """End the command for a deployment that was only to be rehearsed."""
+    print_if_machine_readable(view)
+    require_success(client, view)
+    open_risks = [risk for risk in view.risks if not risk.approved_by]
+    for line in format_risks(open_risks):
+        print(line, file=sys.stderr)
+    if open_risks:
+        raise typer.Exit(RISK_STATUS)

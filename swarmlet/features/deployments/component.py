@@ -1,0 +1,40 @@
+"""The leader's duty that drives deployments, and every voter's copies of their logs."""
+
+from typing_extensions import override
+
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.cluster.duty import LeaderDuty
+from swarmlet.features.deployments.driver import Driver
+from swarmlet.features.deployments.logs import DeploymentLogs
+
+PAUSE_S = 0.05
+INTERVAL_S = 60.0
+
+
+class DeploymentsComponent(AgentComponent):
+    """Runs a `Driver` while this node leads."""
+
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
+        cluster = agent.get(ClusterComponent)
+        self._network = cluster.network
+        self._logs = agent.provide(DeploymentLogs(agent, cluster.network, cluster.data.path / "deployment-logs"))
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._logs.collect_garbage]
+
+    @override
+    def duties(self) -> list[LeaderDuty]:
+        duty = LeaderDuty(
+            name="deployments",
+            purpose="drive deployments",
+            begin=lambda term: Driver(self._agent, self._network, self._logs, term).step,
+            has_work=lambda state: state.deployments and not state.unreadable,
+            pause_s=PAUSE_S,
+            interval_s=INTERVAL_S,
+        )
+        return [duty]

@@ -1,0 +1,1 @@
+"""The decisions about deployments, without I/O or a clock."""

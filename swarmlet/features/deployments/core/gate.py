@@ -1,0 +1,146 @@
+"""The one gate between a request and production: the next step of a planned deployment, and its approval.
+
+Invariants:
+- A deployment is activated only if each risk that its latest plan has found is approved for that same deployment.
+- Neither a commit nor a coding agent approves its own deployment.
+"""
+
+from collections.abc import Collection, Sequence
+
+from swarmlet.model.access import Principal
+from swarmlet.model.deployments import (
+    Approval,
+    Deployment,
+    DeploymentStatus,
+    Origin,
+    Risk,
+    RiskKind,
+    RollbackVerdict,
+)
+from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.controllers.stacks.deployments import build_end, prune_deployments
+
+WAITING_MAX = 10
+"""How many deployments of a stack may be building, queued, rehearsing or held at once."""
+
+
+def build_opening(state: ClusterState, deployment: Deployment) -> Transaction:
+    """Return the transaction that stores a new deployment without activating it. Raises `AdmissionError`."""
+    history = state.deployments.get(deployment.stack, {})
+    if sum(stored.value.status.is_waiting for stored in history.values()) >= WAITING_MAX:
+        raise refuse(deployment, f"cannot begin while {WAITING_MAX} others are waiting: see 'swarmlet history'")
+    steps = [build_write(deployment, None), *prune_deployments(state, deployment.stack)]
+    return merge_all(steps, f"deployment {deployment.number} of {deployment.stack}: {deployment.status}")
+
+
+def with_risks(
+    deployment: Deployment, planned_risks: Sequence[Risk], accepted_ids: Collection[str], now: float
+) -> Deployment:
+    """Return a deployment with the risks of its latest plan and of its rehearsal.
+
+    Args:
+        accepted_ids: The risks that its author has accepted in the request. They count once they are found.
+    """
+    risks = [*planned_risks, *_list_rehearsal_risks(deployment)]
+    deployment = deployment.model_copy(update={"risks": tuple(risks)})
+    if deployment.origin is not Origin.USER:
+        return deployment
+    accepted = [risk.id for risk in deployment.unapproved_risks if risk.id in accepted_ids]
+    return _with_approvals(deployment, accepted, deployment.author, now)
+
+
+def choose_wait(deployment: Deployment, *, is_blocked: bool) -> DeploymentStatus | None:
+    """Return the status in which a planned deployment must wait or end, or None if it may be activated now.
+
+    Args:
+        is_blocked: Whether a snapshot or a restore of its stack is in progress.
+    """
+    if is_blocked:
+        return DeploymentStatus.QUEUED
+    if deployment.rehearsal is not None and deployment.rehearsal.report is None:
+        return DeploymentStatus.REHEARSING
+    if deployment.is_only_rehearsal:
+        return DeploymentStatus.REHEARSED
+    if deployment.unapproved_risks:
+        return DeploymentStatus.HELD
+    return None
+
+
+def build_approval(
+    stored: Versioned[Deployment], risk_ids: Collection[str], approver: Principal, now: float
+) -> Transaction:
+    """Return the transaction that approves risks. With the last one, the leader plans the deployment again.
+
+    Raises `AdmissionError`.
+    """
+    deployment = stored.value
+    is_own_deployment = deployment.origin is not Origin.USER and approver.name == deployment.author
+    if is_own_deployment or approver.name.startswith(GIT_PRINCIPAL_PREFIX):
+        raise refuse(deployment, f"needs the approval of a person, not of {approver.name}")
+    if set(risk_ids) <= {approval.risk for approval in deployment.approvals}:
+        return Transaction((), ())  # the request was repeated
+    if deployment.status is not DeploymentStatus.HELD:
+        raise refuse(deployment, f"is not held, but {deployment.status}")
+    own_ids = [risk.id for risk in deployment.risks]
+    if unknown_ids := sorted(set(risk_ids).difference(own_ids)):
+        why = f"does not have the risk {unknown_ids[0]}: choose from {', '.join(own_ids)}"
+        raise refuse(deployment, why, RefusalKind.INVALID)
+
+    new_ids = [risk.id for risk in deployment.unapproved_risks if risk.id in risk_ids]
+    approved = _with_approvals(deployment, new_ids, approver.name, now)
+    if not approved.unapproved_risks:
+        approved = approved.with_status(DeploymentStatus.QUEUED, now)
+    return build_write(
+        approved, stored, f"deployment {approved.number} of {approved.stack}: approve {', '.join(new_ids)}"
+    )
+
+
+def build_cancellation(state: ClusterState, stored: Versioned[Deployment], author: str, now: float) -> Transaction:
+    """Return the transaction that drops a waiting deployment, or rolls back one that has begun.
+
+    Raises `AdmissionError`.
+    """
+    deployment = stored.value
+    status = deployment.status
+    reason = f"{author} has cancelled it"
+    if status.is_waiting or status is DeploymentStatus.RESTORING:
+        return build_end(state, stored, DeploymentStatus.CANCELLED, now, reason)
+    if status in (DeploymentStatus.CANCELLED, DeploymentStatus.ROLLING_BACK):
+        return Transaction((), ())
+    if status.is_outcome:
+        raise refuse(deployment, f"has ended ({status}): 'swarmlet stack rollback {deployment.stack}' goes back")
+    if deployment.is_rollback:
+        raise refuse(deployment, "is a rollback, which cannot be cancelled: deploy the stack instead")
+    if deployment.applied_at and state.last_healthy_deployment(deployment) is None:
+        why = f"has no healthy deployment to return to: 'swarmlet stack stop {deployment.stack}' stops its services"
+        raise refuse(deployment, why)
+
+    # An unfinished snapshot must not be offered for a restore.
+    snapshots = deployment.snapshots if deployment.applied_at else {}
+    cancelled = deployment.with_status(
+        DeploymentStatus.ROLLING_BACK, now, reason=reason, snapshots=snapshots, operations=()
+    )
+    return build_write(cancelled, stored, f"deployment {deployment.number} of {deployment.stack}: cancelled")
+
+
+def refuse(deployment: Deployment, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:
+    """Return the error for a request about a deployment. `why` follows its name."""
+    message = f"deployment {deployment.number} of {deployment.stack} {why}"
+    return AdmissionError(AdmissionRefusal("deployment", deployment.key, message, kind))
+
+
+def _with_approvals(deployment: Deployment, risk_ids: Sequence[str], author: str, now: float) -> Deployment:
+    approvals = [Approval(risk=id_, author=author, at=now) for id_ in risk_ids]
+    return deployment.model_copy(update={"approvals": (*deployment.approvals, *approvals)})
+
+
+def _list_rehearsal_risks(deployment: Deployment) -> list[Risk]:
+    report = deployment.rehearsal.report if deployment.rehearsal else None
+    if report is None or report.rollback is RollbackVerdict.SAFE:
+        return []
+    finding = "is UNSAFE" if report.rollback is RollbackVerdict.UNSAFE else "could not be tested"
+    text = f"a rollback without data {finding}: {report.rollback_reason}"
+    return [Risk(kind=RiskKind.UNSAFE_ROLLBACK, subject=deployment.stack, text=text)]

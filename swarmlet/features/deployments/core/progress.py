@@ -1,0 +1,308 @@
+"""The leader's decisions about activated deployments: their snapshots, restores, outcomes and rollbacks.
+
+Everything follows from committed state and from what the nodes report, so a new leader continues where the last one
+stopped. Invariants:
+- No task of a deployment starts before its snapshot is complete. If that fails, the deployment is rolled back.
+- A rollback with data changes all its volumes and all its services in one transaction, or nothing.
+- A deployment is `rolled back` only once its rollback has become healthy.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+
+from swarmlet.features.volumes.core.cluster import is_available
+from swarmlet.features.volumes.core.health import describe_progress
+from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures
+from swarmlet.features.volumes.core.progress import Decisions, advance_jointly
+from swarmlet.features.volumes.core.requests import build_snapshot
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef
+from swarmlet.model.ids import NodeId, StackName, is_rehearsal, stack_of
+from swarmlet.model.objects import Task
+from swarmlet.model.observed import Phase
+from swarmlet.model.revisions import REASON_CHARS_MAX
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, OperationStep, VolumeOperation
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks import rollback
+from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
+from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, judge_rollouts, list_services
+from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
+
+POLL_S = 0.1
+"""How often the nodes' reports are read during a snapshot or a restore."""
+SNAPSHOT_WAIT_S = 120.0
+"""How long a deploy waits for volumes that are busy, or whose node is away."""
+STOP_WAIT_S = 600.0
+ORPHANS_KEPT_S = 7 * 86_400.0
+"""How long the history of a stack is kept if none of its deployments has created it."""
+
+
+def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName, Verdict]) -> Decisions:
+    """Return the next transactions of each stack.
+
+    Args:
+        observations: What the services of each stack's current deployment show (`observation.Observer`). A stack may
+            be left out, and then only the failure of a rollout changes its status.
+    """
+    state = inputs.state
+    decisions = Decisions()
+    owned_operations: set[str] = set()
+    for stack, history in state.deployments.items():
+        for stored in history.values():
+            if stored.value.status.blocks_volumes:
+                owned_operations.update(stored.value.operations)
+                decisions.wake_at.append(inputs.now + POLL_S)
+        with decisions.isolate(f"stack {stack}"):
+            steps = _advance_stack(inputs, stack, observations.get(stack))
+            decisions.transactions += filter(None, steps)
+
+    # The operations of a restore commit together, so those that have lost their deployment must not go on.
+    for stored_operation in state.volume_operations.values():
+        operation = stored_operation.value
+        if operation.is_joint and not operation.is_finished and operation.id not in owned_operations:
+            failure = build_failure(state, operation, "its rollback has ended", inputs.now, is_cancelled=True)
+            decisions.transactions.append(failure)
+    return decisions
+
+
+def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
+    """Describe the snapshot or the restore that a deployment is waiting for; empty if there is none."""
+    if not deployment.status.blocks_volumes:
+        return ""
+    if deployment.status is DeploymentStatus.STOPPING:
+        return "waiting for the tasks from before the restore to stop"
+    if not deployment.operations:
+        try:
+            list(_build_snapshots(inputs, deployment))
+        except AdmissionError as error:
+            return f"waiting to take a snapshot: {error}"
+        return "taking a snapshot"
+    running = [operation for operation in _find_operations(inputs.state, deployment) if not operation.is_finished]
+    return "; ".join(describe_progress(inputs, operation) for operation in running) or "finishing"
+
+
+def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict | None) -> Iterator[Transaction | None]:
+    """Yield a stack's next transactions, and None for a deployment that has to wait."""
+    state = inputs.state
+    history = state.deployments[stack]
+    blocking = None
+    for stored in history.values():
+        deployment = stored.value
+        if deployment.status.blocks_volumes:
+            blocking = stored
+        if deployment.status is DeploymentStatus.ROLLING_BACK and deployment.rolled_back_by:
+            yield _follow_rollback(inputs, stored)
+        clone = deployment.rehearsal.clone if deployment.rehearsal else ""
+        if clone in state.stacks and deployment.status is not DeploymentStatus.REHEARSING:
+            yield build_stack_removal(state, StackName(clone))
+
+    current = state.current_deployment(stack)
+    if blocking is not None:
+        yield _advance_volume_work(inputs, blocking)
+    elif current is None:
+        yield _expire_orphans(inputs, stack)
+    elif current.value.status is DeploymentStatus.ROLLING_BACK:
+        yield _roll_back(inputs, current)
+    elif current.value.applied_at:
+        yield _judge(inputs, current, observed)
+
+
+def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | None:
+    """Delete the history of a stack that does not exist, once it is old. A standing problem from Git stays."""
+    history = inputs.state.deployments[stack].values()
+    is_old = all(0 < stored.value.ended_at < inputs.now - ORPHANS_KEPT_S for stored in history)
+    if not is_old or any(stored.value.origin is Origin.GIT for stored in history):
+        return None
+    return merge_all((stored.build_delete() for stored in history), f"forget the attempts to create {stack}")
+
+
+def _judge(inputs: ReconcileInput, stored: Versioned[Deployment], observed: Verdict | None) -> Transaction | None:
+    """Update the status of a stack's current deployment from its rollouts and from the observation of its services."""
+    deployment = stored.value
+    verdict = judge_rollouts(inputs.state, deployment)
+    has_stalled = False
+    # A failed rollout decides by itself, and so does a deployment that has been healthy.
+    if verdict.status in (DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_OUT):
+        if observed is None or deployment.status is DeploymentStatus.HEALTHY:
+            return None
+        is_early = observed.status is DeploymentStatus.HEALTHY and verdict.status is not DeploymentStatus.HEALTHY
+        # After a stall the services keep trying, so only their success is news.
+        is_still_stalled = deployment.has_stalled and observed.status is not DeploymentStatus.HEALTHY
+        # The time in which a crashing task is ready would otherwise add two entries to the timeline for each crash.
+        is_step_back = deployment.status is DeploymentStatus.OBSERVING and observed.status.is_rolling_out
+        if is_early or is_still_stalled or is_step_back:
+            return None
+        verdict = observed
+        has_stalled = observed.status is DeploymentStatus.FAILED
+
+    reason = verdict.reason[:REASON_CHARS_MAX]
+    if (verdict.status, reason) == (deployment.status, deployment.reason):
+        return None
+    # A rehearsal's clone keeps its failed tasks, so that they can be examined.
+    can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal(deployment.stack)
+    status = DeploymentStatus.ROLLING_BACK if verdict.needs_rollback and can_roll_back else verdict.status
+    return _build_status(stored, deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled))
+
+
+def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:
+    """Activate the rollback of a stack's current deployment, or record why there is none."""
+    state = inputs.state
+    deployment = stored.value
+    if deployment.applied_at:
+        target = state.last_healthy_deployment(deployment)
+    else:
+        # None of its tasks has started, so the stack simply returns to what it was running, healthy or not.
+        started = [earlier for earlier in state.list_activated_deployments(deployment.stack) if earlier.applied_at]
+        target = started[-1] if started else None
+
+    notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
+    if target is not None:
+        planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now)
+        notes = planned.notes
+        must_all_stay = planned.services == deployment.services and deployment.applied_at > 0
+        try:
+            if not must_all_stay:
+                return rollback.build_rollback(state, planned, inputs.now, deployment.reason)
+        except AdmissionError as error:
+            notes = (f"it cannot be rolled back to deployment {target.number}: {error}"[:REASON_CHARS_MAX],)
+    return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes))
+
+
+def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
+    """Give a deployment its outcome once its automatic rollback has one."""
+    deployment = stored.value
+    stored_rollback = inputs.state.deployments[deployment.stack].get(deployment.rolled_back_by)
+    if stored_rollback is None:
+        return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now))
+    undoing = stored_rollback.value
+    if not undoing.status.is_outcome:
+        return None
+    if undoing.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
+        ended = deployment.with_status(DeploymentStatus.ROLLED_BACK, inputs.now, notes=undoing.notes)
+        return _build_status(stored, ended)
+    note = f"its rollback to deployment {undoing.rollback_to} has not become healthy either: {undoing.reason}"
+    notes = (note[:REASON_CHARS_MAX], *undoing.notes)
+    return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes))
+
+
+def _build_status(stored: Versioned[Deployment], updated: Deployment) -> Transaction:
+    return build_write(updated, stored, f"deployment {updated.number} of {updated.stack}: {updated.status}")
+
+
+def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
+    """Return the next step of a deployment's snapshot or restore, or of its wait for tasks to stop."""
+    state = inputs.state
+    deployment = stored.value
+    if deployment.status is DeploymentStatus.STOPPING:
+        is_overdue = inputs.now - deployment.activated_at > STOP_WAIT_S
+        may_run = any(_may_still_write(inputs, deployment.stack, task.value) for task in state.tasks.values())
+        return _build_start(inputs, stored) if is_overdue or not may_run else None
+
+    operations = _find_operations(state, deployment)
+    error = next((operation.error for operation in operations if operation.step is OperationStep.FAILED), "")
+    if len(operations) < len(deployment.operations):
+        error = "its volume operation is no longer known"
+    if deployment.status is DeploymentStatus.RESTORING:
+        return _fail_restore(inputs, stored, error) if error else _advance_restore(inputs, stored, operations)
+    if error:
+        return _fail_snapshot(inputs, stored, error)
+    if not operations:
+        return _start_snapshots(inputs, stored)
+    return _build_start(inputs, stored) if all(operation.is_finished for operation in operations) else None
+
+
+def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
+    deployment = stored.value
+    try:
+        snapshots = list(_build_snapshots(inputs, deployment))
+    except AdmissionError as error:
+        # A volume is busy, or its node is away. Both usually pass.
+        waits_since = max(deployment.activated_at, inputs.clock_jumped_at, *_list_move_times(inputs, deployment))
+        return _fail_snapshot(inputs, stored, str(error)) if inputs.now - waits_since > SNAPSHOT_WAIT_S else None
+    record = stored.build_update(operations=tuple(snapshot.operation.id for snapshot in snapshots))
+    reason = f"snapshot before deployment {deployment.number} of {deployment.stack}"
+    return merge_all([record, *(snapshot.transaction for snapshot in snapshots)], reason)
+
+
+def _list_move_times(inputs: ReconcileInput, deployment: Deployment) -> Iterator[float]:
+    """Yield until when the stack's volumes were last being moved or converted, which may take any time."""
+    for operation in (stored.value for stored in inputs.state.volume_operations.values()):
+        is_move = operation.kind is OperationKind.MOVE and operation.step is not OperationStep.FAILED
+        if is_move and operation.stack == deployment.stack:
+            yield operation.step_since if operation.is_finished else inputs.now
+
+
+def _check_conversions(state: ClusterState, deployment: Deployment) -> None:
+    """Raise `AdmissionError` until the volumes are on btrfs as declared. Their restart would cut off a migration."""
+    pending = list_pending_conversions(state, list_services(state, deployment.stack))
+    if name := min(pending & deployment.snapshots.keys(), default=""):
+        failures = find_failures(state, OperationKind.MOVE, state.volumes[name].value)
+        cause = f": {failures[-1].error}" if failures else ""
+        raise rollback.refuse(deployment.stack, f"has the volume {name}, which is not converted to btrfs yet{cause}")
+
+
+def _build_snapshots(inputs: ReconcileInput, deployment: Deployment) -> Iterator[NewOperation]:
+    """Yield one operation for each node, so that a database and the files beside it are from the same instant."""
+    _check_conversions(inputs.state, deployment)
+    by_node = defaultdict[NodeId | None, list[str]](list)
+    for name in deployment.snapshots:
+        stored = inputs.state.volumes.get(name)
+        by_node[stored.value.node if stored else None].append(name)
+    for names in by_node.values():
+        yield build_snapshot(inputs, names, deployment.snapshots[names[0]].name, is_temporary=True)
+
+
+def _fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
+    remedy = "so nothing was started; --no-snapshot deploys without one"
+    reason = f"the snapshot before the deploy has failed, {remedy}: {error}"[:REASON_CHARS_MAX]
+    failed = stored.value.with_status(
+        DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()
+    )
+    return _build_status(stored, failed)
+
+
+def _advance_restore(
+    inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
+) -> Transaction | None:
+    """Advance all operations of a restore together. Their last step also activates the deployment."""
+    step = advance_jointly(inputs, operations)
+    if step is None or operations[0].step is not OperationStep.STOPPING:
+        return step
+
+    # Each volume keeps the data that is being replaced as a snapshot, so another rollback can bring that back.
+    replaced = {}
+    for operation in operations:
+        for ref in map(operation.next_ref, operation.volumes):
+            replaced[ref.name] = SnapshotRef(volume=ref.id, name=f"{REPLACED_SNAPSHOT_PREFIX}{ref.epoch}")
+    deployment = stored.value.model_copy(update={"snapshots": replaced})
+    try:
+        return rollback.build_rollback(inputs.state, deployment, inputs.now, "its data was restored").merge(step)
+    except AdmissionError as error:
+        return _fail_restore(inputs, stored, str(error))
+
+
+def _fail_restore(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
+    """End a rollback with data. The next pass cancels its other operations."""
+    reason = f"the data was not restored, so nothing has changed: {error}"
+    return build_end(inputs.state, stored, DeploymentStatus.FAILED, inputs.now, reason)
+
+
+def _build_start(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:
+    """Let the services of a deployment start."""
+    started = stored.value.with_status(DeploymentStatus.ROLLING_OUT, inputs.now, operations=(), applied_at=inputs.now)
+    return _build_status(stored, started).merge(build_hold_release(inputs.state, started.stack, inputs.now))
+
+
+def _may_still_write(inputs: ReconcileInput, stack: StackName, task: Task) -> bool:
+    """Return whether a service's task from before a restore may be running. One on a silent node is not awaited."""
+    if stack_of(task.service) != stack or task.run or task.final_exit_code is not None:
+        return False
+    status = inputs.observed.status(task.node, task.id)
+    has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
+    return not has_ended and is_available(inputs, task.node)
+
+
+def _find_operations(state: ClusterState, deployment: Deployment) -> list[VolumeOperation]:
+    return [state.volume_operations[id_].value for id_ in deployment.operations if id_ in state.volume_operations]

@@ -1,0 +1,195 @@
+"""The leader's work on deployments during one term. `core` makes the decisions.
+
+Plans and rehearsals run in the background, one task for each deployment, so that no stack waits for another. Such a
+task writes only while its deployment still has the status for which it was started, and is cancelled otherwise.
+"""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from math import inf
+
+import structlog
+from msgspec import Struct, field
+
+from swarmlet._util.channel import run_with_background
+from swarmlet._util.waiting import wait_until
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
+from swarmlet.api.service_views import service_view
+from swarmlet.api.transactions import TooManyConflicts
+from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
+from swarmlet.cluster.pki.vault import NoDataKey
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.features.deployments.background import Background, DeploymentMoved
+from swarmlet.features.deployments.core.log import LineKind, LogEvent
+from swarmlet.features.deployments.core.observation import Observer, list_observed_services
+from swarmlet.features.deployments.core.progress import advance_deployments
+from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
+from swarmlet.features.deployments.logs import DeploymentLogs, name_log
+from swarmlet.features.deployments.rehearsal import rehearse
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, find_blocking_deployment
+
+OBSERVATION_INTERVAL_S = 0.1
+IDLE_OBSERVATION_INTERVAL_S = 2.0
+"""For a deployment that has failed or is not started, and that can still become healthy."""
+RETRY_PAUSE_S = 1.0
+TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts)
+SILENT_CLIENT = "its client has disconnected before it had sent the files"
+
+log = structlog.get_logger()
+
+
+class _Watch(Struct):
+    """What this leader remembers of one deployment. Times are monotonic."""
+
+    first_seen_at: float
+    observer: Observer
+    next_observation_at: float = 0.0
+    logged_lines: set[str] = field(default_factory=set)
+    has_background_work: bool = False
+
+
+class Driver:
+    """The duty's state in one term."""
+
+    def __init__(self, agent: AgentContext, network: PeerNetwork, logs: DeploymentLogs, term: Term) -> None:
+        self._agent = agent
+        self._network = network
+        self._logs = logs
+        self._term = term
+        self._watches: dict[str, _Watch] = {}
+        """By the name of the deployment's log, which is unique."""
+
+    async def step(self) -> StepResult:
+        """Start the work that is due, observe the rollouts, and return the resulting transactions."""
+        snapshot = self._agent.take_snapshot()
+        state = snapshot.state
+        transactions: list[Transaction] = []
+        observations: dict[StackName, Verdict] = {}
+        faults: dict[str, Exception] = {}
+        wait_s = inf
+
+        watches = {}
+        for stored in self._list_open_deployments(snapshot):
+            deployment = stored.value
+            name = name_log(deployment)
+            watch = self._watches.get(name) or _Watch(time.monotonic(), Observer(time.monotonic()))
+            watches[name] = watch
+            try:
+                if deployment.status is DeploymentStatus.BUILDING:
+                    heard_at = max(watch.first_seen_at, self._logs.heard_at.get(name, 0.0))
+                    remaining_s = heard_at + BUILD_SILENCE_S_MAX - time.monotonic()
+                    wait_s = min(wait_s, remaining_s)
+                    if remaining_s <= 0:
+                        failure = build_end(state, stored, DeploymentStatus.FAILED, snapshot.now, SILENT_CLIENT)
+                        transactions.append(failure)
+                elif deployment.status.is_waiting:
+                    self._start_background_work(deployment, watch)
+                else:
+                    if time.monotonic() >= watch.next_observation_at:
+                        observations[deployment.stack] = self._observe(snapshot, deployment, watch)
+                    wait_s = min(wait_s, watch.next_observation_at - time.monotonic())
+            except Exception as error:  # noqa: BLE001 - it fails only this stack
+                faults[f"stack {deployment.stack}"] = error
+        self._watches = watches
+
+        jumped_at = self._term.clocks.clock_jumped_at
+        inputs = ReconcileInput(state, snapshot.observed, snapshot.now, clock_jumped_at=jumped_at)
+        decisions = advance_deployments(inputs, observations)
+        wake_at = min([snapshot.now + wait_s, *decisions.wake_at])
+        return StepResult([*transactions, *decisions.transactions], wake_at, faults=faults | decisions.faults)
+
+    def _list_open_deployments(self, snapshot: ClusterSnapshot) -> Iterator[Versioned[Deployment]]:
+        """Yield the deployments that are waiting, and each current one whose services may still become healthy."""
+        final_statuses = (DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_BACK)
+        for stack, history in snapshot.state.deployments.items():
+            yield from (stored for stored in history.values() if stored.value.status.is_waiting)
+            current = snapshot.state.current_deployment(stack)
+            if current and current.value.applied_at and current.value.status not in final_statuses:
+                yield current
+
+    def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> Verdict:
+        """Measure the services of a stack's current deployment, and log their new steps."""
+        now = time.monotonic()
+        is_active = deployment.status.is_rolling_out
+        watch.next_observation_at = now + (OBSERVATION_INTERVAL_S if is_active else IDLE_OBSERVATION_INTERVAL_S)
+        services = list_observed_services(snapshot.state, deployment)
+        views = [service_view(snapshot, service) for service in services]
+        if is_active:
+            new_lines = [line for line in watch.observer.describe(views, now) if line not in watch.logged_lines]
+            watch.logged_lines.update(new_lines)
+            if new_lines:
+                self._log_progress(snapshot, deployment, new_lines)
+        return watch.observer.observe(snapshot.state, views, now)
+
+    def _log_progress(self, snapshot: ClusterSnapshot, deployment: Deployment, lines: list[str]) -> None:
+        """Log a rollout's steps. Those of a rehearsal or an automatic rollback also belong to what has caused it."""
+        stack = deployment.stack
+        destinations = [] if is_rehearsal(stack) or is_test_copy(stack) else [(deployment, "")]
+        for stored in snapshot.state.deployments.get(StackName(find_governing_stack(stack)), {}).values():
+            cause = stored.value
+            if cause.rehearsal is not None and cause.rehearsal.clone == stack:
+                destinations.append((cause, "clone: "))
+            elif cause.stack == stack and cause.rolled_back_by == deployment.number:
+                destinations.append((cause, "rollback: "))
+        for destination, prefix in destinations:
+            occasion = f"{stack} {deployment.number}"
+            events = [LogEvent(LineKind.PROGRESS, prefix + line, snapshot.now, occasion) for line in lines]
+            self._term.spawn(self._logs.add_events(destination, events))
+
+    def _start_background_work(self, deployment: Deployment, watch: _Watch) -> None:
+        """Begin to plan a queued deployment, or to rehearse one. Neither can happen during a snapshot or a restore."""
+        is_blocked = find_blocking_deployment(self._term.state, deployment.stack) is not None
+        if watch.has_background_work or is_blocked or deployment.status is DeploymentStatus.HELD:
+            return
+        watch.has_background_work = True
+        self._term.spawn(self._work_on(Background(self._agent, self._term, self._logs, deployment), watch))
+
+    async def _work_on(self, background: Background, watch: _Watch) -> None:
+        """Carry out a deployment's stage. After an interruption, the next round starts it again."""
+        try:
+            await self._run_stage_or_fail(background)
+        except DeploymentMoved:
+            pass
+        except (SwarmletError, TimeoutError) as error:
+            log.info("deployment_interrupted", stack=background.deployment.stack, error=str(error))
+            await asyncio.sleep(RETRY_PAUSE_S)
+        finally:
+            watch.has_background_work = False
+
+    async def _run_stage_or_fail(self, background: Background) -> None:
+        """Run a stage. An error fails its deployment, and never the duty, which all other stacks need."""
+        try:
+            await self._run_stage(background)
+        except (DeploymentMoved, *TRANSIENT_ERRORS):
+            raise
+        except SwarmletError as error:
+            await background.fail(_summarize(error), details=str(error))
+        except Exception:
+            log.exception("deployment_crashed", stack=background.deployment.stack)
+            await background.fail("internal error: see the leader's log", details="")
+
+    async def _run_stage(self, background: Background) -> None:
+        if background.deployment.status is DeploymentStatus.QUEUED:
+            await background.plan()
+            return
+
+        async def stop_when_moved() -> None:
+            await wait_until(background.has_moved, self._agent.consensus.replica.changed)
+            raise DeploymentMoved
+
+        await run_with_background(rehearse(background, self._network), stop_when_moved())
+
+
+def _summarize(error: SwarmletError) -> str:
+    """Return the reason that all readers may see. The text of a refusal may quote the files, so only its log has it."""
+    if isinstance(error, AdmissionError):
+        rules = sorted({refusal.rule for refusal in error.refusals})
+        return f"the cluster has refused it ({', '.join(rules)})"
+    return str(error)

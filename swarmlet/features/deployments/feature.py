@@ -1,0 +1,31 @@
+"""The declaration of the deployments feature."""
+
+from typing import TYPE_CHECKING
+
+from swarmlet.features import Feature
+
+if TYPE_CHECKING:
+    from swarmlet.agent.component import AgentParts
+
+
+def _load() -> "AgentParts":
+    from swarmlet.agent.component import AgentParts
+    from swarmlet.features.deployments.component import DeploymentsComponent
+    from swarmlet.features.deployments.routes import history, requests
+
+    return AgentParts(routes=[history.routes, requests.routes], components=[DeploymentsComponent])
+
+
+DEPLOYMENTS = Feature(
+    _load,
+    commands={
+        "deploy": "swarmlet.features.deployments.commands.deploy",
+        "plan": "swarmlet.features.deployments.commands.plan",
+        "history": "swarmlet.features.deployments.commands.history",
+        "approve": "swarmlet.features.deployments.commands.approve",
+        "cancel": "swarmlet.features.deployments.commands.cancel",
+        "run": "swarmlet.features.deployments.commands.run",  # it deploys a project that has no stack yet
+    },
+    subcommands={"stack": "swarmlet.features.deployments.commands.stack"},
+    public=("commands.arguments", "commands.build_log", "commands.sent_paths", "endpoints"),
+)

@@ -1,0 +1,81 @@
+"""The stored request of a waiting deployment, from which any leader can plan it again.
+
+It has the values of secrets, so it is encrypted with the data key like them, and deleted as soon as it is not needed.
+"""
+
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from pydantic import Field
+
+from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.cluster.pki.envelope import SecretEnvelope
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.deployments.core.gate import refuse
+from swarmlet.model.access import AccessGrant, Principal
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentInput, Origin
+from swarmlet.model.frozen import FrozenModel, decode, encode
+from swarmlet.model.quantities import format_size
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, build_write, merge_all
+
+PART_BYTES = 512 << 10
+PARTS_MAX = 4
+"""In base64, a part must fit into one stored object, and all parts into one transaction."""
+
+
+class Inputs(NamedTuple):
+    """All that a deploy is planned from."""
+
+    request: DeployRequest
+    secrets: Mapping[str, SecretEnvelope]
+    """The values that the client has sent encrypted, by secret id."""
+    principal: Principal
+
+
+class _StoredInputs(FrozenModel):
+    request_json: str = Field(repr=False)
+    secrets: dict[str, tuple[str, str]] = Field(repr=False)
+    """The text and the key of each `SecretEnvelope`, in base64."""
+    grants: tuple[AccessGrant, ...]
+    credential: str
+
+
+def build_input_writes(state: ClusterState, vault: Vault, deployment: Deployment, inputs: Inputs) -> Transaction:
+    """Return the transaction that stores a deployment's inputs. Raises `AdmissionError` if they are too large."""
+    secrets = {id_: (value.text, b64encode(value.value_key).decode()) for id_, value in inputs.secrets.items()}
+    # Revoking the author's credential stops the deployment. A commit's credential lasts only for its build.
+    credential = "" if deployment.origin is Origin.GIT else inputs.principal.credential
+    request_json = inputs.request.model_dump_json(exclude={"encrypted"})
+    stored = _StoredInputs(
+        request_json=request_json, secrets=secrets, grants=inputs.principal.grants, credential=credential
+    )
+    packed = zlib.compress(encode(stored))
+    if len(packed) > PARTS_MAX * PART_BYTES:
+        limit = format_size(PARTS_MAX * PART_BYTES)
+        raise refuse(deployment, f"has to wait, but its files and secrets take more than {limit}: split the stack")
+
+    data_key, encrypt = vault.prepare_encryption(state)
+    steps = [data_key]
+    for part, start in enumerate(range(0, len(packed), PART_BYTES)):
+        content = encrypt(packed[start : start + PART_BYTES])
+        record = DeploymentInput(stack=deployment.stack, number=deployment.number, part=part, content=content)
+        steps.append(build_write(record, None))
+    return merge_all(steps)
+
+
+def load_inputs(state: ClusterState, vault: Vault, deployment: Deployment) -> Inputs:
+    """Return the inputs of a waiting deployment. Raises `AdmissionError` or `SecretUndecryptable`."""
+    stack_inputs = state.tables[DEPLOYMENT_INPUTS].by["stack"].get(deployment.stack, {})
+    parts = [stored.value for stored in stack_inputs.values() if stored.value.number == deployment.number]
+    if not parts:
+        raise refuse(deployment, "has lost its files in a restore of the cluster: deploy again")
+    parts.sort(key=lambda record: record.part)
+    packed = b"".join(vault.decrypt(state, record.content) for record in parts)
+    stored_inputs = decode(_StoredInputs, zlib.decompress(packed))
+
+    secrets = {id_: SecretEnvelope(text, b64decode(key)) for id_, (text, key) in stored_inputs.secrets.items()}
+    principal = Principal(deployment.author, stored_inputs.grants, credential=stored_inputs.credential)
+    return Inputs(DeployRequest.model_validate_json(stored_inputs.request_json), secrets, principal)

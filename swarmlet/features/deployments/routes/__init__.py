@@ -1,0 +1,1 @@
+"""The routes that create, show, approve and cancel deployments."""

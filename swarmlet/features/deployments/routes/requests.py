@@ -1,0 +1,209 @@
+"""Routes that open, plan, approve and cancel deployments."""
+
+import asyncio
+import re
+from functools import partial
+
+from aiohttp import web
+
+from swarmlet.api.authorization import check_permission
+from swarmlet.api.call import Call, note_for_audit
+from swarmlet.api.problems import NotFound
+from swarmlet.api.routes import Routes
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest
+from swarmlet.api.transactions import commit_change, preview_change
+from swarmlet.errors import quote_for_message
+from swarmlet.features.deployments import endpoints
+from swarmlet.features.deployments.core import gate
+from swarmlet.features.deployments.endpoints import ApprovalRequest, BuildEnd, BuildOutput, OpenReply
+from swarmlet.features.deployments.inputs import Inputs
+from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.deployments.views import build_risk_views
+from swarmlet.features.secrets.changes import parse_secret_value
+from swarmlet.model.access import Permission
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Rehearsal
+from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
+from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.controllers.stacks.deployments import build_end, create_deployment
+from swarmlet.workloads.controllers.stacks.rollback import require_deployment
+
+routes = Routes()
+
+
+@routes.handle(endpoints.OPEN_DEPLOYMENT)
+async def open_deployment(call: Call[DeploymentIntent]) -> OpenReply:
+    """Record a deployment whose images the caller is about to build. The stack need not exist."""
+    stack = call.path["stack"]
+    if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack) or is_test_copy(stack):
+        why = "is reserved, too long, or not a stack's name: use a-z, 0-9, - and _"
+        raise web.HTTPBadRequest(text=f"{quote_for_message(stack)} {why}")
+    number = 0
+
+    def build(state: ClusterState) -> Transaction:
+        nonlocal number
+        deployment = _create_deployment(call, state, call.body).with_status(DeploymentStatus.BUILDING, call.now())
+        number = deployment.number
+        return gate.build_opening(state, deployment)
+
+    await call.commit(build)
+    return OpenReply(revision=call.revision, number=number)
+
+
+@routes.handle(endpoints.SEND_BUILD_OUTPUT, by_voter=True)
+async def send_build_output(call: Call[BuildOutput]) -> WriteReply:
+    """Add lines to the log of a deployment that the caller has opened. Send at least an empty list twice a minute."""
+    await call.catch_up()
+    deployment = _require_own_deployment(call, call.state, parse_number(call)).value
+    _require_building(deployment)
+    await call.agent.get(DeploymentLogs).add_build_output(deployment, call.body)
+    return WriteReply(revision=call.revision)
+
+
+@routes.handle(endpoints.END_BUILD)
+async def end_build(call: Call[BuildEnd]) -> WriteReply:
+    """End a deployment that the caller has opened, as after a failed build. One that has gone further is left alone."""
+
+    def build(state: ClusterState) -> Transaction:
+        stored = _require_own_deployment(call, state, parse_number(call))
+        if stored.value.status is not DeploymentStatus.BUILDING:
+            return Transaction((), ())
+        return build_end(state, stored, call.body.outcome, call.now(), call.body.reason)
+
+    return await call.commit(build)
+
+
+@routes.handle(endpoints.DEPLOY_STACK)
+async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
+    """Deploy a stack from Compose files, or from a bare one that needs only stored variables and no other files.
+
+    A deployment with risks is `held`, and changes nothing until they are approved.
+    """
+    stack = StackName(call.path["stack"])
+    inputs = await _read_inputs(call)
+    request = inputs.request
+    planner = await Planner.load(call.agent, stack, inputs)
+    if request.check and request.check[0] not in planner.update.parsed.services:
+        cause = f"a check begins with a service, and the files have no service {quote_for_message(request.check[0])}"
+        raise web.HTTPUnprocessableEntity(text=cause)
+    if call.is_dry_run:
+        await _end_with_plan(call, planner, request)
+
+    async def build(state: ClusterState) -> Transaction:
+        if request.deployment is None:
+            return await planner.build(_create_deployment(call, state, request), None)
+        stored = _require_own_deployment(call, state, request.deployment)
+        deployment = stored.value
+        if deployment.is_planned:
+            planner.describe_repetition(deployment)  # the client has missed the reply to this same request
+            return Transaction((), ())
+        _require_building(deployment)
+        return await planner.build(deployment, stored)
+
+    call.revision, _ = await commit_change(call.agent, build, partial(note_for_audit, call.request))
+    reply = planner.reply
+    reply.revision = call.revision
+    if planner.is_applied:
+        reply.imported = await planner.update.finish()
+    return reply
+
+
+@routes.handle(endpoints.APPROVE_DEPLOYMENT)
+async def approve_deployment(call: Call[ApprovalRequest]) -> WriteReply:
+    """Accept risks of a held deployment. The approval counts for no other risk, and for no other deployment."""
+    stack = StackName(call.path["stack"])
+
+    def build(state: ClusterState) -> Transaction:
+        stored = require_deployment(state, stack, parse_number(call))
+        return gate.build_approval(stored, call.body.risks, call.principal, call.now())
+
+    return await call.commit(build)
+
+
+@routes.handle(endpoints.CANCEL_DEPLOYMENT)
+async def cancel_deployment(call: Call) -> WriteReply:
+    """Drop a deployment that has changed nothing yet, or roll back one that is rolling out."""
+    stack = StackName(call.path["stack"])
+
+    def build(state: ClusterState) -> Transaction:
+        stored = require_deployment(state, stack, parse_number(call))
+        return gate.build_cancellation(state, stored, call.principal.name, call.now())
+
+    return await call.commit(build)
+
+
+def parse_number(call: Call) -> int:
+    """Return the number of the deployment in the request's path. Raises `NotFound`."""
+    text = call.path["number"]
+    if not re.fullmatch("[0-9]{1,18}", text):
+        raise NotFound(f"{quote_for_message(text)} is not the number of a deployment: see 'swarmlet history'")
+    return int(text)
+
+
+async def _read_inputs(call: Call[DeployRequest]) -> Inputs:
+    """Parse the body, which is either the text of one Compose file or a JSON `DeployRequest`."""
+    if call.request.content_type in call.endpoint.consumes:
+        try:
+            request = DeployRequest(compose=call.content.decode())
+        except UnicodeDecodeError as error:
+            raise web.HTTPBadRequest(text=f"not UTF-8 text: {error.reason} at byte {error.start}") from error
+    else:
+        request = call.body
+
+    vault = call.agent.vault
+    encrypted = request.encrypted.items()
+    secrets = await asyncio.to_thread(lambda: {id_: parse_secret_value(vault, id_, value) for id_, value in encrypted})
+    return Inputs(request, secrets, call.principal)
+
+
+async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -> None:
+    """End a dry run with the simulated effects and the risks of a deploy."""
+    update = planner.update
+    deployment = create_deployment(call.state, StackName(call.path["stack"]), call.principal.name, call.now())
+    transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))
+    deployment = gate.with_risks(deployment, update.effects.risks, request.accepted_risks, call.now())
+    warnings = [*update.effects.warnings, *update.bundles.warnings, *update.images.warnings]
+    await call.end_with_plan(
+        transaction,
+        update.parsed,
+        warnings,
+        update.bundles.sent,
+        risks=build_risk_views(deployment),
+        reveals=request.reveals,
+    )
+
+
+def _create_deployment(call: Call, state: ClusterState, intent: DeploymentIntent) -> Deployment:
+    """Return the record of the caller's new deployment. Raises `AdmissionError` or `HTTPForbidden`."""
+    stack = StackName(call.path["stack"])
+    author = call.principal.name
+    rehearsal = None
+    if intent.rehearsal is not None:
+        check_permission(call.principal, Permission.EXEC, stack)  # a rehearsal's check can read the data
+        require_stack(state, stack)
+        rehearsal = Rehearsal(applies=intent.rehearsal == "first")
+    fields = {
+        "origin": Origin.GIT if author.startswith(GIT_PRINCIPAL_PREFIX) else intent.origin,
+        "commit": intent.commit,
+        "message": intent.message,
+        "commit_author": intent.commit_author,
+        "rehearsal": rehearsal,
+    }
+    return create_deployment(state, stack, author, call.now()).model_copy(update=fields)
+
+
+def _require_own_deployment(call: Call, state: ClusterState, number: int) -> Versioned[Deployment]:
+    stored = require_deployment(state, StackName(call.path["stack"]), number)
+    if stored.value.author != call.principal.name:
+        raise gate.refuse(stored.value, f"was opened by {stored.value.author or 'the cluster'}")
+    return stored
+
+
+def _require_building(deployment: Deployment) -> None:
+    if deployment.status is not DeploymentStatus.BUILDING:
+        reason = f": {deployment.reason}" if deployment.reason else ""
+        raise gate.refuse(deployment, f"is no longer building, but {deployment.status}{reason}")

@@ -1,0 +1,62 @@
+"""Describe deployments for API responses."""
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.schema.stacks import RiskView
+from swarmlet.api.service_views import rollout_view
+from swarmlet.features.deployments.core.observation import list_observed_services
+from swarmlet.features.deployments.core.progress import describe_volume_work
+from swarmlet.features.deployments.endpoints import DeploymentView
+from swarmlet.model.access import Permission, Principal
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.revisions import RolloutState
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
+
+
+def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, reader: Principal) -> DeploymentView:
+    """Build the API representation of a deployment."""
+    state = snapshot.state
+    current = state.current_deployment(deployment.stack)
+    may_inspect = reader.has_permission(Permission.INSPECT, deployment.stack)
+
+    pause = _describe_pause(state, deployment) if deployment.status.is_rolling_out else ""
+    progress = pause or describe_volume_work(snapshot.reconcile_input, deployment)
+    blocking = find_blocking_deployment(state, deployment.stack)
+    if deployment.status is DeploymentStatus.QUEUED and blocking is not None:
+        progress = f"waiting for deployment {blocking.number}, which is {blocking.status}"
+
+    return DeploymentView.from_sources(
+        deployment,
+        is_current=current is not None and current.value.number == deployment.number,
+        progress=progress,
+        awaits_resume=bool(pause),
+        warnings=list(deployment.warnings) if may_inspect else [],
+        risks=build_risk_views(deployment),
+        rehearsal=deployment.rehearsal.report if deployment.rehearsal and may_inspect else None,
+        changed=list(deployment.changed),
+        images={name: spec.template.image for name, spec in deployment.services.items()},
+        snapshots=list(deployment.snapshots),
+    )
+
+
+def build_risk_views(deployment: Deployment) -> list[RiskView]:
+    """Build the API representations of a deployment's risks."""
+    approvers = {approval.risk: approval.author for approval in deployment.approvals}
+    return [RiskView.from_sources(risk, approved_by=approvers.get(risk.id, "")) for risk in deployment.risks]
+
+
+def _describe_pause(state: ClusterState, deployment: Deployment) -> str:
+    """Describe the first rollout that waits for a person without having failed; empty if there is none."""
+    for service in list_observed_services(state, deployment):
+        rollout = rollout_view(state, service)
+        if rollout is None or not rollout.awaits_resume:
+            continue
+        if rollout.state != RolloutState.PAUSED:
+            situation = f"{rollout.canary_percent} % of its tasks are updated and ready, waiting to be resumed"
+        elif state.rollouts[service.id].value.is_paused_manually:
+            situation = f"its rollout is paused: {rollout.reason}"
+        else:
+            continue
+        commands = f"'swarmlet service rollout resume {service.id}' and 'swarmlet service rollout abort {service.id}'"
+        return f"{service.spec.name}: {situation}: see {commands}"
+    return ""

@@ -1,1 +1,0 @@
-"""Stack revisions: their history and sources, the snapshot before a deploy, and rollbacks of code and data."""

@@ -1,1 +1,0 @@
-"""The decisions about stack revisions, without I/O or a clock."""

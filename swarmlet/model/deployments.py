@@ -1,0 +1,302 @@
+"""The history of a stack: one deployment for each attempt to deploy it or to roll it back.
+
+A deployment exists from the request on, and moves through these statuses until it has an outcome:
+
+    building -> queued -> [rehearsing] -> [held] -> [snapshotting] -> rolling out -> observing -> healthy
+
+It is *activated* by the one transaction that gives the stack its services. Until then it has changed nothing. An
+activated deployment holds everything that a rollback to it needs. `Stack.deployment` names the current one.
+"""
+
+from enum import StrEnum
+from typing import Self
+
+from pydantic import Field
+
+from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
+from swarmlet.model.ids import RevisionHash, StackName, VolumeId
+from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicLocation, PublicName
+
+DEPLOYMENTS = "deployments/"
+DEPLOYMENT_INPUTS = "deployment-inputs/"
+SPECS = "specs/"
+"""Service specs, shared by the deployments that have them: see `references`."""
+TIMELINE_ENTRIES_MAX = 30
+MESSAGE_CHARACTERS_MAX = 200
+
+
+class DeploymentStatus(StrEnum):
+    """The stage that a deployment is in, or its outcome. The values are the words that users see."""
+
+    # Before the activation.
+    BUILDING = "building"
+    """Its client reads the project's files and builds the images."""
+    QUEUED = "queued"
+    """The leader plans it as soon as no snapshot or restore of the stack is in progress."""
+    REHEARSING = "rehearsing"
+    HELD = "held"
+    """It has risks that nobody has approved."""
+    RESTORING = "restoring"
+    """A rollback restores data. It is activated in the transaction that commits the restored volumes."""
+
+    # After the activation.
+    SNAPSHOTTING = "snapshotting"
+    """The changed services may not start until the volumes have a snapshot."""
+    STOPPING = "stopping"
+    """No service may start until the tasks that ran before the restore have stopped."""
+    ROLLING_OUT = "rolling out"
+    OBSERVING = "observing"
+    """All new tasks are ready, and must stay so through their observation window."""
+    ROLLING_BACK = "rolling back"
+    """It has failed or was cancelled, and the rollback has no outcome yet."""
+
+    # Outcomes.
+    HEALTHY = "healthy"
+    FAILED = "failed"
+    ROLLED_BACK = "rolled back"
+    """It has failed or was cancelled, and the earlier services are healthy again."""
+    SUPERSEDED = "superseded"
+    CANCELLED = "cancelled"
+    UNCHANGED = "unchanged"
+    """The stack already had these services."""
+    REHEARSED = "rehearsed"
+    """It has passed its rehearsal, and was not meant to go further."""
+    NOT_STARTED = "not started"
+    """It has changed services that are stopped. It gets another outcome once they are started."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the deployment has changed nothing so far, so that it can simply be dropped."""
+        return self in (self.BUILDING, self.QUEUED, self.REHEARSING, self.HELD)
+
+    @property
+    def blocks_volumes(self) -> bool:
+        """Whether a snapshot or a restore is in progress, during which no other deployment may be activated."""
+        return self in (self.RESTORING, self.SNAPSHOTTING, self.STOPPING)
+
+    @property
+    def is_rolling_out(self) -> bool:
+        """Whether the deployment's tasks may start, and are not known to be healthy yet."""
+        return self in (self.ROLLING_OUT, self.OBSERVING)
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether the deployment has not worked, whatever has become of its rollback."""
+        return self in (self.ROLLING_BACK, self.FAILED, self.ROLLED_BACK)
+
+    @property
+    def is_outcome(self) -> bool:
+        """Whether the deployment has ended. The current one's outcome can still change, as after a crash loop."""
+        return not (self.is_waiting or self.blocks_volumes or self.is_rolling_out or self is self.ROLLING_BACK)
+
+
+class Origin(StrEnum):
+    """What has requested a deployment."""
+
+    USER = "user"
+    """A person or a script."""
+    GIT = "git"
+    """A commit in a repository that the stack follows."""
+    MCP = "mcp"
+    """A coding agent."""
+    CLUSTER = "cluster"
+    """The cluster itself, as for an automatic rollback."""
+
+
+class RiskKind(StrEnum):
+    """A way in which a deployment could lose data."""
+
+    DELETES_FILES = "deletes-files"
+    DETACHES_DATA = "detaches-data"
+    CANNOT_BE_UNDONE = "cannot-be-undone"
+    UNSAFE_ROLLBACK = "unsafe-rollback"
+    """The rehearsal has not shown that the current release works on the data that the new one leaves."""
+
+
+class Risk(FrozenModel):
+    """A reason why a deployment needs an approval."""
+
+    kind: RiskKind
+    subject: PublicName
+    """The volume or the stack whose data is at risk."""
+    text: EncryptedText
+
+    @property
+    def id(self) -> str:
+        """The name by which an approval refers to the risk."""
+        return f"{self.kind}:{self.subject}"
+
+
+class Approval(FrozenModel):
+    """The acceptance of one risk of one deployment."""
+
+    risk: PublicName
+    author: PublicName
+    at: float
+
+
+class RollbackVerdict(StrEnum):
+    """Whether the current release works on the data that the new one leaves."""
+
+    SAFE = "safe"
+    UNSAFE = "unsafe"
+    UNKNOWN = "unknown"
+
+
+class RehearsalReport(FrozenModel):
+    """The result of trying a deployment on a clone of its stack."""
+
+    failure: EncryptedText = ""
+    """Why the release has failed. Empty if it became healthy and passed."""
+    diagnosis: tuple[EncryptedText, ...] = ()
+    migrations_s: dict[PublicName, float] = Field(default_factory=dict)
+    """How long each service took that ran once, including the start of its container."""
+    checks: tuple[EncryptedText, ...] = ()
+    """What the new release has passed besides its health checks."""
+    rollback: RollbackVerdict = RollbackVerdict.UNKNOWN
+    rollback_reason: EncryptedText = ""
+    warnings: tuple[EncryptedText, ...] = ()
+
+
+class Rehearsal(FrozenModel):
+    """The rehearsal that was requested for a deployment."""
+
+    applies: bool
+    """Whether the deployment continues after it has passed."""
+    clone: PublicName = ""
+    """The clone of the latest attempt."""
+    attempts: int = 0
+    """Each new leader starts again with a new clone."""
+    report: RehearsalReport | None = None
+
+
+class StatusChange(FrozenModel):
+    """The time at which a deployment got a status."""
+
+    status: DeploymentStatus
+    at: float
+
+
+class SnapshotRef(FrozenModel):
+    """A named snapshot of a volume."""
+
+    volume: VolumeId
+    name: PublicName
+
+
+class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
+    """One attempt to change a stack. Times are Unix times, and services are named without their stack."""
+
+    # The request.
+    stack: StackName
+    number: int = Field(ge=1)
+    created_at: float
+    origin: Origin = Origin.USER
+    author: PublicName = ""
+    """Empty if the cluster has created the deployment itself."""
+    commit: PublicName = ""
+    """The Git commit of its files, if the request has named one."""
+    message: EncryptedText = ""
+    """The first line of that commit's message."""
+    commit_author: EncryptedText = ""
+    source: CiphertextBase64 = Field(default="", repr=False)
+    """The encrypted Compose files and variables (`workloads.encryption.sources`). Empty if they are not known."""
+    is_edit: bool = False
+    """Whether its files were edited in the cluster, so that the project's directory may lack the changes."""
+
+    # Its progress.
+    status: DeploymentStatus = DeploymentStatus.BUILDING
+    timeline: tuple[StatusChange, ...] = ()
+    reason: EncryptedText = ""
+    """Why it has not become healthy. Every reader of the stack sees this, so it never quotes a file."""
+    ended_at: float = 0.0
+    """When it got its outcome; 0 while it has none."""
+    has_stalled: bool = False
+    """Whether it has failed for lack of progress, while its rollouts keep trying."""
+
+    # What its plan and its rehearsal have found.
+    warnings: tuple[EncryptedText, ...] = ()
+    risks: tuple[Risk, ...] = ()
+    approvals: tuple[Approval, ...] = ()
+    rehearsal: Rehearsal | None = None
+    reserved_images: tuple[PublicLocation, ...] = ()
+    """The images and uploads that the registry must keep while the deployment waits, as `NAME@DIGEST`."""
+
+    # What its activation has done.
+    position: int = 0
+    """Its place in the order of activations, from 1. A slow build can be activated after a higher number."""
+    activated_at: float = 0.0
+    applied_at: float = 0.0
+    """When its services were allowed to start; 0 until then."""
+    services: dict[PublicName, ServiceSpec] = Field(default_factory=dict)
+    """The specs with pinned images, as they last ran: later scaling and secret rotations are included."""
+    changed: dict[PublicName, RevisionHash] = Field(default_factory=dict)
+    """The services whose tasks this deployment replaces, each with its new revision."""
+    inherited: tuple[PublicName, ...] = ()
+    """The services in `changed` whose rollout an earlier deployment began but did not complete."""
+    adjusted: tuple[PublicName, ...] = ()
+    """The other services that must become healthy: those that it scales, starts, reconfigures or retries."""
+    data_writers: tuple[PublicName, ...] = ()
+    """The changed services that may migrate data: services that run once, and new images that write to a volume."""
+    completed: tuple[PublicName, ...] = ()
+    """The services that have run to completion, which a rollback to this deployment does not run again."""
+    snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
+    """The data as it was just before this deployment, by volume."""
+    operations: tuple[PublicName, ...] = ()
+    """The volume operations of its snapshot or restore, while they run."""
+    rolled_back_by: int = 0
+    """The number of the deployment by which the cluster has undone this one."""
+
+    # Only for a rollback.
+    rollback_to: int = 0
+    """The number of the earlier deployment that the whole stack returns to."""
+    rolled_back_service: PublicName = ""
+    """The service, if only one returns to an earlier revision."""
+    data_at: float = 0.0
+    """The time of the restored data, or 0 if none is restored."""
+    notes: tuple[EncryptedText, ...] = ()
+    """Messages about the changes that it does not undo."""
+
+    @property
+    def is_rollback(self) -> bool:
+        """Whether it returns the stack, or one service, to an earlier state."""
+        return bool(self.rollback_to or self.rolled_back_service)
+
+    @property
+    def is_only_rehearsal(self) -> bool:
+        """Whether it will never be activated, and so neither supersedes another deployment nor is superseded."""
+        return self.rehearsal is not None and not self.rehearsal.applies
+
+    @property
+    def is_planned(self) -> bool:
+        """Whether the cluster has accepted its files."""
+        early_ends = (DeploymentStatus.FAILED, DeploymentStatus.CANCELLED, DeploymentStatus.SUPERSEDED)
+        statuses = {change.status for change in self.timeline}
+        return bool(statuses.difference((DeploymentStatus.BUILDING, *early_ends)))
+
+    @property
+    def unapproved_risks(self) -> list[Risk]:
+        """The risks that keep it from being activated."""
+        approved_ids = {approval.risk for approval in self.approvals}
+        return [risk for risk in self.risks if risk.id not in approved_ids]
+
+    def with_status(self, status: DeploymentStatus, now: float, /, **fields: FieldOf["Deployment"]) -> Self:
+        """Return a copy with a status and other changed fields. A new status is added to the timeline."""
+        if self.timeline and status is self.status:
+            return self.model_copy(update=fields)
+        # A flapping deployment keeps the beginning of its timeline, and its latest status.
+        earlier_changes = self.timeline[: TIMELINE_ENTRIES_MAX - 1]
+        timeline = (*earlier_changes, StatusChange(status=status, at=now))
+        ended_at = now if status.is_outcome else 0.0
+        return self.model_copy(update={"status": status, "timeline": timeline, "ended_at": ended_at, **fields})
+
+
+class DeploymentInput(StoredModel, key=DEPLOYMENT_INPUTS + "{stack}/{number}/{part}"):
+    """A part of the request of a waiting deployment, from which any leader can continue it. It includes secrets."""
+
+    stack: StackName
+    number: int
+    part: int
+    content: Ciphertext

@@ -1,0 +1,505 @@
+"""Activate deployments, keep a stack's history of them, and judge the rollouts that they have begun.
+
+The history has the last `ACTIVATED_KEPT_MAX` deployments that the stack has run, always with its last healthy one, and
+the last `ATTEMPTS_KEPT_MAX` attempts that have ended without an activation.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from enum import StrEnum
+
+from msgspec import Struct
+
+from swarmlet.model.databases import looks_like_database
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, Origin
+from swarmlet.model.git import GIT_SOURCES
+from swarmlet.model.ids import ServiceId, StackName, service_id
+from swarmlet.model.objects import DesiredTaskState, Service, Stack
+from swarmlet.model.observed import ObservedState
+from swarmlet.model.revision_links import init_dependencies, is_init_service
+from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, Rollout, RolloutState
+from swarmlet.model.service.job import RunState
+from swarmlet.model.service.rollout import FailureAction
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.model.volume_claims import VolumeUsage, claims_of, list_written_volumes
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeClass
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
+from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
+
+ACTIVATED_KEPT_MAX = 10
+ATTEMPTS_KEPT_MAX = 20
+SMALL_VOLUME_BYTES = 512 << 20
+"""The size up to which a volume counts as small: even without btrfs, copying it for a snapshot takes seconds."""
+
+
+class SnapshotChoice(StrEnum):
+    """Which volumes get a snapshot before a deploy."""
+
+    AUTO = "auto"
+    """Only if the deploy may migrate data: volumes on btrfs, where a snapshot is instant, and small databases."""
+    ALL = "all"
+    NONE = "none"
+
+
+class Verdict(Struct, frozen=True):
+    """The status that a deployment should have now."""
+
+    status: DeploymentStatus
+    reason: str = ""
+    needs_rollback: bool = False
+    """Whether the cluster should roll the whole stack back."""
+
+
+class EndangeredDatabase(Struct, frozen=True):
+    """A database service whose data a deploy may change in a way that the previous release cannot read."""
+
+    name: str
+    writer: str
+    """The service that may change the data: a migration, or the database itself with a new image."""
+    volumes: set[str]
+
+
+def create_deployment(state: ClusterState, stack: StackName, author: str, now: float) -> Deployment:
+    """Return the record of a stack's next deployment. Without an author, it is the cluster's own."""
+    origin = Origin.USER if author else Origin.CLUSTER
+    number = next_deployment_number(state, stack)
+    return Deployment(stack=stack, number=number, created_at=now, origin=origin, author=author)
+
+
+def judge_rollouts(state: ClusterState, deployment: Deployment) -> Verdict:
+    """Return what the rollouts of a stack's current deployment show, once its services have been allowed to start.
+
+    `HEALTHY` means that all have completed. The verdict is not final: a failed rollout can still complete.
+    """
+    changed_services = _list_named_services(state, deployment.stack, deployment.changed)
+    failures = []
+    for service in changed_services:
+        failure = _find_failure(state, deployment, service)
+        if failure is not None:
+            failures.append(failure)
+    # Prefer a failure that calls for a rollback over one that does not.
+    worst_failure = max(failures, key=lambda failure: failure.needs_rollback, default=None)
+
+    if deployment.status is DeploymentStatus.HEALTHY:
+        # A healthy deployment stays healthy, unless a service was rolled back later by `on_crash_loop: rollback`.
+        if worst_failure is not None and worst_failure.needs_rollback:
+            return worst_failure
+        return Verdict(DeploymentStatus.HEALTHY)
+    if worst_failure is not None:
+        return worst_failure
+    is_done = all(is_rolled_out(state, service) and not is_migrating(state, service) for service in changed_services)
+    return Verdict(DeploymentStatus.HEALTHY if is_done else DeploymentStatus.ROLLING_OUT)
+
+
+def is_migrating(state: ClusterState, service: Service) -> bool:
+    """Return whether an init service has yet to complete. Its rollout is already done while its task runs."""
+    has_tasks_to_run = service.spec.replicas > 0 and not service.is_stopped
+    return is_init_service(service.spec) and has_tasks_to_run and not has_completed(state, service)
+
+
+def is_rolled_out(state: ClusterState, service: Service) -> bool:
+    """Return whether a service has finished its rollout, or a job has succeeded. A scheduled job always counts."""
+    if service.spec.job is not None:
+        return bool(service.spec.job.schedule) or has_completed(state, service)
+    rollout = _current_rollout(state, service)
+    return rollout is not None and rollout.state is RolloutState.DONE
+
+
+def has_completed(state: ClusterState, service: Service) -> bool:
+    """Return whether a service or job has run to a successful end at its current revision."""
+    if service.is_skipped:
+        return True  # this revision has run on the stack's data before, and so is not run again
+    if service.spec.job is not None:
+        run = job_run_awaited_by_deploy(state, service)
+        return run is not None and run.state is RunState.SUCCEEDED
+    return set(_list_exit_codes(state, service)) == {0}  # it has tasks, and all have succeeded
+
+
+def refresh_deployment(state: ClusterState, deployment: Deployment, now: float) -> Deployment:
+    """Return a stack's current deployment with the outcome that its rollouts prove, and its services' present specs.
+
+    Specs also change between deploys, for example when a password is rotated. A later rollback to this deployment must
+    not undo that. A failed deployment keeps its original specs, as the record of what went wrong.
+    """
+    services = list_services(state, deployment.stack)
+    is_judged = deployment.applied_at and deployment.status is not DeploymentStatus.ROLLING_BACK
+    if is_judged:
+        verdict = judge_rollouts(state, deployment)
+        # Rollouts say nothing about services that were only adjusted, or that are stopped and so have no tasks.
+        is_any_stopped = any(service.is_stopped and service.spec.name in deployment.changed for service in services)
+        is_conclusive = not deployment.adjusted and not is_any_stopped
+        if verdict.status.is_outcome and (is_conclusive or verdict.status is not DeploymentStatus.HEALTHY):
+            deployment = deployment.with_status(verdict.status, now, reason=verdict.reason)
+
+    completed_names = tuple(service.spec.name for service in services if has_completed(state, service))
+    deployment = deployment.model_copy(update={"completed": completed_names})
+    if deployment.status.is_failure or deployment.status is DeploymentStatus.CANCELLED:
+        return deployment
+    return deployment.model_copy(update={"services": index_specs_by_name(services)})
+
+
+def list_services(state: ClusterState, stack: StackName) -> list[Service]:
+    """Return a stack's services, sorted by name."""
+    if stack not in state.stacks:
+        return []
+    return _list_named_services(state, stack, state.stacks[stack].value.services)
+
+
+def index_specs_by_name(services: Iterable[Service]) -> dict[str, ServiceSpec]:
+    """Return the services' specs by name, as a deployment stores them."""
+    return {service.spec.name: service.spec for service in services}
+
+
+def next_deployment_number(state: ClusterState, stack: StackName) -> int:
+    """Return the number for a stack's next deployment."""
+    return max(state.deployments.get(stack, ()), default=0) + 1
+
+
+def find_blocking_deployment(state: ClusterState, stack: StackName) -> Deployment | None:
+    """Return the deployment for which a stack's volumes are being saved or restored, if there is one."""
+    for stored in state.deployments.get(stack, {}).values():
+        if stored.value.status.blocks_volumes:
+            return stored.value
+    return None
+
+
+def check_volumes_are_idle(state: ClusterState, stack: StackName) -> None:
+    """Raise `AdmissionError` while a stack's volumes are being saved for a deploy, or restored for a rollback."""
+    blocking = find_blocking_deployment(state, stack)
+    if blocking is not None:
+        message = (
+            f"deployment {blocking.number} of {stack} is {blocking.status}: try again when that has ended, or see "
+            f"'swarmlet history {stack}'"
+        )
+        raise AdmissionError(AdmissionRefusal("volumes-busy", blocking.key, message, RefusalKind.CONFLICT))
+
+
+def find_data_writers(state: ClusterState, new_services: Mapping[ServiceId, Service]) -> Iterator[str]:
+    """Yield the names of the "data writers" of a deploy: the services that may migrate or upgrade the stack's data.
+
+    `new_services` are the services as the deploy will store them.
+    """
+    init_names = _list_init_services(index_specs_by_name(new_services.values()))
+    for id_, service in new_services.items():
+        spec = service.spec
+        stored = state.services.get(id_)
+        old_service = stored.value if stored else None
+        # A service with a hold was deployed earlier but has not been allowed to start yet, so it counts as changed.
+        is_unchanged = old_service is not None and old_service.revision == service.revision and not old_service.hold
+        if service.is_skipped or is_unchanged:
+            continue
+
+        # Any service that runs once and exits may be a migration: an init service, an unscheduled job, or a service
+        # whose previous revision has exited successfully.
+        is_run_by_deploy = spec.name in init_names or (spec.job is not None and not spec.job.schedule)
+        if is_run_by_deploy or (old_service is not None and has_completed(state, old_service)):
+            yield spec.name
+            continue
+
+        # A new image may upgrade the format of the files in the volumes that it writes to. The image of a service that
+        # is still on hold has not run yet, so it counts as new.
+        old_image = old_service.spec.template.image if old_service and not old_service.hold else None
+        if spec.template.image != old_image and list_written_volumes(state, service):
+            yield spec.name
+
+
+def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volume]]:
+    """Return the stack's provisioned, mounted volumes that the cluster manages, by placement group.
+
+    A placement group consists of the volumes that must be on one node because services mount them together.
+    """
+    usage = VolumeUsage(state)
+    groups: dict[str, list[Volume]] = {}
+    for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
+        if volume.is_provisioned and volume.volume_class in MANAGED_CLASSES and usage.services_of(volume):
+            group = usage.group_of(volumes=(volume.name,))
+            group_name = group.volumes[0]
+            groups.setdefault(group_name, []).append(volume)
+    return list(groups.values())
+
+
+def find_endangered_databases(
+    state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec], data_writers: Sequence[str]
+) -> Iterator[EndangeredDatabase]:
+    """Yield the deployed databases whose data a deploy may change incompatibly.
+
+    `data_writers` are the names of the services that may migrate or upgrade data, from `find_data_writers`.
+    """
+    if not data_writers:
+        return
+    init_names = _list_init_services(specs)
+    for name, spec in specs.items():
+        stored = state.services.get(service_id(stack, name))
+        # An init service is not a database even if it has a database's image, which migrations often use as a client.
+        is_database = looks_like_database(spec) and name not in init_names
+        if stored is None or not is_database:
+            continue
+        # The data may be changed by the database's own new image, or by an init service, which may be a migration.
+        migrating_names = [writer for writer in data_writers if writer == name or writer in init_names]
+        if migrating_names:
+            first_replica_claims = claims_of(state, stored.value, slot=1)
+            volume_names = {claim.name for claim in first_replica_claims}
+            yield EndangeredDatabase(name, migrating_names[0], volume_names)
+
+
+def list_large_volumes(state: ClusterState, observed: ObservedState, stack: StackName) -> frozenset[str]:
+    """Return the names of a stack's volumes that are known not to be small. One that is not measured yet is new."""
+    names = set()
+    for volume in state.volumes_of_stack(stack):
+        report = observed.copy_report(volume.node, volume.id)
+        if report and report.used_bytes is not None and report.used_bytes > SMALL_VOLUME_BYTES:
+            names.add(volume.name)
+    return frozenset(names)
+
+
+def select_default_snapshots(
+    state: ClusterState,
+    stack: StackName,
+    new_services: Collection[Service],
+    data_writers: Sequence[str],
+    large_volumes: frozenset[str],
+) -> list[Volume]:
+    """Return the volumes that get a snapshot before a deploy under `SnapshotChoice.AUTO`.
+
+    Volumes that are used together (a placement group) are selected as a whole, since restoring only some of them would
+    leave the data inconsistent.
+    """
+    if not data_writers:
+        return []
+    endangered_names: set[str] = set()
+    for database in find_endangered_databases(state, stack, index_specs_by_name(new_services), data_writers):
+        endangered_names |= database.volumes
+    # A volume that is about to be converted to btrfs counts as btrfs, because its snapshot waits for the conversion.
+    becoming_btrfs_names = list_pending_conversions(state, new_services)
+
+    selected: list[Volume] = []
+    for group in list_volume_groups(state, stack):
+        names_to_copy = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS}
+        names_to_copy -= becoming_btrfs_names
+        # A snapshot on btrfs is instant, so it is always taken. Other volumes must be copied in full, which is done
+        # only if the group has an endangered database and all volumes to copy are small.
+        is_snapshot_instant = not names_to_copy
+        is_endangered = any(volume.name in endangered_names for volume in group)
+        if is_snapshot_instant or (is_endangered and names_to_copy.isdisjoint(large_volumes)):
+            selected += group
+    return selected
+
+
+def build_activation(state: ClusterState, deployment: Deployment, now: float) -> Transaction:
+    """Return the transaction that makes a deployment its stack's current one, and prunes the history.
+
+    The caller writes the services in the same transaction. It fails if the stack or the deployment changes meanwhile.
+    """
+    history = state.deployments.get(deployment.stack, {})
+    predecessor = state.current_deployment(deployment.stack)
+    position = predecessor.value.position + 1 if predecessor else 1
+    activated = deployment.model_copy(update={"position": position, "activated_at": now, "reserved_images": ()})
+    service_names = tuple(sorted(deployment.services))
+    stack = Stack(name=deployment.stack, services=service_names, deployed_at=now, deployment=deployment.number)
+    steps = [build_write(stack, state.stacks.get(stack.name)), build_write(activated, history.get(deployment.number))]
+    if predecessor:
+        steps.append(build_write(_close_predecessor(state, predecessor.value, deployment, now), predecessor))
+    steps += prune_deployments(state, deployment.stack)
+    return merge_all(steps)
+
+
+def _close_predecessor(state: ClusterState, predecessor: Deployment, successor: Deployment, now: float) -> Deployment:
+    """Return the record of the deployment that is being replaced, with the specs that a rollback to it restores."""
+    closed = refresh_deployment(state, predecessor, now).model_copy(update={"operations": ()})
+    if closed.status is DeploymentStatus.ROLLING_BACK:
+        if successor.is_rollback and successor.origin is Origin.CLUSTER:
+            return closed.model_copy(update={"rolled_back_by": successor.number})  # it waits for that one's outcome
+        return closed.with_status(DeploymentStatus.FAILED, now)
+    if closed.status.is_outcome:
+        return closed
+    return closed.with_status(DeploymentStatus.SUPERSEDED, now, reason=f"deployment {successor.number} has replaced it")
+
+
+def build_supersession(state: ClusterState, newer: Deployment, now: float, by: str = "") -> Transaction:
+    """Return the transaction that ends a stack's older waiting deployments. `by` names a `newer` that is not stored."""
+    if newer.is_only_rehearsal:
+        return Transaction((), ())
+    reason = f"{by or f'deployment {newer.number}'} has replaced it"
+    steps = []
+    for number, stored in state.deployments.get(newer.stack, {}).items():
+        if number < newer.number and stored.value.status.is_waiting and not stored.value.is_only_rehearsal:
+            steps.append(build_end(state, stored, DeploymentStatus.SUPERSEDED, now, reason))
+    return merge_all(steps)
+
+
+def build_end(
+    state: ClusterState, stored: Versioned[Deployment], outcome: DeploymentStatus, now: float, reason: str = ""
+) -> Transaction:
+    """Return the transaction that ends a deployment that was not activated, and releases what it has reserved."""
+    ended = stored.value.with_status(outcome, now, reason=reason[:REASON_CHARS_MAX], reserved_images=(), operations=())
+    write = build_write(ended, stored, f"deployment {ended.number} of {ended.stack}: {outcome}")
+    return write.merge(build_input_deletion(state, ended))
+
+
+def build_input_deletion(state: ClusterState, deployment: Deployment) -> Transaction:
+    """Return the transaction that deletes a deployment's stored request, if it has one."""
+    stack_inputs = state.tables[DEPLOYMENT_INPUTS].by["stack"].get(deployment.stack, {})
+    own_inputs = [stored for stored in stack_inputs.values() if stored.value.number == deployment.number]
+    return merge_all(stored.build_delete() for stored in own_inputs)
+
+
+def prune_deployments(state: ClusterState, stack: StackName) -> Iterator[Transaction]:
+    """Yield the deletions that make room for one more deployment of each kind. Only those that have ended go."""
+    history: Mapping[int, Versioned[Deployment]] = state.deployments.get(stack, {})
+    protected_numbers = set()
+    current = state.current_deployment(stack)
+    if current is not None:
+        protected_numbers.add(current.value.number)
+        last_healthy = state.last_healthy_deployment(current.value)
+        if last_healthy is not None and current.value.status is not DeploymentStatus.HEALTHY:
+            protected_numbers.add(last_healthy.number)  # the deployment that a rollback would return to
+
+    # The two kinds have separate limits, so that failed builds cannot push out the targets of a rollback.
+    activated = state.list_activated_deployments(stack)
+    attempts = [stored.value for _, stored in sorted(history.items()) if not stored.value.position]
+    for deployments, kept_max in ((activated, ACTIVATED_KEPT_MAX), (attempts, ATTEMPTS_KEPT_MAX)):
+        excess = max(0, len(deployments) + 1 - kept_max)
+        for deployment in deployments[:excess]:
+            if deployment.status.is_outcome and deployment.number not in protected_numbers:
+                yield history[deployment.number].build_delete()
+
+
+def find_troubled_deployment(state: ClusterState, stack: StackName) -> Deployment | None:
+    """Return the deployment that is held or has failed, unless a later request has succeeded.
+
+    An attempt that is still in progress, was withdrawn or was only a rehearsal does not end that condition.
+    """
+    conclusive = (DeploymentStatus.HEALTHY, DeploymentStatus.UNCHANGED, DeploymentStatus.NOT_STARTED)
+    for _, stored in sorted(state.deployments.get(stack, {}).items(), reverse=True):
+        deployment = stored.value
+        is_automatic_rollback = deployment.is_rollback and deployment.origin is Origin.CLUSTER
+        if deployment.is_only_rehearsal or is_automatic_rollback:
+            continue
+        if deployment.status is DeploymentStatus.HELD or deployment.status.is_failure:
+            # A user who has failed to create a stack has seen the error, and nothing is waiting for a fix.
+            is_in_use = stack in state.stacks or stack in state.tables[GIT_SOURCES].objects
+            return deployment if is_in_use or deployment.status is DeploymentStatus.HELD else None
+        if deployment.status in conclusive:
+            return None
+    return None
+
+
+def list_deployment_problems(state: ClusterState, includes_stack: Callable[[str], bool]) -> list[str]:
+    """Describe the included stacks that no longer deploy, because of a deployment or of their repository."""
+    problems = []
+    for stack in sorted(filter(includes_stack, state.deployments)):
+        troubled = find_troubled_deployment(state, stack)
+        if troubled is not None and not state.is_copy(stack):
+            problems.append(describe_trouble(troubled))
+    for name, source in sorted(state.tables[GIT_SOURCES].objects.items()):
+        if source.value.problem and not source.value.paused and includes_stack(name):
+            problems.append(f"{name} cannot deploy from its repository: {source.value.problem}")
+    return problems
+
+
+def describe_trouble(deployment: Deployment) -> str:
+    """Describe a deployment that is held or has failed, with the next step."""
+    name = f"Deployment {deployment.number} of {deployment.stack}"
+    if deployment.commit:
+        name += f" (commit {deployment.commit[:8]})"
+    arguments = f"{deployment.stack} {deployment.number}"
+    if deployment.status is DeploymentStatus.HELD:
+        risk_ids = ", ".join(risk.id for risk in deployment.unapproved_risks)
+        return f"{name} is held for approval: {risk_ids}. Run 'swarmlet approve {arguments}'."
+    outcomes = {DeploymentStatus.ROLLING_BACK: "is being rolled back", DeploymentStatus.ROLLED_BACK: "was rolled back"}
+    outcome = outcomes.get(deployment.status, "has failed")
+    return f"{name} {outcome}: {deployment.reason.rstrip('.')}. See 'swarmlet history {arguments}'."
+
+
+def _list_named_services(state: ClusterState, stack: StackName, names: Iterable[str]) -> list[Service]:
+    """Return the named services, leaving out any that do not exist."""
+    services = []
+    for name in names:
+        stored = state.services.get(service_id(stack, name))
+        if stored is not None:
+            services.append(stored.value)
+    return services
+
+
+def _list_init_services(specs: Mapping[str, ServiceSpec]) -> set[str]:
+    """Return the names of the services that others wait for with `service_completed_successfully`."""
+    names: set[str] = set()
+    for spec in specs.values():
+        names.update(init_dependencies(spec))
+    return names
+
+
+def _current_rollout(state: ClusterState, service: Service) -> Rollout | None:
+    """Return the rollout of the service's current revision, or None if the leader has not started it yet."""
+    stored = state.rollouts.get(service.id)
+    return stored.value if stored and stored.value.revision == service.revision else None
+
+
+def _list_exit_codes(state: ClusterState, service: Service) -> list[int | None]:
+    """Return the stored exit code of each task of the service's revision; None for a task that has none."""
+    exit_codes = []
+    for stored in state.tasks_of(service.id):
+        task = stored.value
+        if task.desired is DesiredTaskState.RUN and task.revision == service.revision:
+            exit_codes.append(task.final_exit_code)
+    return exit_codes
+
+
+def _find_failure(state: ClusterState, deployment: Deployment, service: Service) -> Verdict | None:
+    """Return the deployment's verdict if this service, which it has changed, has failed or was rolled back."""
+    name = service.spec.name
+    deployed_hash = deployment.changed[name]
+    rollout = _current_rollout(state, service)
+
+    def build_failure(reason: str, *, rolls_back: bool) -> Verdict:
+        needs_rollback = rolls_back and not deployment.is_rollback  # a rollback is never rolled back
+        return Verdict(DeploymentStatus.FAILED, f"{name}: {reason}"[:REASON_CHARS_MAX], needs_rollback)
+
+    # Case 1: the service no longer has the revision that this deploy gave it. That matters only if it was rolled back
+    # from that revision. An automatic rollback marks the reverted revision as failed, and the stack must then follow.
+    if service.revision != deployed_hash:
+        if rollout is None or not rollout.rollback or rollout.reverts != deployed_hash:
+            return None
+        # The rollback added an entry to the service's history, so the entry before it is the reverted revision.
+        reverted_revision = state.history.get(service.id, {}).get(rollout.number - 1)
+        if reverted_revision and reverted_revision.value.outcome is RevisionOutcome.FAILED:
+            return build_failure(reverted_revision.value.reason, rolls_back=True)
+        return Verdict(DeploymentStatus.CANCELLED, f"{name} was rolled back by hand")
+
+    # Case 2: the service's rollout has failed and is paused. The stack is rolled back if the service's policy asks for
+    # that, unless the rollout is inherited: an earlier deploy began it, so this deploy is not to blame.
+    if rollout and rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
+        wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
+        is_begun_by_this_deploy = name not in deployment.inherited
+        return build_failure(rollout.reason, rolls_back=wants_rollback and is_begun_by_this_deploy)
+
+    # Case 3: the service is an init service or a job, and its run has failed before the deployment became healthy.
+    if deployment.status is DeploymentStatus.HEALTHY:
+        return None
+    run_failure = _describe_failed_run(state, service)
+    if not run_failure:
+        return None
+    # The failed run rolls the stack back only if another service requires it.
+    is_required = False
+    for spec in deployment.services.values():
+        if name not in spec.depends_on or name in spec.optional_dependencies:
+            continue
+        if spec.name in deployment.changed:
+            # The deploy has also changed this dependent service. Its rollout will fail because of the failed run, and
+            # its own failure policy then decides.
+            return None
+        is_required = True
+    return build_failure(run_failure, rolls_back=is_required)
+
+
+def _describe_failed_run(state: ClusterState, service: Service) -> str:
+    """Return why a job's run or a service's task has ended in failure; empty if it has not."""
+    if service.spec.job is not None:
+        run = job_run_awaited_by_deploy(state, service)
+        return f"run {run.number} has failed: {run.reason}" if run and run.state is RunState.FAILED else ""
+    for exit_code in _list_exit_codes(state, service):
+        if exit_code:
+            return f"it exited with status {exit_code}"
+    return ""

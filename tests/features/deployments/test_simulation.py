@@ -1,0 +1,23 @@
+"""Random schedules of deploys, rollbacks and clones, and a planted bug that the simulation must catch."""
+
+import pytest
+
+from swarmlet.features.deployments.core import progress
+from swarmlet.features.volumes.core.progress import advance_jointly
+from tests.features.deployments.simulation import ReleaseSimulation
+from tests.features.volumes.core.simulation import Violation
+from tests.tiers import scaled
+
+
+@pytest.mark.scaled
+def test_the_invariants_hold_under_random_faults() -> None:
+    for seed in range(scaled(40)):
+        ReleaseSimulation(seed).run()
+
+
+def test_a_rollback_that_does_not_wait_for_all_its_volumes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "advance_jointly", lambda inputs, operations: advance_jointly(inputs, operations[:1]))
+
+    with pytest.raises(Violation, match="only a part of the stack"):
+        for seed in range(300):
+            ReleaseSimulation(seed).run()
