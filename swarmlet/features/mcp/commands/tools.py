@@ -5,7 +5,8 @@ No argument can become an option, and no tool removes a stack or a volume, or re
 
 import os
 import sys
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -13,6 +14,8 @@ from subprocess import DEVNULL, STDOUT
 from typing import Annotated
 
 import anyio
+from anyio.abc import Process
+from anyio.lowlevel import checkpoint_if_cancelled
 from anyio.to_thread import run_sync
 from mcp.server import MCPServer
 from mcp.server.mcpserver import Context
@@ -33,6 +36,8 @@ from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.redaction import SOUNDS_SECRET
 
 COMMAND_TIMEOUT_S = 3600.0
+CLEANUP_TIMEOUT_S = 10.0
+"""How long a command may clean up after SIGTERM. A rehearsal removes its clone, for example."""
 OUTPUT_BYTES_MAX = 1 << 20
 CLONE_TTL = "1d"
 INSTRUCTIONS = (
@@ -158,7 +163,7 @@ class Tools:
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
 
-        async with await anyio.open_process(command, stdin=DEVNULL, stderr=STDOUT) as process:
+        async with _start_process(command) as process:
             assert process.stdout is not None
             with anyio.move_on_after(COMMAND_TIMEOUT_S):
                 async for chunk in process.stdout:
@@ -171,8 +176,6 @@ class Tools:
                         dropped_bytes = len(output) if line_break < 0 else line_break + 1
                         del output[:dropped_bytes]
                 await process.wait()
-            if process.returncode is None:
-                process.terminate()
 
         response = format_response(output.decode(errors="replace"), secret_values)
         # UNSAFE_STATUS means that a rehearsal has passed, but a rollback would need the old data. That is no error.
@@ -212,6 +215,47 @@ def build_server(client: ApiClient, *, writes: bool, clones_only: bool) -> MCPSe
         hints = ToolAnnotations(read_only_hint=tool in reading, destructive_hint=tool in changing)
         server.add_tool(tool, annotations=hints, structured_output=False)
     return server
+
+
+@asynccontextmanager
+async def _start_process(command: Sequence[str]) -> AsyncIterator[Process]:
+    """Start a command, and end and reap it however the block ends.
+
+    `start_child` would not do: it needs Linux, and this server runs wherever the CLI does.
+    """
+    await checkpoint_if_cancelled()
+    # A cancellation during the start would leave a child that nothing waits for.
+    with anyio.CancelScope(shield=True):
+        process = await anyio.open_process(command, stdin=DEVNULL, stderr=STDOUT)
+    async with process:
+        try:
+            yield process
+        finally:
+            # In a cancelled call, every unshielded wait would end at once.
+            with anyio.CancelScope(shield=True):
+                await _end_process(process)
+
+
+async def _end_process(process: Process) -> None:
+    """Send SIGTERM to a process that still runs, then SIGKILL if it outlasts the time to clean up, and reap it."""
+    if process.returncode is not None:
+        return
+    process.terminate()
+    with anyio.move_on_after(CLEANUP_TIMEOUT_S):
+        async with anyio.create_task_group() as readers:
+            # A full or closed pipe would interrupt a cleanup that prints.
+            readers.start_soon(_discard_output, process)
+            await process.wait()
+            readers.cancel_scope.cancel()  # a child of the process may keep the pipe open
+    if process.returncode is None:
+        process.kill()
+        await process.wait()
+
+
+async def _discard_output(process: Process) -> None:
+    assert process.stdout is not None
+    async for _chunk in process.stdout:
+        pass
 
 
 def _format_options(**values: str | int | None) -> list[str]:
