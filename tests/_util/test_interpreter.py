@@ -1,42 +1,41 @@
-"""Interpreter tuning: garbage collector freezing, imports, memory release and the open file limit."""
+"""Interpreter tuning: garbage collector freezing, imports, memory release and the open file limit.
 
-import gc
+The garbage collector is tuned only in child processes. In a test worker, other tests' threads would change its counts,
+and unfreezing would undo the freeze of `tests/tiers.py`, so that full collections would stall all later tests.
+"""
+
 import resource
 import subprocess
 import sys
-from collections.abc import Iterator
-
-import pytest
 
 from swarmlet._util import interpreter
 
 
-@pytest.fixture(autouse=True)
-def as_before() -> Iterator[None]:
-    threshold, interval = gc.get_threshold(), sys.getswitchinterval()
-    yield
-    gc.unfreeze()
-    gc.set_threshold(*threshold)
-    sys.setswitchinterval(interval)
-
-
 def test_objects_that_exist_at_startup_are_frozen_out_of_garbage_collection() -> None:
-    interpreter.tune_interpreter()
-
-    assert gc.get_freeze_count() > 10_000
-    assert len(gc.get_objects()) < 1_000
+    program = """
+import gc
+from swarmlet._util import interpreter
+loaded = [[] for _ in range(10_000)]
+interpreter.tune_interpreter()
+assert gc.get_freeze_count() > len(loaded)
+assert len(gc.get_objects()) < 1_000
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 def test_freeze_gc_freezes_new_objects_without_a_collection() -> None:
-    interpreter.tune_interpreter()
-    collections = [stat["collections"] for stat in gc.get_stats()]
-    created = [[] for _ in range(2_000)]  # type: ignore[var-annotated]
-
-    interpreter.freeze_gc()
-
-    assert [stat["collections"] for stat in gc.get_stats()] == collections
-    assert gc.get_freeze_count() > len(created)
-    assert len(gc.get_objects()) < 1_000
+    program = """
+import gc
+from swarmlet._util import interpreter
+interpreter.tune_interpreter()
+collections = [stat["collections"] for stat in gc.get_stats()]
+created = [[] for _ in range(2_000)]
+interpreter.freeze_gc()
+assert [stat["collections"] for stat in gc.get_stats()] == collections
+assert gc.get_freeze_count() > len(created)
+assert len(gc.get_objects()) < 1_000
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 def test_the_agent_does_not_import_unneeded_libraries() -> None:
