@@ -1,5 +1,6 @@
 """Setup shared by all tests."""
 
+import gc
 import sys
 
 import pytest
@@ -24,3 +25,10 @@ def reset_cli_options() -> None:
     set_output_format(OutputFormat.TABLE)
     DRY_RUN.set(False)
     CONTEXT.set(None)
+
+
+@pytest.fixture
+def frozen_heap() -> None:
+    """Keep the objects of earlier tests out of garbage collections, whose pauses a timing test would measure."""
+    gc.collect()  # frozen garbage would never be freed
+    gc.freeze()

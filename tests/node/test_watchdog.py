@@ -91,7 +91,7 @@ def test_idle_uvloop_is_not_pinged_and_a_blocked_one_is_reported(
     assert naming(block_the_loop_by_sleeping.__name__, logs)[0]["event"] == "event_loop_stalled"
 
 
-@pytest.mark.usefixtures("on_one_cpu")
+@pytest.mark.usefixtures("on_one_cpu", "frozen_heap")
 async def test_idle_loop_is_not_reported() -> None:
     with EventLoopWatchdog(beat_s=0.01) as watchdog:
         await beats(20, 0.01)

@@ -55,7 +55,7 @@ SET_BY_THE_CLUSTER = {
     "HttpPolicy.original_hosts",
 }
 
-pytestmark = pytest.mark.cluster  # large inputs are slow
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("frozen_heap")]  # large inputs are slow
 
 
 class Trial:

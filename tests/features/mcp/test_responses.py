@@ -31,6 +31,7 @@ def test_values_that_look_like_credentials_are_masked(output: str) -> None:
     assert SECRET not in format_response(output, ())
 
 
+@pytest.mark.usefixtures("frozen_heap")
 @pytest.mark.parametrize("part", ["$", "a=", "token=/run/secrets/"])
 def test_a_hostile_line_is_masked_in_linear_time(part: str) -> None:
     began_s = time.thread_time()
