@@ -68,7 +68,7 @@ AREAS = {
     "network": "distance egress isolation names names_quorum ports reach vip",
     "node": "boot containers devices disks faults pods processes",
     "outbound": "alerts git upstream_parity volume_backups",
-    "workloads": "jobs limits main_job observation pods rollouts scaling scheduler",
+    "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.
     "access": "access audit",
     "alerts": "alerts",

@@ -32,7 +32,7 @@ from swarmlet.model.spec import ServiceMode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import HTTP_PORTS
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
-from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.services import outage, revision_history
 from swarmlet.workloads.controllers.services.rollout import is_stuck
 from swarmlet.workloads.controllers.stacks.diff import FieldChange, diff_service_specs
 from swarmlet.workloads.controllers.view.task import occupies_node, slot_key
@@ -122,6 +122,12 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         state = ServiceState.PROGRESSING
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
 
+    lacks_ready_task = desired_count > 0 and not ready and outage.is_meant_to_serve(service)
+    is_between_tasks = bool(stopping) or not problem
+    is_down = lacks_ready_task and (
+        state is ServiceState.FAILING or not _is_starting(snapshot, service, wanted, is_between_tasks)
+    )
+
     # Collect the warnings that do not change the state.
     template = service.spec.template
     warnings = [
@@ -151,6 +157,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         urls=list(dict.fromkeys(format_urls(snapshot, service.spec))),
         status="",  # chosen below, from the other fields
         state=state,
+        is_down=is_down,
         problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *warnings))),
         verdict=_most_common_verdict(snapshot, wanted),
         per_node=placement_problem.per_node if problem else {},
@@ -165,6 +172,19 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     return view
 
 
+def _is_starting(snapshot: ClusterSnapshot, service: Service, wanted: list[Task], is_between_tasks: bool) -> bool:
+    """Return whether a normal start explains why a service has no ready task.
+
+    `is_between_tasks` says that nothing delays a new task, except perhaps an old one that is stopping.
+    """
+    if not outage.has_served(snapshot.state, service):
+        return True
+    if not wanted:
+        return is_between_tasks
+    first_created_at = min(task.created_at for task in wanted)
+    return snapshot.now < first_created_at + outage.tolerated_start_s(service)
+
+
 def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
     """Return the word by which every interface shows a service's state."""
     rollout = view.rollout
@@ -173,8 +193,8 @@ def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
         return "stopped" if view.state is ServiceState.STOPPED else "stopping"
     if view.crash_looping:
         return "crash loop"
-    if view.state is ServiceState.FAILING:
-        return "failing"
+    if view.is_down or view.state is ServiceState.FAILING:
+        return "down" if view.is_down else "failing"
     if rollout is not None and rollout.awaits_resume:
         return "paused" if rollout.state == RolloutState.PAUSED else "awaiting promotion"
     if rollout is not None and rollout.state == RolloutState.RUNNING:

@@ -130,7 +130,7 @@ class TaskStatus(FrozenModel):
     It already receives connections, but services that depend on it still wait.
     """
     unready: bool = False
-    """Its readiness probe is not passing. It receives no connections but is not restarted."""
+    """Its readiness probe fails or a route's port is closed. It receives no connections but is not restarted."""
     endpoints: tuple[Endpoint, ...] = ()
     """Empty unless the task may receive new connections: running, healthy, ready and not stopping."""
     address: PublicLocation = ""
@@ -141,6 +141,8 @@ class TaskStatus(FrozenModel):
     """It waits for another task to release a host port or a volume."""
     is_image_unavailable: bool = False
     """`message` is that of a failed pull."""
+    is_misconfigured: bool = False
+    """Its node has measured that it will not become ready (`node.tasks.misconfiguration`); `message` says why."""
     restarts: int = 0
     crash_looping: bool = False
     """It has exited several times in a row and has not stayed healthy since."""

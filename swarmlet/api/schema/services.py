@@ -102,6 +102,8 @@ class ServiceState(StrEnum):
     """It was stopped on request, and all its tasks are known to have ended."""
     PARTLY_STOPPED = "partly stopped"
     """For a stack: some services are stopped, and the others are healthy."""
+    DOWN = "down"
+    """For a stack: no service is failing, but a progressing one is down."""
 
 
 class PortView(ApiModel):
@@ -212,9 +214,11 @@ class ServiceView(ApiModel):
 
     A healthy service is `healthy`, `warning`, `asleep`, `scaled to 0`, `scheduled` or, once all its tasks have exited
     with status 0, `succeeded`. A progressing one is `starting`, `updating`, `rolling back`, `paused`, `awaiting
-    promotion` or `degraded`, and a job `running`. A failing one is `failing`. `crash loop` takes precedence over all of
-    them. A stopped service is first `stopping` and then `stopped`.
+    promotion` or `degraded`, and a job `running`. A failing one is `failing`. `down` takes precedence over all of
+    them, and `crash loop` over that. A stopped service is first `stopping` and then `stopped`.
     """
+    is_down: bool = False
+    """True if it should serve and has no ready task, except in a normal start or a first deploy that may succeed."""
     is_stopped: bool = False
     """True from the request to stop it until it is started or deployed."""
     problem: str = ""

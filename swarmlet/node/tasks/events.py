@@ -16,6 +16,7 @@ from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, Probe
 from swarmlet.node.runtime.interface import Container, ContainerEvent, ContainerId, ContainerRuntimeError
 from swarmlet.node.tasks.health import ProbeVerdict
+from swarmlet.node.tasks.misconfiguration import SampleRequest, StartupSample
 
 
 class Restriction(Enum):
@@ -96,6 +97,8 @@ class ProbeFinished(Struct, frozen=True):
     output: str = ""
     """The task's raw output. Unlike `message`, it is never gossiped."""
     exit_code: int | None = None
+    sample: StartupSample | None = None
+    """The measurements that `RunProbe.sample` asked for."""
 
 
 class LeaseExtended(Struct, frozen=True):
@@ -202,6 +205,8 @@ class RunProbe(Struct, frozen=True):
     """True for the readiness probe, False for the health probe."""
     sends_proxy_header: bool = False
     """Whether the program expects a PROXY protocol header."""
+    sample: SampleRequest | None = None
+    """The measurements to take if the probe fails."""
 
 
 class PublishStatus(Struct, frozen=True):

@@ -41,7 +41,7 @@ class ProbeVerdict(StrEnum):
 
 
 class ImplicitTcpCheck(HealthCheck):
-    """The default TCP check for a task that has ports but no health check."""
+    """A wait for a port to open: that of a route, or the first port of a task without a health check."""
 
 
 def effective_health_check(
@@ -54,6 +54,27 @@ def effective_health_check(
     if check is None and first_port is not None:
         return ImplicitTcpCheck(probe=TcpProbe(port=first_port), timeout_s=settings.readiness_timeout_s)
     return check
+
+
+def list_readiness_checks(
+    template: TaskTemplate, settings: NodeSettings, health_check: HealthCheck | None
+) -> list[HealthCheck]:
+    """Return the checks that a task must pass in turn to become ready: its routes' ports, then its readiness probe.
+
+    A health check that runs inside the container does not show that a route can reach the task.
+    """
+    probed_ports = set()
+    for check in (health_check, template.readiness):
+        if check is not None and not isinstance(check.probe, CommandProbe):
+            probed_ports.add(check.probe.port)
+
+    checks: list[HealthCheck] = []
+    for port in template.ingress_ports:
+        if port not in probed_ports:
+            checks.append(ImplicitTcpCheck(probe=TcpProbe(port=port), timeout_s=settings.readiness_timeout_s))
+    if template.readiness is not None:
+        checks.append(template.readiness)
+    return checks
 
 
 def _docker_first_probe_delay_s(check: HealthCheck) -> float:

@@ -253,6 +253,9 @@ class TaskStateMachine:
         assert state.container is not None
         tracker.probe_at = None
         is_readiness = tracker is state.run.readiness
+        # Only a failed probe takes a sample, so a check that passes must not use up the request.
+        detector = None if tracker.health is Health.HEALTHY else state.run.misconfiguration
+        sample = detector.request_sample(state.address, now) if detector else None
         self._effects.append(
             events.RunProbe(
                 state.run.number,
@@ -262,6 +265,7 @@ class TaskStateMachine:
                 check.timeout_s,
                 is_readiness,
                 sends_proxy_header,
+                sample,
             )
         )
 
@@ -307,7 +311,10 @@ class TaskStateMachine:
         reports_health = phase is Phase.RUNNING and not self._must_stop_temporarily()
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
-        unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
+        # Peers can reach a starting task unless it is unready, and it may need them before it opens its routes' ports.
+        # So those ports count only once the task is healthy.
+        reports_readiness = state.task.template.readiness is not None or health is Health.HEALTHY
+        unready = phase is Phase.RUNNING and reports_readiness and readiness is not Health.HEALTHY
         is_ready = health is Health.HEALTHY and not unready
         if is_ready:
             self._never_served = False
@@ -332,6 +339,7 @@ class TaskStateMachine:
             message=" ".join(self._build_message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,
             is_image_unavailable=state.retries.has_failed_with(ImageUnavailable),
+            is_misconfigured=phase is Phase.RUNNING and bool(state.run.evidence),
             restarts=state.restarts.count,
             crash_looping=state.wants_to_run and state.restarts.crash_loop_until is not None,
             parked=phase is Phase.BACKOFF and state.restarts.parked,
@@ -403,5 +411,7 @@ class TaskStateMachine:
         # The task has recently crashed, or fails a check.
         if phase is Phase.RUNNING and state.observation.is_open and state.observation.crashes and state.run.is_ready:
             return f"{state.restarts.failure or 'exited'} soon after its previous start"
+        if state.run.evidence:
+            return state.run.evidence
         messages = [tracker.message for tracker in (state.run.health, state.run.readiness) if tracker is not None]
         return next((message for message in messages if message), "")

@@ -3,7 +3,9 @@
 from swarmlet.model.observed import Health
 from swarmlet.model.spec import HealthCheck, TaskTemplate
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks.health import HealthTracker, effective_health_check
+from swarmlet.node.tasks.events import ProbeFinished
+from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, effective_health_check, list_readiness_checks
+from swarmlet.node.tasks.misconfiguration import MisconfigurationDetector
 
 
 class CurrentRun:
@@ -16,7 +18,10 @@ class CurrentRun:
         self.health: HealthTracker | None = None
         """None between runs."""
         self.readiness: HealthTracker | None = None
-        """None between runs, and for a task without a readiness probe."""
+        """The current one of `list_readiness_checks`. None between runs, and for a task without such checks."""
+        self._later_readiness_checks: list[HealthCheck] = []
+        self.misconfiguration: MisconfigurationDetector | None = None
+        """None between runs, and once the run has been ready."""
         self.is_stopping_unhealthy = False
         """The container is being stopped because its health check failed."""
         self.is_stopping_with_host = False
@@ -31,18 +36,44 @@ class CurrentRun:
         checks = (check for check in (self.health, self.readiness) if check is not None)
         return self.health is not None and all(check.health is Health.HEALTHY for check in checks)
 
+    @property
+    def evidence(self) -> str:
+        """Why the run will never become ready, or "" if it still may."""
+        return self.misconfiguration.evidence if self.misconfiguration else ""
+
     def begin(self, template: TaskTemplate | None, image_check: HealthCheck | None, now: float, adopted: bool) -> None:
         """Start tracking a run of the container. An orphaned container has no template and is not probed."""
         self.number += 1
         self.started_at = now
         if template is not None:
             settings = self._settings
-            readiness = template.readiness
             check = effective_health_check(template, settings, image_check)
             self.health = HealthTracker(check, settings, now, self.is_proven, adopted=adopted)
-            self.readiness = (
-                HealthTracker(readiness, settings, now, check_name="readiness check") if readiness else None
-            )
+            self.readiness = None
+            self._later_readiness_checks = list_readiness_checks(template, settings, check)
+            self._begin_next_readiness_check(now)
+            self.misconfiguration = MisconfigurationDetector(template, check, now)
+
+    def _begin_next_readiness_check(self, now: float) -> None:
+        if self._later_readiness_checks:
+            check = self._later_readiness_checks.pop(0)
+            self.readiness = HealthTracker(check, self._settings, now, check_name="readiness check")
+
+    def record_probe(self, tracker: HealthTracker, result: ProbeFinished, now: float) -> None:
+        """Record the result of a probe of `health` or `readiness`."""
+        tracker.record_probe_result(result.verdict, result.message, now)
+        if tracker is self.readiness and tracker.health is Health.HEALTHY:
+            self._begin_next_readiness_check(now)
+
+        if self.is_ready:
+            self.misconfiguration = None
+        if self.misconfiguration is None:
+            return
+        if tracker is self.health and result.verdict is not ProbeVerdict.INCONCLUSIVE:
+            self.misconfiguration.record_health_exit_code(result.exit_code, now)
+        if result.sample is not None:
+            is_healthy = self.health is not None and self.health.health is Health.HEALTHY
+            self.misconfiguration.record_sample(result.sample, now, is_healthy=is_healthy)
 
     def end(self, now: float) -> float:
         """End the run, and return for how many seconds it was healthy."""
@@ -50,6 +81,7 @@ class CurrentRun:
         self.is_proven = self.health is not None and now - self.started_at >= self._settings.steady_s
         self.health = None
         self.readiness = None
+        self.misconfiguration = None
         self.is_stopping_unhealthy = False
         self.is_stopping_with_host = False
         return healthy_for_s

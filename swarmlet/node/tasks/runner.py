@@ -44,6 +44,7 @@ from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskStateMachine
 from swarmlet.node.tasks.private_values import redact_event
 from swarmlet.node.tasks.probes import run_probe
+from swarmlet.node.tasks.startup_samples import take_sample
 from swarmlet.node.tasks.state import LocalTaskState
 
 REDACTION_CACHE_ENTRIES_MAX = 8
@@ -316,6 +317,10 @@ class TaskRunner:
             if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_FRACTION_MAX * took_s:
                 message = "it was frozen for a snapshot"
                 result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
+            if result.verdict is ProbeVerdict.FAILED and request.sample is not None:
+                task_id = self._machine.task_id
+                sample = await take_sample(request.sample, task_id, request.container, self._context.runtime)
+                result = replace(result, sample=sample)
         except SwarmletError as error:
             result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, str(error), request.readiness)
         except Exception as error:

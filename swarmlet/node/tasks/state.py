@@ -259,7 +259,7 @@ class LocalTaskState:
         # A probe can finish after a restart, and says nothing about the new run.
         if event.run != self.run.number or tracker is None:
             return
-        tracker.record_probe_result(event.verdict, event.message, now)
+        self.run.record_probe(tracker, event, now)
         check = tracker.check
         # A network probe that failed without endpoints may only lack the container's address, so look that up.
         needs_address = check is not None and not isinstance(check.probe, CommandProbe)

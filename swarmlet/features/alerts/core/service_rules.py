@@ -1,6 +1,7 @@
 """Alert rules for services and jobs. Each yields the conditions that currently hold.
 
 - Starting tasks cause an alert only after minutes. Failing or unschedulable tasks cause one after seconds.
+- A service that has served and now has no ready task causes one after a normal restart's time, also in a rollout.
 - A rollout that can roll back or pause evaluates its new tasks itself, and only its outcome causes an alert.
 - A failed rollout inhibits a crash loop alert, and both inhibit a degraded service alert. So does a failing dependency
   or node.
@@ -19,6 +20,7 @@ from swarmlet.model.revisions import NO_REVISION, RevisionOutcome, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import CrashLoopAction, ServiceMode
+from swarmlet.workloads.controllers.services import outage
 from swarmlet.workloads.controllers.view.task import slot_key
 
 STARTUP_GRACE_S = 120.0
@@ -132,12 +134,15 @@ class ServiceAlertRules:
             context.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else placed_count
         )
         ready_count = self._ready_count()
-        if ready_count >= desired_count:
+        if ready_count >= desired_count or service.hold:
             return
 
         unready = [(task, status) for task, status in self._tasks if not self._is_ready_or_done(task, status)]
         causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._possible_causes([task for task, _ in unready])]
         summary = f"{ready_count} of {desired_count} tasks are ready"
+        is_down = not ready_count and outage.is_meant_to_serve(service)
+        if is_down:
+            summary = f"is down, {summary}"
         if problem and placed_count < desired_count:
             summary += f": {problem.message}"
             causes += self._nodes_lost_since_deploy()
@@ -160,6 +165,10 @@ class ServiceAlertRules:
         # A stopping task will soon free its resources, so a lack of capacity may then be temporary.
         if is_failing or (lacks_capacity and not self._has_stopping_task()):
             hold_times_s.append(MEDIUM_HOLD_S)
+        if is_down and outage.has_served(context.state, service):
+            # The gap of a healthy stop-first update lasts from the old task's drain until the new task is ready.
+            stop_s = spec.template.drain_s + spec.template.stop_grace_period_s
+            hold_times_s.append(stop_s + outage.tolerated_start_s(service))
         for hold_s in hold_times_s:
             yield self._build_condition(
                 AlertRule.SERVICE_DEGRADED, summary, hold_s, causes, is_critical=not ready_count
@@ -266,6 +275,7 @@ def _is_failing(status: TaskStatus | None) -> bool:
     has_lost_readiness = status.unready and may_have_been_ready and not may_be_warming_up
     return (
         has_lost_readiness
+        or status.is_misconfigured
         or status.phase is Phase.EXITED
         or status.health is Health.UNHEALTHY
         or bool(status.missing_image)

@@ -9,6 +9,8 @@ import signal
 from collections import deque
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from swarmlet.model.evidence import DiskSpace, MemorySample, ProbeResult, TaskGauges, TaskTermination, TerminationCause
 from swarmlet.model.signals import SIGNAL_MAX, signal_name
 from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY
@@ -87,6 +89,7 @@ class TaskRunHistory:
 
     def record_probe(self, result: ProbeFinished, at: float) -> None:
         """Record a probe result, counting consecutive identical results as one entry."""
+        result = replace(result, sample=None)  # measurements differ even between identical results
         length = 1
         # Find the latest entry of the same kind of probe (health or readiness), and extend it if the result is equal.
         for streak in reversed(self._probes):

@@ -56,9 +56,11 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
 
     service_problems = []
     for view in services:
+        if view.is_down:
+            service_problems.append(f"{view.id} is down: {view.problem or 'no task is ready'}")
         # A healthy service can have only port problems, which the nodes' problems list already. Jobs are an exception:
         # a scheduled job counts as healthy even if its runs are blocked.
-        if view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job")):
+        elif view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job")):
             service_problems.append(f"{view.id}: {view.problem}")
     for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)

@@ -165,6 +165,8 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     state = next((worst for worst in by_severity if worst in states), ServiceState.HEALTHY)
     if state is ServiceState.STOPPED and len(states) > 1:
         state = ServiceState.PARTLY_STOPPED
+    if state is ServiceState.PROGRESSING and any(view.is_down for view in services):
+        state = ServiceState.DOWN
 
     deliveries = []
     for stored_volume in snapshot.state.volumes.values():

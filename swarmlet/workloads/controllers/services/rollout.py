@@ -492,6 +492,8 @@ def is_failing(status: TaskStatus | None) -> bool:
     if status.ready:
         # A task that keeps crashing soon after it starts may be ready at this moment, between two crashes.
         return status.in_observation and status.early_crashes >= FAILING_RESTARTS
+    if status.is_misconfigured:
+        return True
     lacks_image = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.missing_image)
     # A slow start can use up the health check's retries. So "unhealthy" counts only for a task that was ready before,
     # and a task that never was fails by its readiness deadline instead.
@@ -526,6 +528,8 @@ def describe_task_failure(record: TaskRecord) -> str:
         return ""
     if status.phase is Phase.EXITED:
         return status.message or f"exited with status {status.exit_code}"
+    if status.is_misconfigured:
+        return status.message
     if status.health is Health.UNHEALTHY:
         return status.message or "is unhealthy"
     if status.phase is Phase.BACKOFF:

@@ -14,7 +14,7 @@ from swarmlet.model.objects import Drain
 from swarmlet.model.observed import DiskReading, Health, Liveness, NodeAlertReadings, NodeProblems, Phase
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.service.job import JobPolicy
-from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.spec import DependencyCondition, Resources, RestartPolicy
 from swarmlet.model.transaction import build_write
 from swarmlet.workloads.controllers.services import revision_history
@@ -109,6 +109,43 @@ def test_a_degraded_service_that_goes_down_is_the_same_incident_and_critical(wor
         world.publish(task, Phase.RUNNING, Health.UNHEALTHY)
 
         assert (world.after(6), world.last.severity) == (["service-degraded web.app"], severity)
+
+
+def begin_stop_first_update(world: World, **more) -> None:
+    """Replace all tasks at once with new ones that do not become ready."""
+    update = UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=0)
+    world.version("2", rollout=RolloutPolicy(update=update), **more)
+    for _ in range(10):
+        world.after(1, nodes_act=True)
+        for task in world.running():
+            if task.template.image == "web:2":
+                world.publish(task, Phase.RUNNING, Health.UNKNOWN, never_ready=True)
+    assert {task.template.image for task in world.running()} == {"web:2"}
+
+
+def test_a_service_that_stays_down_in_a_rollout_is_critical_but_a_short_gap_is_not(world: World) -> None:
+    begin_stop_first_update(world)
+
+    assert world.after(20) == []
+    assert (world.after(20), world.last.severity) == (["service-degraded web.app"], "critical")
+    assert "is down" in world.last.summary
+
+
+def test_a_held_service_is_not_down(world: World) -> None:
+    begin_stop_first_update(world)
+    world.commit(world.state.services[APP].build_update(hold="its data is being restored"))
+
+    assert list(evaluate_service_rules(world.facts())) == []
+
+
+def test_a_slow_first_deploy_is_an_alert_only_once_it_is_misconfigured(world: World) -> None:
+    world.deploy(a_stack(a_service(replicas=1), name="new"))
+    assert world.after(100) == []
+
+    (task,) = world.running("new.app")
+    world.publish(task, Phase.RUNNING, Health.UNKNOWN, never_ready=True, is_misconfigured=True)
+
+    assert world.after(6) == ["service-degraded new.app"]
 
 
 def test_a_lost_node_is_one_incident_and_does_not_inhibit_later_deploy_alerts(world: World) -> None:

@@ -1,0 +1,203 @@
+"""Decide from measurements that a starting task will never become ready, so that its rollout need not wait. Pure.
+
+A slow start and a wrong configuration both fail their probes. While a run has never been ready, its failed probes
+therefore bring back a `StartupSample` now and then. Three findings count, once they have held for `EVIDENCE_S` and the
+declared start period is over:
+
+- The program of the health check is missing, although the task listens or has gone quiet. A busy task that does not
+  listen yet may still install that program.
+- A quiet task listens on a needed HTTP port, but only on loopback. Other protocols do not count, because a database
+  initializes its files through a temporary server on loopback.
+- A quiet task does not listen on a needed port, and another of its ports serves a site. Metrics, debug and cluster
+  ports often open long before the main one, and do not count.
+
+*Quiet* means the same listeners, almost no CPU time and no new log line. Whatever is unmeasured or ambiguous is no
+evidence, and leaves the task its whole deadline.
+"""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from http import HTTPStatus
+from ipaddress import IPv4Address, IPv6Address
+from typing import NamedTuple
+
+from msgspec import Struct, field
+
+from swarmlet.model.spec import CommandProbe, HealthCheck, HttpProbe, TaskTemplate
+from swarmlet.node.tasks.health import ImplicitTcpCheck
+from swarmlet.node.tasks.restarts import UNRUNNABLE_EXIT_CODES
+
+EVIDENCE_S = 30.0
+SAMPLE_INTERVAL_S = 5.0
+IDLE_CPU_FRACTION_MAX = 0.05
+"""The share of a core, or of a lower CPU limit, that an idle task may use. Its health check runs on its account."""
+
+
+class Listener(NamedTuple):
+    """A listening TCP socket of a task."""
+
+    port: int
+    address: IPv4Address | IPv6Address
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only the task itself can connect."""
+        mapped = self.address.ipv4_mapped if isinstance(self.address, IPv6Address) else None
+        return (mapped or self.address).is_loopback
+
+
+class HttpAnswer(NamedTuple):
+    """A port's response to `GET /`."""
+
+    status: int
+    is_metrics: bool = False
+
+
+class SampleRequest(Struct, frozen=True):
+    """A request to measure a task if its probe fails."""
+
+    address: str
+    """The task's IP. Empty if it shares its network, whose sockets then say nothing about the task."""
+    http_ports: tuple[int, ...] = ()
+    """The ports to send a request to."""
+
+
+class StartupSample(Struct, frozen=True):
+    """Measurements of a task that is not ready yet."""
+
+    cpu_s: float
+    last_logged_at: float | None = None
+    listeners: frozenset[Listener] = frozenset()
+    has_connections: bool = False
+    """Whether it has an established TCP connection, as a migration has to its database."""
+    answers: Mapping[int, HttpAnswer | None] = field(default_factory=dict)
+    """The response of each of `SampleRequest.http_ports`, or None if it does not speak HTTP."""
+
+
+class _Protocol(Enum):
+    HTTP = auto()
+    UNKNOWN = auto()
+
+
+class _NeededPort(NamedTuple):
+    """A port that must accept connections before a task is ready."""
+
+    port: int
+    needed_by: str
+    protocol: _Protocol
+
+
+class MisconfigurationDetector:
+    """The evidence against one run of a container, until that run is first ready."""
+
+    def __init__(self, template: TaskTemplate, health_check: HealthCheck | None, now: float) -> None:
+        self.evidence = ""
+        """Why waiting is useless, as a status message. Empty without evidence."""
+        self._template = template
+        self._needed_ports = _list_needed_ports(template, health_check)
+        checks = filter(None, (health_check, template.readiness))
+        self._start_period_ends_at = now + max((check.start_period_s for check in checks), default=0.0)
+        self._next_sample_at = now + SAMPLE_INTERVAL_S
+        self._sample: StartupSample | None = None
+        self._sampled_at = now
+        self._same_listeners_since = now
+        self._quiet_since = now
+        self._program_missing_since: float | None = None
+
+    def request_sample(self, address: str, now: float) -> SampleRequest | None:
+        """Return the measurements to take with the probe that begins now, or None if none are due."""
+        if now < self._next_sample_at:
+            return None
+        self._next_sample_at = now + SAMPLE_INTERVAL_S
+        own_address = "" if self._template.pod else address
+        # A request may make the program log a line, so it is sent only once everything else points to a wrong port.
+        if self.evidence or not self._has_lasted(self._quiet_since, now) or self._find_closed_port() is None:
+            return SampleRequest(own_address)
+        return SampleRequest(own_address, self._list_candidate_ports())
+
+    def record_health_exit_code(self, exit_code: int | None, now: float) -> None:
+        """Record how the command of the health check has ended."""
+        if exit_code in UNRUNNABLE_EXIT_CODES:
+            if self._program_missing_since is None:
+                self._program_missing_since = now
+        elif self._program_missing_since is not None:
+            self._program_missing_since = None
+            self.evidence = ""
+
+    def record_sample(self, sample: StartupSample, now: float, *, is_healthy: bool) -> None:
+        """Record a sample and update `evidence`. `is_healthy` says whether the task passes its health check."""
+        previous = self._sample
+        if previous is None or sample.listeners != previous.listeners:
+            self._same_listeners_since = now
+            self._quiet_since = now
+            self.evidence = ""
+        else:
+            cores = min(self._template.limits.cpus or 1.0, 1.0)
+            idle_cpu_s_max = IDLE_CPU_FRACTION_MAX * cores * (now - self._sampled_at)
+            # A health check that reaches the program may be the cause of its log lines.
+            has_logged = sample.last_logged_at != previous.last_logged_at and not is_healthy
+            if has_logged or sample.cpu_s - previous.cpu_s > idle_cpu_s_max:
+                self._quiet_since = now
+        self._sample = sample
+        self._sampled_at = now
+
+        self.evidence = self.evidence or self._describe_missing_program(now) or self._describe_wrong_port(sample, now)
+        if sample.answers:
+            self._quiet_since = now  # so that the ports are not asked again with every sample
+
+    def _has_lasted(self, since: float | None, now: float) -> bool:
+        return since is not None and now >= max(since + EVIDENCE_S, self._start_period_ends_at)
+
+    def _describe_missing_program(self, now: float) -> str:
+        has_listened = bool(self._list_reachable_ports()) and self._has_lasted(self._same_listeners_since, now)
+        has_started = has_listened or self._has_lasted(self._quiet_since, now)
+        if has_started and self._has_lasted(self._program_missing_since, now):
+            return "can't pass its health check, which needs a program that is missing from the image or can't be run"
+        return ""
+
+    def _describe_wrong_port(self, sample: StartupSample, now: float) -> str:
+        closed = self._find_closed_port()
+        if closed is None or not self._has_lasted(self._quiet_since, now):
+            return ""
+        if any(listener.port == closed.port for listener in sample.listeners):
+            if closed.protocol is not _Protocol.HTTP:
+                return ""
+            return f"listens on port {closed.port} only on loopback, but {closed.needed_by} needs it on 0.0.0.0"
+        for port, answer in sample.answers.items():
+            if answer is not None and _is_site(answer, has_connections=sample.has_connections):
+                return f"listens on {port}, but {closed.needed_by} needs port {closed.port}"
+        return ""
+
+    def _list_reachable_ports(self) -> set[int]:
+        listeners = self._sample.listeners if self._sample else frozenset()
+        return {listener.port for listener in listeners if not listener.is_loopback}
+
+    def _list_candidate_ports(self) -> tuple[int, ...]:
+        """Return the ports on which the program may serve instead of the needed one."""
+        return tuple(sorted(self._list_reachable_ports().difference(self._template.scraped_ports)))
+
+    def _find_closed_port(self) -> _NeededPort | None:
+        reachable_ports = self._list_reachable_ports()
+        return next((needed for needed in self._needed_ports if needed.port not in reachable_ports), None)
+
+
+def _list_needed_ports(template: TaskTemplate, health_check: HealthCheck | None) -> list[_NeededPort]:
+    needed_ports = [_NeededPort(port, "its route", _Protocol.HTTP) for port in template.ingress_ports]
+    health_name = "its entry in 'ports'" if isinstance(health_check, ImplicitTcpCheck) else "its health check"
+    for check, name in ((health_check, health_name), (template.readiness, "its readiness check")):
+        if check is not None and not isinstance(check.probe, CommandProbe):
+            protocol = _Protocol.HTTP if isinstance(check.probe, HttpProbe) else _Protocol.UNKNOWN
+            needed_ports.append(_NeededPort(check.probe.port, name, protocol))
+    return needed_ports
+
+
+def _is_site(answer: HttpAnswer, *, has_connections: bool) -> bool:
+    """Return whether a response to `GET /` comes from the application, rather than from an auxiliary port."""
+    if answer.is_metrics:
+        return False
+    if answer.status == HTTPStatus.NOT_FOUND:
+        # Both an API and a management port answer like this. With a connection open, the task may be waiting for its
+        # database to finish a migration.
+        return not has_connections
+    is_protected = answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+    return is_protected or HTTPStatus.OK <= answer.status < HTTPStatus.BAD_REQUEST
