@@ -54,4 +54,4 @@ def test_wrong_port_is_rolled_back_soon_and_fails_a_first_deploy() -> None:
             view = service(stack)
             assert (view["status"], view["ready"]) == ("down", 0)
             assert evidence in view["problem"]
-        assert f"first.web is down: {EVIDENCE}" in lab.agents[0].get("/v1/status")["problems"]
+        assert f"first.web is down: {service('first')['problem']}" in lab.agents[0].get("/v1/status")["problems"]

@@ -212,8 +212,17 @@ class TaskStateMachine:
             state.restarts.leave_crash_loop()
 
         self._advance_probe(health, now)
-        if readiness is not None:
+        if readiness is not None and self._does_readiness_apply():
             self._advance_probe(readiness, now)
+
+    def _does_readiness_apply(self) -> bool:
+        """Return whether the readiness checks run and count. Without a declared one, they wait for the health check.
+
+        Peers can reach a starting task unless it is unready, and it may need them before it opens its routes' ports.
+        """
+        state = self.task_state
+        has_declared_check = state.task is not None and state.task.template.readiness is not None
+        return has_declared_check or (state.run.health is not None and state.run.health.health is Health.HEALTHY)
 
     def _advance_observation_window(self, now: float) -> None:
         """Track how long a new task has been ready, which its rollout waits for."""
@@ -311,10 +320,7 @@ class TaskStateMachine:
         reports_health = phase is Phase.RUNNING and not self._must_stop_temporarily()
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
-        # Peers can reach a starting task unless it is unready, and it may need them before it opens its routes' ports.
-        # So those ports count only once the task is healthy.
-        reports_readiness = state.task.template.readiness is not None or health is Health.HEALTHY
-        unready = phase is Phase.RUNNING and reports_readiness and readiness is not Health.HEALTHY
+        unready = phase is Phase.RUNNING and self._does_readiness_apply() and readiness is not Health.HEALTHY
         is_ready = health is Health.HEALTHY and not unready
         if is_ready:
             self._never_served = False

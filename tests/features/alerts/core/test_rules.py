@@ -111,10 +111,12 @@ def test_a_degraded_service_that_goes_down_is_the_same_incident_and_critical(wor
         assert (world.after(6), world.last.severity) == (["service-degraded web.app"], severity)
 
 
-def begin_stop_first_update(world: World, **more) -> None:
-    """Replace all tasks at once with new ones that do not become ready."""
-    update = UpdatePolicy(order=UpdateOrder.STOP_FIRST, parallelism=0)
-    world.version("2", rollout=RolloutPolicy(update=update), **more)
+def begin_stop_first_update(world: World) -> None:
+    """Replace a single replica with a task that does not become ready."""
+    world.version("1", replicas=1)
+    world.settle()
+    update = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
+    world.version("2", replicas=1, rollout=RolloutPolicy(update=update))
     for _ in range(10):
         world.after(1, nodes_act=True)
         for task in world.running():
