@@ -1,6 +1,7 @@
 """Print the plan of a change, for `swarmlet plan` and for `--dry-run`."""
 
 import posixpath
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -76,6 +77,29 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
             loss=loss,
         )
         yield escape_unprintable(f"  volume {volume.name}: {text}")
+    for path in sent_paths:
+        yield from map(escape_unprintable, _format_removed_files(path))
+
+
+def _format_removed_files(path: SentPathView) -> Iterator[str]:
+    """Format the files that a deploy deletes from a directory's volume, and the files that it lacks but keeps."""
+    if path.deleted_count:
+        amount = format_count(path.deleted_count, "file")
+        yield f"  {path.path}: DELETES {amount} from the volume: {_join_names(path.deleted, path.deleted_count)}"
+    if path.untracked_count:
+        names = _join_names(path.untracked, path.untracked_count)
+        yield f"    Git cannot bring back {path.untracked_count} of them: {names}"
+    if path.kept_count:
+        amount = format_count(path.kept_count, "file")
+        names = _join_names(path.kept, path.kept_count)
+        example = shlex.quote(posixpath.join(path.target, path.kept[0]))
+        yield f"  {path.path}: keeps {amount} that another source delivered and this one lacks: {names}"
+        yield f"    to remove one: swarmlet run --no-deps --entrypoint rm {path.service} {example}"
+
+
+def _join_names(first_names: Sequence[str], count: int) -> str:
+    names = ", ".join(first_names)
+    return f"{names} and {count - len(first_names)} more" if count > len(first_names) else names
 
 
 def _print_plan_table(view: PlanView) -> None:

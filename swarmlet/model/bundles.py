@@ -5,8 +5,9 @@ A bundle is a `Listing` and the contents of its files, cut into encrypted chunks
 configs.
 """
 
+import hashlib
 from enum import StrEnum
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, Self
 
 from msgspec import Meta, Struct
 from pydantic import Field
@@ -19,6 +20,8 @@ BUNDLE_BYTES_MAX = 100 << 20
 STACK_BUNDLES_BYTES_MAX = 256 << 20
 """This limit and the previous one count the unpacked size in whole blocks, so they also limit the number of files."""
 BLOCK_BYTES = 4096
+ENTRIES_MAX = BUNDLE_BYTES_MAX // BLOCK_BYTES
+SHORT_HASH_CHARACTERS = 16
 BUNDLE_DEPTH_MAX = 32
 PATH_BYTES_MAX = 1024
 BUNDLE_NAME_MARK = ":path~"
@@ -48,6 +51,26 @@ class PathKind(StrEnum):
     """A socket, pipe or device."""
     OUTSIDE = "outside"
     """A symbolic link leads from the path out of the project."""
+
+
+class OriginKind(StrEnum):
+    """The kind of directory from which a bundle was sent."""
+
+    DIRECTORY = "directory"
+    """A directory outside any Git work tree."""
+    WORK_TREE = "work-tree"
+    COMMIT = "commit"
+    """The cluster's own checkout of a commit, in which every file is tracked."""
+    UNKNOWN = "unknown"
+    """Git could not be asked, because it is missing or refuses the repository."""
+
+
+class Origin(Struct, frozen=True):
+    """The source of a bundle, which decides who may delete its files (`features.volumes.core.removals`)."""
+
+    kind: OriginKind = OriginKind.UNKNOWN
+    directory: Annotated[str, Meta(max_length=64)] = ""
+    """A hash that identifies the machine and the project's directory. If empty, it matches no other origin."""
 
 
 class BundleRequest(NamedTuple):
@@ -86,6 +109,18 @@ class Entry(Struct, frozen=True, array_like=True):
     mtime_ns: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     is_database: bool = False
     """The file belongs to a database, whose files must never be mixed with those of another copy of it."""
+    is_tracked: bool = False
+    """Git tracks the file, or a file below the directory."""
+
+    @property
+    def identity(self) -> str:
+        """The entry's type and path, which an edit leaves the same."""
+        return f"{self.signature.partition(':')[0]}:{self.path}"
+
+    @property
+    def short_hash(self) -> str:
+        """The hash of `identity` in an `Outline`."""
+        return hashlib.sha256(self.identity.encode()).hexdigest()[:SHORT_HASH_CHARACTERS]
 
     @property
     def disk_bytes(self) -> int:
@@ -104,9 +139,37 @@ class Entry(Struct, frozen=True, array_like=True):
 class Listing(Struct, frozen=True):
     """The entries of a bundle, each after its parent. The contents of the files follow in the same order."""
 
-    entries: Annotated[list[Entry], Meta(min_length=1, max_length=BUNDLE_BYTES_MAX // BLOCK_BYTES)]
+    entries: Annotated[list[Entry], Meta(min_length=1, max_length=ENTRIES_MAX)]
     owner: tuple[_Id, _Id] | None = None
     """The deploying user and group. None if the files came from a system whose owners mean nothing in a container."""
+    origin: Origin = Origin()
+    """Like `Entry.is_tracked`, it is recorded only for the content of a volume."""
+
+
+class Outline(FrozenModel):
+    """What an agent must know of a listing that is not uploaded yet, to tell which files its deploy would delete."""
+
+    origin_kind: OriginKind
+    directory: str = Field(max_length=64)
+    """These two are the listing's `Origin`."""
+    hashes: str = Field(max_length=ENTRIES_MAX * SHORT_HASH_CHARACTERS, repr=False)
+    """The concatenated `Entry.short_hash` of all entries."""
+
+    @classmethod
+    def from_listing(cls, listing: Listing) -> Self:
+        """Return the outline of a listing."""
+        hashes = "".join(entry.short_hash for entry in listing.entries)
+        return cls(origin_kind=listing.origin.kind, directory=listing.origin.directory, hashes=hashes)
+
+    @property
+    def origin(self) -> Origin:
+        """The listing's origin."""
+        return Origin(self.origin_kind, self.directory)
+
+    def unpack_hashes(self) -> set[str]:
+        """Return the short hashes of the listing's entries."""
+        starts = range(0, len(self.hashes), SHORT_HASH_CHARACTERS)
+        return {self.hashes[start : start + SHORT_HASH_CHARACTERS] for start in starts}
 
 
 class Chunk(FrozenModel):
@@ -156,7 +219,13 @@ class Bundle(FrozenModel):
     """The first path that belongs to a database, or `.` if all do."""
     index: BundleIndex | None = None
     """Set once the agent has asked for the content, and the client has uploaded it."""
+    outline: Outline | None = None
+    """Set for the content of a volume."""
     problem: str = Field(default="", max_length=5_000)
+
+    def strip_for_storage(self) -> Self:
+        """Return the description without the parts that belong to one request."""
+        return self.model_copy(update={"index": None, "outline": None})
 
 
 def bundle_repository(stack: str) -> str:

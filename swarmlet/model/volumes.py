@@ -113,13 +113,11 @@ class Delivery(FrozenModel):
     conflicts: tuple[Annotated[PublicLocation, Field(max_length=1024)], ...] = Field(default=(), max_length=100)
     """The first paths that both the project and the service have changed. The volume keeps the service's version."""
     conflict_count: int = 0
-    held_back: int = 0
-    """The number of files not deleted, for safety, because the directory lacks most of the files sent earlier."""
 
     @property
-    def outcome(self) -> tuple[str, tuple[str, ...], int]:
+    def outcome(self) -> tuple[str, tuple[str, ...]]:
         """The part of the result that stays the same when the merge is repeated."""
-        return self.value, self.conflicts, self.held_back
+        return self.value, self.conflicts
 
 
 class Volume(StoredModel, key=VOLUMES + "{name}"):

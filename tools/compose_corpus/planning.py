@@ -88,7 +88,7 @@ def _with_empty_files(given: ComposeInputs, missing: set[str]) -> ComposeInputs:
 
 def _plan(state: ClusterState, parsed: ParsedStack) -> tuple[frozenset[str], tuple[AdmissionRefusal, ...]]:
     try:
-        BundleWrites(state, Vault(), SecretWrites(state, Vault(), NOW), parsed)
+        BundleWrites(state, Vault(), SecretWrites(state, Vault(), NOW), parsed, earlier={})
         transaction = build_deploy(state, parsed.spec, NOW)
     except AdmissionError as refused:
         return frozenset(refusal.rule for refusal in refused.refusals), refused.refusals

@@ -129,6 +129,15 @@ class SentPathView(ApiModel):
     """The first file or directory that only a new volume gets, because it is a database."""
     problem: str = ""
     """Why it is not sent."""
+    deleted_count: int = 0
+    deleted: list[str] = Field(default_factory=list)
+    """The first ten files that the deploy deletes from the volume, relative to `path`."""
+    untracked_count: int = 0
+    untracked: list[str] = Field(default_factory=list)
+    """The first ten of the deleted files that Git cannot bring back. Deleting them needs an approval."""
+    kept_count: int = 0
+    kept: list[str] = Field(default_factory=list)
+    """The first ten files that the deploy lacks, but that stay in the volume because another source delivered them."""
 
 
 class DeployReply(ApiModel):

@@ -225,7 +225,7 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
     undelivered: dict[tuple[str, ...], float] = {}
     for name, stored in inputs.state.volumes.items():
         if delivery := stored.value.delivery:
-            undelivered[(name,)] = delivery.conflict_count + delivery.held_back
+            undelivered[(name,)] = delivery.conflict_count
     help_text = "Changes in a relative directory that its volume has not taken"
     yield _labeled_gauge("swarmlet_volume_undelivered_files", help_text, "volume", undelivered)
 

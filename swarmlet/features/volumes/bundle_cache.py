@@ -126,7 +126,7 @@ class BundleCache:
                 staging.mkdir()
                 try:
                     contents.seek(0)
-                    Merge(staging, contents).run(steps, deletions_max=0)
+                    Merge(staging, contents).run(steps)
                     staging.rename(directory)
                 finally:
                     remove_tree(staging)

@@ -31,6 +31,7 @@ VOLUMES = Feature(
         "core.health",
         "core.operations",
         "core.progress",
+        "core.removals",
         "core.requests",
         "core.retained",
         "database_scripts",

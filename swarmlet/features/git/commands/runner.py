@@ -84,7 +84,7 @@ def _read_project(client: ApiClient, request: RunRequest, output: RunOutput) -> 
     require_inside(
         folder, compose_files.load_variables(Path(), {}).get(compose_files.ENV_FILES_VARIABLE, "").split(",")
     )
-    _, given = compose_files.read_compose_files(paths, stack=request.stack, fetch_stored=fetch_stored)
+    _, given = compose_files.read_compose_files(paths, stack=request.stack, is_commit=True, fetch_stored=fetch_stored)
     parsed = check_stack(request.stack, given)
     # These include the variables of env files, which SOPS may have decrypted.
     private = {name: value for name, value in given.variables.items() if name not in os.environ}

@@ -23,14 +23,16 @@ from swarmlet.model.bundles import Bundle, BundleIndex, BundleRequest, Chunk, bu
 CHUNK_TYPE = "application/vnd.swarmlet.bundle.chunk.v1"
 
 
-def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: str, progress: Progress) -> Bundle:
+def upload_bundle(
+    client: ApiClient, stack: str, folder: Path, key: str, salt: str, progress: Progress, *, is_commit: bool = False
+) -> Bundle:
     """Upload the project path that `key` (a `BundleRequest.key`) names, except for chunks that the cluster has.
 
-    Returns the bundle's description, with the index of its encrypted chunks.
+    Returns the bundle's description, with the index of its encrypted chunks. For `is_commit`, see `ProjectPaths`.
     """
     request = BundleRequest.from_key(key)
     repository = Repository(client, bundle_repository(stack))
-    project = ProjectPaths(folder)
+    project = ProjectPaths(folder, is_commit=is_commit)
     bundle, listing = project.scan(request)
     if bundle.fingerprint is None:  # the path is missing or cannot be sent
         return bundle

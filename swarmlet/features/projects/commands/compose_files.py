@@ -128,6 +128,7 @@ def read_compose_files(
     stack: str | None = None,
     *,
     is_name_enough: bool = False,
+    is_commit: bool = False,
     fetch_stored: Callable[[str], Mapping[str, str]] = lambda _stack: {},
 ) -> ComposeProject:
     """Read Compose files, merged in this order, with the variables and files that they need.
@@ -135,7 +136,7 @@ def read_compose_files(
     `profiles` default to `COMPOSE_PROFILES`. `stack` defaults to Compose's project name. `fetch_stored` returns the
     variables that the cluster stores for a stack. It is called when the files first need a variable that the
     environment lacks. The stored variables also stand in for a missing `.env` in `env_file`. With `is_name_enough`,
-    only what the stack's name needs is loaded.
+    only what the stack's name needs is loaded. `is_commit` says that Git tracks every file, although `.git` is gone.
 
     Raises:
         UnreadableFile: If a required file cannot be read.
@@ -157,7 +158,7 @@ def read_compose_files(
         with _wrap_read_errors(locate(name)):
             return strict_paths.is_file(locate(name))
 
-    project = ProjectPaths(folder)
+    project = ProjectPaths(folder, is_commit=is_commit)
     # The parser does no I/O. It asks these lookups for what the files refer to, and they remember each answer.
     given = ComposeInputs(
         tuple(sources),

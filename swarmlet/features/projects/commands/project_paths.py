@@ -19,9 +19,10 @@ from msgspec.structs import replace
 from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import ActionFailed
+from swarmlet.features.projects.commands.origins import identify_directory, list_tracked_paths
 from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME
 from swarmlet.model import bundles
-from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, PathKind
+from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, Origin, OriginKind, Outline, PathKind
 from swarmlet.model.quantities import format_size
 
 CHUNK_BYTES_MIN = 256 << 10
@@ -45,7 +46,9 @@ class _CannotSend(Exception):
 class ProjectPaths:
     """The files that a project's relative paths name. These start at the directory of its first Compose file."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_commit: bool = False) -> None:
+        """`is_commit` says that the folder has exactly the files of a Git commit, although `.git` is gone."""
+        self._is_commit = is_commit
         self._folder = Path(os.path.realpath(folder))
         self._user = (os.geteuid(), os.getegid()) if sys.platform == "linux" else None
 
@@ -79,6 +82,8 @@ class ProjectPaths:
             return Bundle(), Listing([])  # a seed is a writable volume's initial content, so the volume starts empty
         try:
             listing = Listing(self._list_entries(request), self._user)
+            if request.is_seed:
+                listing = self._add_origin(request, listing)
             if len(msgspec.msgpack.encode(listing)) > LISTING_BYTES_MAX:
                 raise _CannotSend("has too many files with long names")
         except _CannotSend as error:
@@ -88,7 +93,22 @@ class ProjectPaths:
             return Bundle(problem="has a file or link whose name is not UTF-8"), Listing([])
         except OSError as error:
             return Bundle(problem=f"cannot be read completely ({error.strerror})"), Listing([])
-        return _summarize(listing), listing
+        outline = Outline.from_listing(listing) if request.is_seed else None
+        return _summarize(listing, outline), listing
+
+    def _add_origin(self, request: BundleRequest, listing: Listing) -> Listing:
+        """Return a listing with its origin, and with the entries marked that Git tracks."""
+        root = self._resolve(request.path)
+        if self._is_commit:
+            origin = Origin(OriginKind.COMMIT)
+            tracked_paths = {entry.path for entry in listing.entries}
+        else:
+            kind, tracked_paths = list_tracked_paths(root)
+            origin = Origin(kind, identify_directory(self._folder))
+        entries = [replace(entry, is_tracked=entry.path in tracked_paths) for entry in listing.entries]
+        # The root is never deleted. Leaving it unmarked gives a commit and its work tree the same fingerprint.
+        entries[0] = listing.entries[0]
+        return replace(listing, entries=entries, origin=origin)
 
     def _read_file(self, request: BundleRequest, entry: Entry) -> bytes:
         """Return the content of a listed file. Raises `ActionFailed` unless it still matches its entry."""
@@ -238,10 +258,11 @@ def _is_sqlite(path: Path, content: bytes) -> bool:
     return not content or is_binary or database_path.is_file()
 
 
-def _summarize(listing: Listing) -> Bundle:
+def _summarize(listing: Listing, outline: Outline | None) -> Bundle:
     """Describe a listing by its totals and by a fingerprint, which tells a deploy whether the files have changed."""
     # The fingerprint ignores modification times, which differ in a fresh checkout, and database files, which are sent
-    # only to new volumes.
+    # only to new volumes. It covers whether Git tracks a file, so that committing the file lets a later commit delete
+    # it. It ignores the origin, so a directory that sends nothing new gains no right to delete.
     compared = [replace(entry, mtime_ns=0) for entry in listing.entries if not entry.is_database]
     files = [entry for entry in listing.entries if entry.signature != bundles.DIRECTORY]
     return Bundle(
@@ -251,4 +272,5 @@ def _summarize(listing: Listing) -> Bundle:
         disk_bytes=sum(entry.disk_bytes for entry in listing.entries),
         # The root's path is "", which would mean that there is no database.
         database=next((entry.path or "." for entry in listing.entries if entry.is_database), ""),
+        outline=outline,
     )

@@ -12,6 +12,7 @@ from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.images.commands.progress import show_layer_progress
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK, GET_STACK
+from swarmlet.model.bundles import Bundle, OriginKind
 from swarmlet.model.volumes import Delivery
 
 UPLOAD_ROUNDS_MAX = 3
@@ -30,7 +31,10 @@ def deploy_with_uploads(
 
         with show_layer_progress() as progress:
             for key, salt in reply.missing_bundles.items():
-                request.bundles[key] = upload_bundle(client, stack, Path(request.folder), key, salt, progress)
+                outline = request.bundles.get(key, Bundle()).outline
+                is_commit = outline is not None and outline.origin_kind is OriginKind.COMMIT
+                folder = Path(request.folder)
+                request.bundles[key] = upload_bundle(client, stack, folder, key, salt, progress, is_commit=is_commit)
     raise ActionFailed("NotUploaded", "the cluster keeps asking for the mounted files: see 'swarmlet status'")
 
 
@@ -80,10 +84,7 @@ def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
         _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")
         _report(f"  to use yours: {remove_command} {remote_file}; {next_step}")
         _report(f"  to keep it: swarmlet task cp {path.service}:{remote_file} {local_file}; then deploy")
-    if result.held_back:
-        _report(f"warning: {path.path} lacks most of the files sent earlier, so {result.held_back} are NOT deleted")
-        _report(f"  if that was intended: {remove_command} {shlex.quote(path.target)}/FILE; {next_step}")
-    return bool(result.conflicts or result.held_back)
+    return bool(result.conflicts)
 
 
 def _report(line: str) -> None:

@@ -14,6 +14,13 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.images.catalog.queries import digests_of, require_manifest
 from swarmlet.features.secrets.changes import ID_BYTES, SecretWrites
+from swarmlet.features.stacks.deploy.removed_files import (
+    EarlierListings,
+    RemovedFiles,
+    find_removed_files,
+    read_fingerprint,
+    read_index,
+)
 from swarmlet.model.bundles import Bundle, BundleIndex, PathKind, bundle_repository
 from swarmlet.model.images import ImageManifest
 from swarmlet.model.objects import SERVICES
@@ -29,18 +36,25 @@ if TYPE_CHECKING:
 
 NOT_UPLOADED = "not-uploaded"
 """Stands for a value's id in a transaction that is only checked or planned."""
+FILES_NAMED_MAX = 10
 
 
 class BundleWrites:
     """The relative paths of one attempt to deploy a stack. The constructor raises `AdmissionError`."""
 
-    def __init__(self, state: ClusterState, vault: Vault, writes: SecretWrites, parsed: "ParsedStack") -> None:
+    def __init__(
+        self, state: ClusterState, vault: Vault, writes: SecretWrites, parsed: "ParsedStack", earlier: EarlierListings
+    ) -> None:
+        """`earlier` comes from `load_earlier_listings`."""
+        self._earlier = earlier
         self._state, self._vault, self._writes, self._stack = state, vault, writes, parsed.name
         self.missing: dict[str, str] = {}
         """The salts of the bundles that the client must upload, by `BundleRequest.key`."""
         self.sent: list[SentPathView] = []
         self.warnings: list[str] = []
         self.uploads: list[ImageManifest] = []
+        self._removed: dict[str, RemovedFiles] = {}
+        """What each new version of a directory removes, by the name of its bundle."""
         paths = parsed.relative_paths
         self._writers = {
             mount.seed: (name, mount.target)
@@ -116,6 +130,7 @@ class BundleWrites:
             value = self._store(secret, path, before, needs_database=bool(bundle.database) and not is_update)
         is_changed = not is_skipped and (before is None or before.id != value or not self._is_mounted(path, name))
         service, target = self._writers.get(name, (path.service, path.target))
+        removed = self._removed.get(name, RemovedFiles())
         view = SentPathView.from_sources(
             bundle,
             kind=path.kind,
@@ -124,6 +139,12 @@ class BundleWrites:
             volume=path.volume if path.request.is_seed else "",
             service=f"{self._stack}.{service}",
             target=target,
+            deleted_count=len(removed.deleted),
+            deleted=list(removed.deleted[:FILES_NAMED_MAX]),
+            untracked_count=len(removed.untracked),
+            untracked=list(removed.untracked[:FILES_NAMED_MAX]),
+            kept_count=len(removed.kept),
+            kept=list(removed.kept[:FILES_NAMED_MAX]),
         )
         self.sent.append(view)
         return value
@@ -132,12 +153,15 @@ class BundleWrites:
         bundle, stored = path.bundle, self._load_versions(secret.name)
         # A volume has one version for all services. Any other is a new release, even for a service that had it before.
         reusable = [id_ for id_ in stored if not path.request.is_seed or (before and id_ == before.id)]
-        same = next((id_ for id_ in reusable if _fingerprint_of(stored[id_]) == bundle.fingerprint), "")
+        same = next((id_ for id_ in reusable if read_fingerprint(stored[id_]) == bundle.fingerprint), "")
         # The fingerprint does not cover databases, so a stored version may have an older one.
-        if same and not needs_database and not is_bundle_lost(self._state, _index_of(stored[same]).reference):
+        if same and not needs_database and not is_bundle_lost(self._state, read_index(stored[same]).reference):
             return self._writes.select(secret, same)
+        if path.request.is_seed:
+            removed = find_removed_files(self._state, self._vault, self._earlier, self._stack, secret.name, path)
+            self._removed[secret.name] = removed
         if bundle.index is None:
-            salts = (_index_of(envelope).salt for envelope in stored.values())
+            salts = (read_index(envelope).salt for envelope in stored.values())
             self.missing[path.request.key] = next(salts, secrets.token_hex(KEY_BYTES))
             return same or NOT_UPLOADED
         id_ = same or secrets.token_hex(ID_BYTES)
@@ -177,11 +201,3 @@ class BundleWrites:
 
     def _count_files(self, value: SecretValue | None) -> int:
         return value.bundle.file_count if value and value.bundle else 0
-
-
-def _index_of(envelope: SecretEnvelope) -> BundleIndex:
-    return BundleIndex.model_validate_json(envelope.decrypt())
-
-
-def _fingerprint_of(envelope: SecretEnvelope) -> str:
-    return envelope.value_key[KEY_BYTES:].hex()

@@ -79,7 +79,7 @@ def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectI
         folder=request.folder,
         executables=request.executables,
         paths=request.paths,
-        bundles={key: bundle.model_copy(update={"index": None}) for key, bundle in request.bundles.items()},
+        bundles={key: bundle.strip_for_storage() for key, bundle in request.bundles.items()},
         built=request.built,
     )
 

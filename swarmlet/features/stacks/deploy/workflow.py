@@ -44,6 +44,7 @@ from swarmlet.features.stacks.deploy.release import (
     warn_about_missing_snapshots,
     warn_about_replaced_edit,
 )
+from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.protection.records import build_restore_release
 from swarmlet.model.access import Principal
@@ -109,6 +110,7 @@ class Deployment:
         self.protection_warnings: list[str] = []
         self.bundles: BundleWrites
         """The relative paths according to the transaction that was built last."""
+        self._earlier_listings: EarlierListings = {}
         self.saved_bundles: Mapping[str, SecretEnvelope] = {}
         """For a restore: the indexes of the stack's bundles, by name."""
         self._before: ClusterSnapshot | None = None
@@ -194,6 +196,7 @@ class Deployment:
             spec = await images.pin_stack(
                 self.parsed.spec, is_dry_run=is_dry_run, digests=self._request.digests if self._request else {}
             )
+            self._earlier_listings = await load_earlier_listings(agent, self.parsed)
             context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
             transaction = await self._run_in_thread(partial(self._build_deploy, spec, key, context))
@@ -264,7 +267,7 @@ class Deployment:
         """Return the spec with its private values encrypted, and the writes that store its secrets."""
         agent = self._agent
         writes = SecretWrites(state, agent.vault, agent.clocks.now())
-        self.bundles = BundleWrites(state, agent.vault, writes, self.parsed)
+        self.bundles = BundleWrites(state, agent.vault, writes, self.parsed, self._earlier_listings)
         for name, envelope in self.saved_bundles.items():
             self.bundles.add_saved(name, envelope)
         spec = self.bundles.add_references(spec)

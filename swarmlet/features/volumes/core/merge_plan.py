@@ -4,36 +4,44 @@ The three sides are the bundle, the bundle that was last delivered, and the disk
 The disk may be behind the cluster's record after a failover or a restore, and ahead of it after an interrupted merge.
 A file may therefore also be replaced if it has the content and exact modification time of any other deployed version.
 The time shows that a merge wrote the file, rather than a program that happened to write the same content.
+
+`removals` decides which of the files that the bundle lacks may be deleted.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
+from swarmlet.features.volumes.core.removals import Removal, SentHistory
 from swarmlet.features.volumes.storage.helper.merge import ABSENT, Step, add_time
 from swarmlet.model.bundles import DIRECTORY, Entry, Listing
-
-DELETIONS_ALWAYS_ALLOWED = 10
-"""The number of files that a delivery may delete even if its bundle is empty (`count_allowed_deletions`)."""
 
 
 class MergePlanner:
     """Collects the bundles that were sent to a directory, and plans the delivery of one."""
 
     def __init__(self) -> None:
-        self._versions_by_path: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
-        """The signature (type and content hash) and the modification time of each deployed version of a path."""
+        self._listings: list[Listing] = []
+        self._versions_by_path: defaultdict[str, dict[int, Entry]] = defaultdict(dict)
+        """Each deployed version of a path, by the position of its bundle in `_listings`."""
+        self._last_position: int | None = None
         self._database_paths: set[str] = set()
         self._last_entries: dict[str, Entry] = {}
         """The entries of the bundle that was delivered last, by path."""
         self._last_owner: tuple[int, int] | None = None
 
     def add_sent(self, listing: Listing, *, is_last: bool = False) -> None:
-        """Record a bundle that may have been delivered. `is_last` marks the latest one that is known to have been."""
+        """Record a bundle that may have been delivered. Call this in the order in which the bundles were deployed.
+
+        `is_last` marks the latest one that is known to have been delivered.
+        """
+        position = len(self._listings)
+        self._listings.append(listing)
         for entry in listing.entries:
-            self._versions_by_path[entry.path].add((entry.signature, entry.mtime_ns))
+            self._versions_by_path[entry.path][position] = entry
             if entry.is_database:
                 self._database_paths.add(entry.path)
         if is_last:
+            self._last_position = position
             self._last_entries = {entry.path: entry for entry in listing.entries}
             self._last_owner = listing.owner
 
@@ -67,11 +75,12 @@ class MergePlanner:
         A rollback replaces only files that a merge wrote, as their modification times show. Equal content is not
         enough, because the last bundle may contain copies of files that a program wrote.
         """
+        replaceable_versions = self._find_replaceable_versions(listing, is_rollback)
         steps = []
         for entry, offset in _with_offsets(listing):
             last = self._last_entries.get(entry.path)
             # The disk may hold another deployed version of the path, so even an unchanged entry may need a step.
-            deployed_signatures = {signature for signature, _ in self._versions_by_path.get(entry.path, ())}
+            deployed_signatures = {version.signature for version in self._versions_by_path[entry.path].values()}
             other_signatures = deployed_signatures - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
@@ -79,7 +88,7 @@ class MergePlanner:
             if entry.is_database or not (is_changed or changes or other_signatures):
                 continue
             # A file that a program has deleted comes back only if the user changes it.
-            replaces = self._list_replaceable(entry.path, is_rollback)
+            replaces = self._list_signatures(replaceable_versions.get(entry.path, {}), is_rollback)
             if is_changed:
                 replaces.append(ABSENT)
             if DIRECTORY in other_signatures:  # an earlier deploy had a directory at this path
@@ -98,16 +107,37 @@ class MergePlanner:
             steps.append(step)
 
         # Delete the paths that only earlier bundles had.
-        for path in sorted(self._versions_by_path.keys() - {entry.path for entry in listing.entries}):
+        for path in sorted(replaceable_versions.keys() - {entry.path for entry in listing.entries}):
             # The deletion is a change by the user if the last bundle still had the path, or if it is in conflict.
             is_changed = path in self._last_entries or path in conflicts
-            steps.append(Step(path, ABSENT, self._list_replaceable(path, is_rollback), is_changed))
+            replaces = self._list_signatures(replaceable_versions[path], is_rollback)
+            steps.append(Step(path, ABSENT, replaces, is_changed))
         return [step for step in steps if step.path not in self._database_paths]
 
-    def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
-        """Return the signatures that a path may have on disk for the merge to overwrite or delete it."""
-        last = self._last_entries.get(path)
-        replaceable = sorted(add_time(*version) for version in self._versions_by_path.get(path, ()))
+    def _find_replaceable_versions(self, listing: Listing, is_rollback: bool) -> dict[str, dict[int, Entry]]:
+        """Return the part of `_versions_by_path` that the delivery of a bundle may overwrite or delete."""
+        history = SentHistory(self._listings)
+        positions = (position for position, sent in enumerate(self._listings) if sent is listing)
+        target = next(positions, len(self._listings))
+        present_identities = {entry.identity for entry in listing.entries}
+
+        replaceable: defaultdict[str, dict[int, Entry]] = defaultdict(dict)
+        for path, versions in self._versions_by_path.items():
+            removals = dict[int, Removal]()
+            for identity in {entry.identity for entry in versions.values()} - present_identities:
+                removals |= history.find_deletable(identity, self._last_position, target, listing.origin)
+            for position, entry in versions.items():
+                removal = removals.get(position, Removal.KEPT)
+                # A deploy is approved before it is committed, whereas nobody approves a rollback's deletions.
+                is_approved = removal is Removal.NEEDS_APPROVAL and not is_rollback
+                if entry.identity in present_identities or removal is Removal.DELETED or is_approved:
+                    replaceable[path][position] = entry
+        return dict(replaceable)
+
+    def _list_signatures(self, versions: dict[int, Entry], is_rollback: bool) -> list[str]:
+        """Return the signatures by which the merge recognizes these versions of a path on disk."""
+        last = None if self._last_position is None else versions.get(self._last_position)
+        replaceable = sorted({add_time(entry.signature, entry.mtime_ns) for entry in versions.values()})
         # The last delivered version may be replaced whatever its modification time. A rollback does require the time
         # for a file, since equal content does not show that a merge wrote it rather than a program.
         if last is not None and (last.signature == DIRECTORY or not is_rollback):
@@ -126,17 +156,6 @@ class MergePlanner:
             if is_changed[index] and after[index] >= 0:  # an id of -1 is unknown, so it is not set
                 changes.append((index, before[index], after[index]))
         return changes
-
-
-def count_allowed_deletions(listing: Listing) -> int:
-    """Return how many files a delivery may delete.
-
-    The limit is a fixed allowance plus twice the number of files in the bundle.
-
-    If a deploy lacks most files of a directory, its checkout probably never had them, like uploads from an old
-    server. A build that renames all its files stays within the limit.
-    """
-    return DELETIONS_ALWAYS_ALLOWED + 2 * sum(entry.signature != DIRECTORY for entry in listing.entries)
 
 
 def _with_offsets(listing: Listing) -> Iterator[tuple[Entry, int]]:

@@ -196,14 +196,13 @@ class VolumeMounter:
             if seed is None:
                 return
 
-            # Merge only once per version and epoch, unless the last merge left conflicts or postponed deletions.
+            # Merge only once per version and epoch, unless the last merge left conflicts.
             # The entry is taken out until the merge has succeeded, so that a failed merge is repeated.
             never_merged = (0, Delivery(value=""))
             merged_epoch, result = self._last_merges.pop(volume.id, never_merged)
             try:
                 is_merged = merged_epoch == volume.epoch and result.value == seed.id
-                has_work_left = result.conflicts or result.held_back  # `held_back` are postponed deletions
-                if not is_merged or has_work_left:
+                if not is_merged or result.conflicts:
                     result = await self._seeds.merge(task, volume, seed, _keep_owner)
                 self._last_merges[volume.id] = volume.epoch, result
                 if volume.delivery is None or volume.delivery.outcome != result.outcome:

@@ -8,7 +8,7 @@ from pathlib import Path
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.features.images.bundles import BundleReader, InvalidBundle
 from swarmlet.features.images.catalog.health import is_bundle_lost
-from swarmlet.features.volumes.core.merge_plan import MergePlanner, count_allowed_deletions
+from swarmlet.features.volumes.core.merge_plan import MergePlanner
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.bundles import BundleIndex
@@ -45,11 +45,11 @@ class SeedMerger:
         """
         keys = await self._value_keys(task.id)
         state = self._state()
-        # Decrypt the index of every deployed version that is still available.
+        # Decrypt the index of every deployed version that is still available, oldest first.
         _kind, _, bundle_name = seed.secret.partition("/")  # the id of a stored secret is KIND/NAME
         versions = list_bundle_versions(state, bundle_name)
         indexes = {}
-        for id_, value in versions.items():
+        for id_, value in sorted(versions.items(), key=lambda item: item[1].version):
             if id_ in keys and value.bundle and not is_bundle_lost(state, value.bundle):
                 encoded_index = SecretEnvelope(value.text, keys[id_]).decrypt()
                 indexes[id_] = BundleIndex.model_validate_json(encoded_index)
@@ -83,7 +83,7 @@ class SeedMerger:
             steps = await asyncio.to_thread(planner.plan_update, listing, conflicts, is_rollback=is_rollback)
 
         contents = self._reader.read_contents(indexes[seed.id])
-        result = await self._store.merge(volume.ref, steps, count_allowed_deletions(listing), contents) if steps else {}
+        result = await self._store.merge(volume.ref, steps, contents) if steps else {}
         return Delivery(value=seed.id, **result)
 
 

@@ -17,6 +17,7 @@ from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
 from swarmlet.api.agent_context import AGENT, AgentContext
+from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.client import ApiClient
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.services import ImageServices
@@ -25,6 +26,7 @@ from swarmlet.features.projects.commands.compose_files import build_deploy_reque
 from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.secrets.controller import collect_unused_secrets
 from swarmlet.features.secrets.delivery import SecretDelivery
+from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 from swarmlet.features.volumes.bundle_cache import NODE_BYTES_MAX, BundleCache
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
@@ -44,6 +46,7 @@ from swarmlet.workloads.controllers.changes.garbage_collection import collect_ga
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
 from swarmlet.workloads.seeds import find_desired_seed
 from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api, cli_environment
+from tests.features.projects.test_origins import git
 from tests.features.volumes.trees import read_tree
 
 
@@ -84,6 +87,16 @@ class Project:
         status, output = await self.run("deploy", "--detach")
         assert status == 0, output
         return self.service
+
+    async def deploy_commit(self) -> SentPathView:
+        """Deploy the folder as the cluster's Git runner does."""
+        stack, given = read_compose_files([self.folder / "compose.yaml"], stack="shop", is_commit=True)
+        client = ApiClient(f"127.0.0.1:{self.api.port}", token=TOKEN)
+        reply = await asyncio.to_thread(deploy_with_uploads, client, stack, build_deploy_request(given))
+        return reply.sent_paths[0]
+
+    def move_to_copy(self) -> None:
+        self.folder = shutil.copytree(self.folder, self.folder.with_name("copy"))
 
     async def provision(self) -> None:
         (claim,) = claims_of(self.state, self.service, 1)
@@ -319,6 +332,81 @@ async def test_checkout_without_the_files_deletes_nothing(project: Project, left
         (project.folder / "uploads" / left).touch()
 
     assert "gets nothing, because ./uploads" in (await project.run("deploy", "--detach"))[1]
+    assert project.service.revision == first.revision
+
+
+async def test_uploads_from_another_directory_are_kept_and_reported(project: Project) -> None:
+    project.mount("./public:/public")
+    for name in ("site.css", *(f"upload{index:02}.jpg" for index in range(12))):
+        project.write(f"public/{name}", b"1")
+    await project.deploy()
+    delivered = await project.merge()
+    project.move_to_copy()
+    for upload in project.folder.glob("public/*.jpg"):
+        upload.unlink()
+
+    for arguments in (("plan",), ("deploy", "--detach")):
+        _, output = await project.run(*arguments)
+        assert re.search(r"keeps 12 files .* upload09.jpg and 2 more\n.* rm shop.web /public/upload00.jpg", output)
+        assert "DELETES" not in output
+    assert await project.merge() == delivered
+
+
+async def test_commit_deletes_a_file_that_it_has_taken_over_unchanged(project: Project) -> None:
+    project.mount("./public:/public")
+    project.write("public/old.css", b"1")
+    project.write("public/site.css", b"1")
+    await project.deploy()
+    await project.merge()
+    project.move_to_copy()
+    await project.deploy_commit()
+    await project.merge()
+    (project.folder / "public/old.css").unlink()
+
+    sent = await project.deploy_commit()
+
+    assert (sent.deleted, sent.untracked, sent.kept) == (["old.css"], [], [])
+    assert await project.merge() == {"site.css": b"1"}
+
+
+@pytest.mark.needs("git")
+async def test_untracked_deletions_are_reported_until_the_volume_has_received_them(project: Project) -> None:
+    project.mount("./public:/public")
+    for name in ("site.css", "old.css", "upload.jpg"):
+        project.write(f"public/{name}", b"1")
+    git(project.folder, "init")
+    git(project.folder, "add", "public/site.css", "public/old.css")
+    await project.deploy()
+    await project.merge()
+    git(project.folder, "rm", "--force", "public/old.css")
+    git(project.folder, "clean", "--force", "public")
+
+    for content in (b"2", b"3"):
+        project.write("public/site.css", content)
+        for arguments in (("plan",), ("deploy", "--detach")):
+            _, output = await project.run(*arguments)
+            assert "DELETES 2 files from the volume: old.css, upload.jpg" in output
+            assert "Git cannot bring back 1 of them: upload.jpg" in output
+    assert await project.merge() == {"site.css": b"3"}
+    project.write("public/site.css", b"4")
+    assert "DELETES" not in (await project.run("plan"))[1]
+
+
+async def test_deploy_is_refused_while_an_earlier_listing_cannot_be_read(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project.mount("./public:/public")
+    project.write("public/a", b"1")
+    first = await project.deploy()
+    await project.merge()
+    monkeypatch.setattr("swarmlet.features.stacks.deploy.removed_files.READ_TIMEOUT_S", 0)
+    await project.deploy()  # an unchanged directory needs no listing
+    project.write("public/a", b"2")
+
+    status, output = await project.run("deploy", "--detach")
+
+    assert status != 0
+    assert "cannot be listed now" in output
     assert project.service.revision == first.revision
 
 

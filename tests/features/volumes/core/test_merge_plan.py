@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC, ProjectPaths
-from swarmlet.features.volumes.core.merge_plan import MergePlanner, count_allowed_deletions
+from swarmlet.features.volumes.core.merge_plan import MergePlanner
 from swarmlet.features.volumes.storage.helper import Refused
 from swarmlet.features.volumes.storage.helper.merge import Merge
 from swarmlet.model.bundles import BundleRequest, Listing
@@ -51,7 +51,7 @@ class Directory:
                 planner.add_sent(sent, is_last=sent is self._last[0])
             steps = planner.plan_update(listing, self._last[1].conflicts, is_rollback=is_rollback)
         contents = io.BytesIO(b"".join(project.read_chunks(REQUEST, listing))[:cut_after_bytes])
-        result = Delivery(value="", **Merge(self.volume, contents).run(steps, count_allowed_deletions(listing)))
+        result = Delivery(value="", **Merge(self.volume, contents).run(steps))
         self._last = listing, result
         return result
 
@@ -164,14 +164,12 @@ def test_names_alone_do_not_make_a_database(directory: Directory) -> None:
     assert directory.deploy({"bin/export-journal": b"2", "main.js": b"2"}).updated == 2
 
 
-def test_checkout_that_lacks_most_files_deletes_none(directory: Directory) -> None:
-    photos = {f"photos/{index}.jpg": b"photo" for index in range(20)}
-    directory.deploy({"config": b"1", **photos})
+def test_directory_deletes_any_number_of_its_own_files(directory: Directory) -> None:
+    directory.deploy({"config": b"1"} | {f"photos/{index}.jpg": b"photo" for index in range(20)})
     shutil.rmtree(directory.local / "photos")
 
-    for version in (b"2", b"3"):
-        assert directory.deploy({"config": version}).held_back == 20
-        assert read_tree(directory.volume) == {"config": version, **photos}
+    assert directory.deploy().deleted == 20
+    assert [path.name for path in directory.volume.iterdir()] == ["config"]
 
 
 def test_build_that_renames_all_files_deletes_the_old_ones(directory: Directory) -> None:

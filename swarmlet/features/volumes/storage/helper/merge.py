@@ -71,28 +71,13 @@ class Merge:
         self._contents = contents
         """The contents of all files, one after the other. The stream can only be read forwards."""
         self._offset = 0
-        self._counts = dict.fromkeys(("added", "updated", "deleted", "held_back"), 0)
+        self._counts = dict.fromkeys(("added", "updated", "deleted"), 0)
         self._conflicts: list[str] = []
 
-    def run(self, steps: Sequence[Step], deletions_max: int) -> dict[str, object]:
+    def run(self, steps: Sequence[Step]) -> dict[str, object]:
         """Apply the steps, parents before children, and return the fields of a `model.volumes.Delivery`."""
-        # Delete children before their parents. If there are too many files to delete, delete none and report that.
-        deletions = [step for step in reversed(steps) if step.signature == ABSENT]
-        deletable: list[Step] = []
-
-        def collect_deletable(step: Step, parent: int, name: str) -> None:
-            """Add a step to `deletable` if it would delete a file or a link."""
-            on_disk = _read_signature(parent, name)
-            if on_disk not in (ABSENT, DIRECTORY) and _may_replace(step, on_disk, parent, name):
-                deletable.append(step)
-
-        for step in deletions:
-            self._run_in_parent(step, collect_deletable)
-
-        if len(deletable) > deletions_max:
-            self._counts["held_back"] = len(deletable)
-        else:
-            for step in deletions:
+        for step in reversed(steps):  # children are deleted before their parents
+            if step.signature == ABSENT:
                 self._run_in_parent(step, self._delete)
 
         for step in steps:

@@ -202,12 +202,12 @@ def _extract_archive(directory: Path, tree: str, is_gzip: bool) -> None:
     execute("tar", "--extract", "--preserve-permissions", *TAR_OPTIONS, *(["--gzip"] if is_gzip else []))
 
 
-def _merge(directory: Path, tree: str, deletions_max: int) -> str:
+def _merge(directory: Path, tree: str) -> str:
     """Apply a deploy's files to a tree. Standard input has a JSON line with the steps, and then the contents."""
     _enter_tree(directory, tree, is_writable=True)
     with os.fdopen(0, "rb") as stream:
         steps = [Step(*fields) for fields in json.loads(stream.readline())]
-        result = Merge(Path(DATA), stream).run(steps, deletions_max)
+        result = Merge(Path(DATA), stream).run(steps)
     if result["added"] or result["updated"] or result["deleted"]:
         sync_file_system(DATA)
     return json.dumps(result, ensure_ascii=False)
