@@ -48,7 +48,7 @@ async def load_earlier_listings(agent: AgentContext, parsed: "ParsedStack") -> E
     A listing that cannot be read now is left out, so that `find_removed_files` refuses the deploy.
     """
     state = agent.consensus.replica.state
-    indexes = []
+    indexes = list[BundleIndex]()
     for name, path in parsed.relative_paths.items():
         if path.bundle.outline is None:
             continue

@@ -59,7 +59,7 @@ class SentHistory:
             origin: The origin of the target version.
         """
         holders = self._holders[identity]
-        deletable = {}
+        deletable = dict[int, Removal]()
         for position in holders:
             removal = self._classify_copy(holders, position, last, target, origin)
             if removal is not Removal.KEPT:
