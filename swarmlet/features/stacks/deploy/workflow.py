@@ -49,6 +49,7 @@ from swarmlet.features.stacks.deploy.risks import (
     find_unsaved_databases,
     merge_risks,
 )
+from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.protection.records import build_restore_release
 from swarmlet.model.access import Principal
@@ -129,6 +130,7 @@ class StackUpdate:
         self._stack = StackName(parsed.spec.name)
         self._salt = new_salt()
         self.images = ImagePinner(agent, principal, self._stack)
+        self._earlier_listings: EarlierListings = {}
         self.saved_bundles: Mapping[str, SecretEnvelope] = {}
         """For a restore: the indexes of the stack's bundles, by name."""
         self.bundles: BundleWrites
@@ -222,6 +224,7 @@ class StackUpdate:
             spec = await images.pin_stack(
                 self.parsed.spec, is_dry_run=is_dry_run, digests=self._request.digests if self._request else {}
             )
+            self._earlier_listings = await load_earlier_listings(agent, self.parsed)
             context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
             transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
@@ -341,7 +344,7 @@ class StackUpdate:
         """Return the spec with its private values encrypted, and the writes that store its secrets."""
         agent = self._agent
         writes = SecretWrites(state, agent.vault, agent.clocks.now())
-        self.bundles = BundleWrites(state, agent.vault, writes, self.parsed)
+        self.bundles = BundleWrites(state, agent.vault, writes, self.parsed, self._earlier_listings)
         for name, envelope in self.saved_bundles.items():
             self.bundles.add_saved(name, envelope)
         spec = self.bundles.add_references(spec)
