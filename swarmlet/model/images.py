@@ -14,13 +14,13 @@ Invariants:
 Source: the OCI image and distribution specifications, version 1.1.
 """
 
-from typing import Annotated
+from typing import Annotated, Self
 
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId, StackName
-from swarmlet.model.image_reference import DIGEST_PATTERN
+from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation, PublicName, PublicSetting
 from swarmlet.model.transaction import Transaction, put
@@ -28,6 +28,7 @@ from swarmlet.model.transaction import Transaction, put
 IMAGE_BLOBS = "image-blobs/"
 IMAGE_MANIFESTS = "image-manifests/"
 IMAGE_TAGS = "image-tags/"
+IMAGE_PINS = "image-pins/"
 IMAGE_ROOTS = "image-roots/"
 REGISTRY_LOGINS = "registry-logins/"
 
@@ -136,6 +137,24 @@ class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
 
     It is kept, replicated and backed up like a pushed image.
     """
+
+
+class ImagePin(StoredModel, key=IMAGE_PINS + "{stack}/{repository}:{tag}"):
+    """The digest that an upstream tag means for one stack. It lasts as long as the cluster has that image."""
+
+    stack: StackName
+    repository: PublicLocation
+    tag: PublicLocation
+    digest: Digest
+    pulled_at: float
+    """The start of the interval of a periodic `pull_policy`, in seconds since the Unix epoch."""
+    is_pending: bool = False
+    """`image pull` has set the digest since the stack's last deploy, so it overrides that of the deployed services."""
+
+    @classmethod
+    def of(cls, stack: StackName, image: ImageReference, pulled_at: float) -> Self:
+        """Return a stack's record for an image that has a tag and a digest."""
+        return cls(stack=stack, repository=image.repository, tag=image.tag, digest=image.digest, pulled_at=pulled_at)
 
 
 class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):

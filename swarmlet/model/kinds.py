@@ -238,6 +238,7 @@ KINDS: Mapping[str, ObjectKind] = {
             stack=OF_REPOSITORY,
             is_user_data=True,
         ),
+        ObjectKind(images.IMAGE_PINS, images.ImagePin),
         ObjectKind(images.IMAGE_ROOTS, images.ImageRoots),
         ObjectKind(images.REGISTRY_LOGINS, images.RegistryLogin, encrypted="password"),
         # `is_node_bound` omits scans on restore, so that they are repeated: backups lack the reports and the database.

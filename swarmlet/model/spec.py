@@ -586,6 +586,8 @@ class ServiceSpec(FrozenModel):
     """Ingress middlewares that the service defines for the whole cluster, by name."""
     job: JobPolicy | None = None
     """Set if the service is a job, which has runs instead of replicas."""
+    pull_refresh_s: float | None = Field(default=None, ge=0)
+    """A deploy pulls the image's tag again if the last pull is this old. None keeps the digest until a pull."""
     written_image: PublicLocation = ""
     """The image as the Compose file names it, if a deploy has pinned `template.image`. Changing it replaces no task."""
 

@@ -194,6 +194,26 @@ def test_deploy_rolls_out_only_changed_sources(hosts_lab: Cluster, project: Proj
     assert running()[0][1] == first[0][1]
 
 
+@pytest.mark.parametrize("project", ["node", "podman"], indirect=True)
+def test_services_with_the_same_build_share_it(project: Project) -> None:
+    def service(secret: str) -> dict[str, Any]:
+        return {"build": {"context": ".", "secrets": [{"source": secret, "target": "key"}]}, "command": ["counter"]}
+
+    services = {"web": service("first"), "worker": service("first"), "other": service("second")}
+    secrets = {"first": {"file": "first"}, "second": {"file": "second"}}
+    project.write("COPY page /www/page", services=services, secrets=secrets)
+    for name in ("page", *secrets):
+        project.put(name, f"the text of {name}")
+
+    output = project.cli("deploy", *project.options)
+
+    assert set(re.findall(r"^(\w+): building for", output, re.MULTILINE)) == {"web", "other"}
+    assert "worker | " not in output and "worker: same build as web" in output
+    worker = f"swarmlet.internal/{project.stack}/worker"
+    assert project.tags()["latest"] in project.cli("image", "inspect", f"{worker}:latest")
+    assert project.cli("deploy", *project.options).count("the sources are unchanged") == 3
+
+
 @pytest.mark.parametrize("project", ["podman"], indirect=True)
 def test_deploy_shows_the_build_and_the_push_on_a_terminal(project: Project) -> None:
     project.write("COPY page /www/page")

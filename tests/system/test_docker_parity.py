@@ -23,7 +23,7 @@ from tests.system.parity.journal import journal
 
 pytestmark = pytest.mark.full
 DISTRIBUTION_CONF = Path("/usr/share/containers/containers.conf")
-MOVED_TAGS = ("missing:stable", "latest:latest", "always:stable", "unchanged:stable")
+MOVED_TAGS = ("missing:stable", "latest:latest", "always:stable", "unchanged:stable", "daily:stable", "every:stable")
 
 
 def write_engine_settings(path: Path) -> Path:
@@ -121,5 +121,8 @@ def test_images(project: Comparison, lab: Lab) -> None:
         lab.images.push(name, "2")
     project.edit()
     project.restart()
+    project.pull()
 
+    assert project.observed["edit"]["latest", "var VERSION"] == "1", "Docker keeps even `latest`"
+    assert project.observed["pull"]["latest", "var VERSION"] == "2"
     assert_only_explained_differences(project)

@@ -65,6 +65,7 @@ def test_update_stops_the_old_task_only_if_the_new_image_can_be_pulled(lab: Pull
     assert "VERSION=1" in lab.container("updated")["Config"]["Env"]
 
     repository.push("1", "moved")
+    lab.cluster.agents[0].cli("image", "pull", f"{repository.name}:1")
     lab.deploy("updated", f"{repository.name}:1")
     serving = lab.container("updated")
     assert "VERSION=moved" in serving["Config"]["Env"]

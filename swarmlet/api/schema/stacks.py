@@ -79,6 +79,8 @@ class DeployRequest(RequestModel):
     """False creates new services in the stopped state, and leaves stopped ones stopped."""
     snapshot: bool | None = None
     """Whether all volumes get a snapshot first. By default btrfs and small databases do, before a migration."""
+    pulls: bool = False
+    """Look up upstream tags again, except with `pull_policy: never`. By default each keeps its digest."""
     digests: dict[str, Digest] = Field(default_factory=dict, max_length=1_000)
     """By service: the digest to use for its image, whatever its tag points to now."""
     based_on: int | None = None

@@ -16,7 +16,6 @@ from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
     expand_short_syntax,
-    ignored_key,
     key,
     list_key,
     list_or_single_reader,
@@ -54,7 +53,9 @@ _PATH_COMPONENT = re.compile(r"[a-z0-9]+((\.|__?|-+)[a-z0-9]+)*")
 _TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
 _EXAMPLE = "write one like docker.io/library/nginx:1.27"
-_PERIODIC_PULL_POLICY = re.compile(r"refresh|daily|weekly|every_([0-9]+[wdhms])+")
+_PULL_INTERVAL = re.compile(r"(?:[0-9]{1,9}[wdhms]){1,5}")
+_SECONDS_BY_PULL_UNIT = {"w": 7 * 24 * 3600, "d": 24 * 3600, "h": 3600, "m": 60, "s": 1}
+_NAMED_PULL_INTERVALS = {"daily": "every_1d", "weekly": "every_1w"}
 
 
 def _read_image(node: Node) -> str:
@@ -106,16 +107,27 @@ def _check_image_name(node: Node, name: str) -> None:
         raise compose_error_at(node, f"{quote_for_message(name)} is not a valid image name, {_EXAMPLE}")
 
 
-def _read_pull_policy(node: Node, context: ParseContext) -> PullPolicy:
+def _read_pull_policy(node: Node) -> str:
+    """Validate a `pull_policy`, and spell a named interval as `every_DURATION`."""
     policy = string(node)
-    if policy in ("missing", "if_not_present", "build"):
-        return PullPolicy.MISSING
-    if policy in ("always", "never"):
-        return PullPolicy(policy)
-    if _PERIODIC_PULL_POLICY.fullmatch(policy):
-        context.warn(node, f"{quote_for_message(policy)} is treated as 'always': its tag is looked up at each deploy")
-        return PullPolicy.ALWAYS
+    policy = _NAMED_PULL_INTERVALS.get(policy, policy)
+    is_periodic = policy.startswith("every_") and _PULL_INTERVAL.fullmatch(policy.removeprefix("every_"))
+    if is_periodic or policy in ("missing", "if_not_present", "build", "always", "never", "refresh"):
+        return policy
     raise compose_error_at(node, f"cannot be {quote_for_message(policy)}, write always, missing or never")
+
+
+def _read_pull_interval(node: Node) -> float:
+    text = string(node)
+    if not _PULL_INTERVAL.fullmatch(text):
+        raise compose_error_at(node, f"{quote_for_message(text)} is not a valid interval, write one like 12h or 1w")
+    return _parse_pull_interval_s(text)
+
+
+def _parse_pull_interval_s(text: str) -> float:
+    """Parse an interval such as `1w2d`. Unlike Compose's other durations, it may have days and weeks."""
+    parts = re.findall("([0-9]+)([wdhms])", text)
+    return float(sum(int(number) * _SECONDS_BY_PULL_UNIT[unit] for number, unit in parts))
 
 
 class EnvFileFields(ComposeMapping):
@@ -259,13 +271,14 @@ class ImageAndCommandFields(ComposeMapping):
 
     The image is named `swarmlet.internal/STACK/SERVICE`. Other services with this service's `image` run it too.
     """
-    pull_policy = key(_read_pull_policy, PullPolicy.MISSING)
-    """`missing` (the default) or `if_not_present`, `always` (prefer the registry to a preloaded image), or `never`
-    (use only an image that is on the node).
+    pull_policy = key(_read_pull_policy, "missing")
+    """[When a deploy pulls the tag again](../guides/images.md#update-an-image): `missing` (the default), `always`,
+    `never`, `daily`, `weekly`, `every_12h` or the like, or `refresh`.
 
-    Other Compose values are mapped to one of these, with a warning.
+    `if_not_present` and `build` mean `missing`: a deploy always builds changed sources.
     """
-    pull_refresh_after = ignored_key("has no effect, write `pull_policy: always` to have the image checked each time")
+    pull_refresh_after = key(_read_pull_interval, None)
+    """The interval of `pull_policy: refresh`, such as `12h` or `1w`."""
     command = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
     """Overrides the image's command: a list, or a string that is split like a shell command."""
     entrypoint = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
@@ -301,6 +314,21 @@ class ImageAndCommandFields(ComposeMapping):
     """`true` allocates a terminal."""
     stdin_open = key(boolean, False)
     """`true` keeps standard input open."""
+
+    def to_pull_policy(self) -> PullPolicy:
+        """Return the policy for nodes. The periodic policies concern only deploys."""
+        return PullPolicy(self.pull_policy) if self.pull_policy in ("always", "never") else PullPolicy.MISSING
+
+    def to_pull_refresh_s(self) -> float | None:
+        """Return the interval of a periodic pull policy, and warn if `refresh` and its interval are not paired."""
+        if self.pull_policy == "refresh":
+            if not self.has_key("pull_refresh_after"):
+                self.warn("pull_policy", "has no effect without an interval, write 'pull_refresh_after: 12h'")
+            return self.pull_refresh_after
+        self.warn("pull_refresh_after", "has no effect without 'pull_policy: refresh'")
+        if self.pull_policy.startswith("every_"):
+            return _parse_pull_interval_s(self.pull_policy.removeprefix("every_"))
+        return None
 
     def resolve_environment(self) -> dict[str, str]:
         """Return the container's environment from `env_file` and `environment`.

@@ -173,6 +173,7 @@ class ServiceFields(
             rollout=rollout,
             placement=build_placement(deploy.placement, self.platform, extension.placement, extension.tolerations),
             job=job,
+            pull_refresh_s=self.to_pull_refresh_s(),
             volume_options={mount.mount.source: mount.options for mount in mounts.values() if mount.options},
         )
 
@@ -216,6 +217,7 @@ class ServiceFields(
 
         return self.build_model(
             TaskTemplate,
+            pull_policy=self.to_pull_policy(),
             # Without `image`, use Compose's default name for a built image, by which other services may refer to it.
             # `compose.stack` later replaces it with the image's name in the cluster's registry.
             image=self.image or f"{self.parse_context.stack}-{name}".lower(),

@@ -1,5 +1,8 @@
 """Before admission, pin the images of a deploy or a debug container to digests, and verify their signatures.
 
+An upstream tag keeps its digest (`catalog.pins`) until the request or a service's `pull_policy` asks for a pull. As with
+Docker, a pull applies to all the stack's services with that tag. Pushed and loaded tags are always followed.
+
 An image is refused if its registry lacks it, denies access or limits requests, unless the cluster or a node has it.
 After any other failure it stays as it is, with a warning: nodes may reach a registry that this voter cannot. Admission
 then rejects it if it needs a signature or a scan.
@@ -8,19 +11,22 @@ Images that exist only on the nodes cause no registry request.
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.features.images.catalog.changes import build_use
-from swarmlet.features.images.catalog.queries import find_image, platforms_of
+from swarmlet.features.images.catalog.pins import KeptImage, PinSources, build_pin_updates, find_kept_image
+from swarmlet.features.images.catalog.queries import find_image, is_loaded, platforms_of
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.signing.signatures import ImageUnverified
 from swarmlet.features.images.upstream.platforms import has_same_content, list_architectures
 from swarmlet.features.images.upstream.resolver import ResolvedImage
 from swarmlet.model.access import Principal
 from swarmlet.model.ids import StackName, service_id
-from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.image_reference import ImageReference, qualify_as_docker
 from swarmlet.model.images import UNBUILT_DIGEST, ImageManifest, is_pushed
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import VulnerabilityAction
@@ -41,6 +47,8 @@ from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 
 DEFINITE_ERRORS = (ImageNotFound, UpstreamDenied, RateLimited, ForbiddenAddress)
 """The errors for which an image is refused, unless a node has it. After any other, nodes may still be able to pull."""
+COURTESY_WAIT_S = 1.0
+"""How long a deploy waits for a registry that it does not need: for news of a moved tag, or of a revoked signature."""
 
 
 class _Lookup(Struct, frozen=True):
@@ -50,6 +58,8 @@ class _Lookup(Struct, frozen=True):
     keys: tuple[str, ...]
     """The public keys of which one must have signed the image. Empty if it needs no signature."""
     pull_policy: PullPolicy
+    kept: str = ""
+    """The full name and digest to resolve instead of `name`, if the cluster knows them without a pull."""
 
 
 class _Outcome(Struct, frozen=True):
@@ -59,23 +69,27 @@ class _Outcome(Struct, frozen=True):
     error: UpstreamError | ImageUnverified | None = None
     is_missing: bool = False
     """Its registry does not deliver it, and no node could start it without a pull."""
+    is_outdated: bool = False
+    """A kept image's tag has moved in its registry."""
 
 
 class ImagePinner:
     """Pins the images of one request. It asks each upstream registry once, even if the transaction is retried."""
 
-    def __init__(self, agent: AgentContext, principal: Principal, stack: StackName) -> None:
+    def __init__(self, agent: AgentContext, principal: Principal, stack: StackName, *, pulls: bool = False) -> None:
+        """`pulls` looks up the upstream tags of a stack again, except those with `pull_policy: never`."""
         self._agent = agent
         self._principal = principal
         self._stack = stack
+        self._pulls = pulls
+        self._sources: PinSources | None = None
+        """None in a dry run, which writes no pins."""
         self._outcomes: dict[_Lookup, _Outcome] = {}
         self.unverified: dict[str, str] = {}
         """By image: why its signature could not be verified."""
         self.unbuilt: frozenset[str] = frozenset()
         """In a dry run: the images that the deploy would build."""
         self.warnings: list[str] = []
-        self.moved_tags: list[str] = []
-        """The services that get another image only because an upstream tag has moved, without asking for that."""
         self.refuses_missing = True
         """Whether an upstream image must exist. A restore clears this, so that a deleted image cannot block it."""
 
@@ -89,16 +103,30 @@ class ImagePinner:
         A dry run does not require the images that the deploy would build. `digests` gives fixed digests by service.
         """
         requested = {name: _with_digest(service, digests.get(name)) for name, service in spec.services.items()}
-        spec = spec.model_copy(update={"services": requested})
-        lookups = {name: self._plan_lookup(service.template) for name, service in spec.services.items()}
+        kept_images = {name: await self._find_kept(service) for name, service in spec.services.items()}
+        to_pull = self._select_services_to_pull(spec, kept_images)
+        lookups = {}
+        for name, service in requested.items():
+            lookups[name] = await self._plan_service_lookup(service, kept_images[name], is_pulled=name in to_pull)
         await self._run_lookups({lookup for lookup in lookups.values() if lookup}, is_dry_run)
         self.warnings = []
+        pulled = []
         services = {}
         refusals = list[AdmissionRefusal]()
-        for name, service in spec.services.items():
+        for name, service in requested.items():
             outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
             outcome = self._keep_equivalent_pin(service, outcome)
             template = self._apply(service.template, outcome)
+            if (
+                lookup
+                and not lookup.keys
+                and template.pull_policy is PullPolicy.NEVER
+                and template is not service.template
+            ):
+                # `never` forbids a pull from upstream. A node must still get the pinned image from the cluster.
+                template = template.model_copy(update={"pull_policy": PullPolicy.MISSING})
+            if name in to_pull and outcome.image is not None and not outcome.image.stale_reason:
+                pulled.append(name)
             written = service.image_as_written
             manifest = outcome.image.manifest if outcome.image else self._find_recorded(template)
             architectures = list_architectures(manifest) if manifest else None
@@ -119,7 +147,8 @@ class ImagePinner:
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
             raise AdmissionError(*refusals)
-        self.moved_tags = [name for name in services if self._has_moved(spec.services[name], services[name])]
+        fixed = [name for name, service in requested.items() if _has_digest(service.template.image)]
+        self._sources = None if is_dry_run else PinSources(pulled, fixed)
         return spec.model_copy(update={"services": services})
 
     async def pin_template(self, template: TaskTemplate) -> TaskTemplate:
@@ -132,7 +161,14 @@ class ImagePinner:
     def protect(
         self, state: ClusterState, spec: StackSpec, deploy: Transaction, uploads: Iterable[ImageManifest]
     ) -> Transaction:
-        """Make a deploy's transaction require its images and bundles, and invalidate garbage collections under way."""
+        """Make a deploy's transaction require its images and bundles, and invalidate garbage collections under way.
+
+        The stack's own deploy also records its pins. That of a rehearsal's clone does not.
+        """
+        if self._sources is not None and spec.name == self._stack:
+            now = self._agent.clocks.now()
+            pins = build_pin_updates(state, self._stack, spec.services.values(), self._sources, now)
+            deploy = deploy.merge(pins)
         # A deploy that changes nothing needs to protect only its uploads.
         names = {service.template.image for service in spec.services.values()} if deploy.operations else set()
         images = filter(None, (find_image(state, name) for name in sorted(names)))
@@ -160,19 +196,78 @@ class ImagePinner:
         if manifest and has_same_content(
             manifest, resolved.manifest, self._agent.get(ImageServices).resolver.list_machines()
         ):
-            return _Outcome(resolved.model_copy(update={"name": deployed.image, "manifest": manifest}))
+            return replace(outcome, image=resolved.model_copy(update={"name": deployed.image, "manifest": manifest}))
         return outcome
 
-    def _has_moved(self, written: ServiceSpec, pinned: ServiceSpec) -> bool:
-        """Return whether an unchanged upstream name now has another digest, and the service did not ask for a pull."""
-        template = written.template
-        stored = self._state.services.get(service_id(self._stack, written.name))
-        if stored is None or template.pull_policy is not PullPolicy.MISSING or _is_pushed_name(template.image):
+    async def _list_candidates(self, name: str) -> list[ImageReference]:
+        """Return the upstream images that a name can mean."""
+        image = parse_remote_name(name)
+        if image is None or is_pushed(image.repository):
+            return []
+        if image.registry:
+            return [image]
+        with suppress(UpstreamError):  # the lookup reports it
+            return await self._agent.get(ImageServices).resolver.expand(image)
+        return []
+
+    async def _find_kept(self, service: ServiceSpec) -> KeptImage | None:
+        """Return the image that a service's upstream tag means without a pull, if there is one."""
+        name = service.template.image
+        if _has_digest(name) or _is_pushed_name(name):
+            return None
+        candidates = await self._list_candidates(name)
+        return find_kept_image(self._state, self._stack, service, candidates)
+
+    def _select_services_to_pull(self, spec: StackSpec, kept_images: Mapping[str, KeptImage | None]) -> set[str]:
+        """Return the services whose tag is pulled, for their own sake or for that of another service with the tag."""
+        tags = {name: qualify_as_docker(service.template.image) for name, service in spec.services.items()}
+        pulled_tags = set()
+        for name, service in spec.services.items():
+            if self._asks_for_pull(service, kept_images[name]):
+                pulled_tags.add(tags[name])
+        return {name for name, tag in tags.items() if tag in pulled_tags}
+
+    def _asks_for_pull(self, service: ServiceSpec, kept: KeptImage | None) -> bool:
+        """Return whether this deploy looks up a service's tag in its registry."""
+        policy = service.template.pull_policy
+        if policy is PullPolicy.NEVER:
             return False
-        deployed = stored.value.spec
-        is_same_name = deployed.image_as_written == written.image_as_written
-        deployed_image = deployed.template.image
-        return is_same_name and _has_digest(deployed_image) and deployed_image != pinned.template.image
+        if kept is None or self._pulls or policy is PullPolicy.ALWAYS:
+            return True
+        age_s = self._agent.clocks.now() - kept.pulled_at
+        return service.pull_refresh_s is not None and age_s >= service.pull_refresh_s
+
+    async def _plan_service_lookup(
+        self, service: ServiceSpec, kept: KeptImage | None, *, is_pulled: bool
+    ) -> _Lookup | None:
+        """Return how to resolve a service's image, or None if no registry is to be asked about it."""
+        template = service.template
+        name = template.image
+        if _has_digest(service.image_as_written):
+            return self._plan_lookup(template)
+        if _has_digest(name):  # the request has fixed it
+            return self._plan_lookup(template, await self._qualify_fixed(name, kept), is_from_cluster=True)
+        if kept is None and not is_pulled:
+            return self._plan_lookup(template)
+
+        if template.pull_policy is PullPolicy.NEVER:
+            # An image that was loaded into the nodes' engines is not replaced by the cluster's image of the same name.
+            stored = self._state.services.get(service_id(self._stack, service.name))
+            runs_unpinned = stored is not None and not _has_digest(stored.value.spec.template.image)
+            has_own_pin = kept is not None and kept.is_own and not runs_unpinned
+            if not has_own_pin and await self._is_preloaded(_Lookup(name, (), PullPolicy.NEVER)):
+                return self._plan_lookup(template)
+        return self._plan_lookup(template, kept.name if kept and not is_pulled else "", is_from_cluster=True)
+
+    async def _qualify_fixed(self, name: str, kept: KeptImage | None) -> str:
+        """Return the full name under which the cluster knows an image with a digest, or "" if it does not."""
+        digest = name.partition("@")[2]
+        if kept and kept.name.endswith(digest):
+            return kept.name
+        for image in await self._list_candidates(name):
+            if find_image(self._state, image.pinned_to(digest)):
+                return image.pinned_to(digest)
+        return ""
 
     def _note_unbuilt(self, service: ServiceSpec) -> None:
         self.unbuilt |= {service.template.image}
@@ -181,8 +276,11 @@ class ImagePinner:
             id_ = service_id(self._stack, service.name)
             self.warnings.append(f"{id_}: the deploy will scan its new image, and the policy may then reject it")
 
-    def _plan_lookup(self, template: TaskTemplate) -> _Lookup | None:
-        """Return how to resolve a template's image, or None if no registry is to be asked about it."""
+    def _plan_lookup(self, template: TaskTemplate, kept: str = "", *, is_from_cluster: bool = False) -> _Lookup | None:
+        """Return how to resolve a template's image, or None if no registry is to be asked about it.
+
+        `is_from_cluster` resolves an image in spite of `pull_policy: never`, which otherwise leaves it to the nodes.
+        """
         name = template.image
         policy = effective_policy(self._state, self._stack)
         image = ImageReference.parse(name)
@@ -197,7 +295,7 @@ class ImagePinner:
         if policy.signers and not image.registry:
             return None  # admission rejects it, since it is unknown which signers apply to a short name
         needs_no_registry = template.pull_policy is PullPolicy.NEVER and not keys and not is_pushed(image.repository)
-        return None if needs_no_registry else _Lookup(name, keys, template.pull_policy)
+        return None if needs_no_registry and not is_from_cluster else _Lookup(name, keys, template.pull_policy, kept)
 
     async def _run_lookups(self, lookups: set[_Lookup], is_dry_run: bool) -> None:
         """Resolve images in parallel, and store the results in `_outcomes`."""
@@ -207,9 +305,8 @@ class ImagePinner:
                 if not lookup.keys and await self._is_only_on_nodes(lookup):
                     self._outcomes[lookup] = _Outcome()
                     return
-                resolve = self._agent.get(ImageServices).resolver.resolve
-                image = await resolve(lookup.name, lookup.keys, is_dry_run=is_dry_run)
-                self._outcomes[lookup] = _Outcome(image)
+                image = await self._resolve(lookup, is_dry_run)
+                self._outcomes[lookup] = _Outcome(image, is_outdated=await self._is_outdated(lookup, image))
             except (UpstreamError, ImageUnverified) as error:
                 is_missing = isinstance(error, DEFINITE_ERRORS) and not await self._is_preloaded(lookup)
                 self._outcomes[lookup] = _Outcome(error=error, is_missing=is_missing)
@@ -219,6 +316,32 @@ class ImagePinner:
                 # An upstream registry is asked only once. The cluster's own is read again on each attempt.
                 if lookup not in self._outcomes or _is_pushed_name(lookup.name):
                     group.create_task(run(lookup))
+
+    async def _resolve(self, lookup: _Lookup, is_dry_run: bool) -> ResolvedImage:
+        """Resolve an image and verify its signature. Raises `UpstreamError` or `ImageUnverified`."""
+        resolve = self._agent.get(ImageServices).resolver.resolve
+        manifest = find_image(self._state, lookup.kept) if lookup.kept else None
+        if lookup.keys and manifest and manifest.signatures:
+            # If the registry is slow, the resolver verifies the recorded signatures. They may be of other keys.
+            with suppress(UpstreamError):
+                return await resolve(lookup.kept, lookup.keys, is_dry_run=is_dry_run, timeout_s=COURTESY_WAIT_S)
+        return await resolve(lookup.kept or lookup.name, lookup.keys, is_dry_run=is_dry_run)
+
+    async def _is_outdated(self, lookup: _Lookup, resolved: ResolvedImage) -> bool:
+        """Return whether the registry says at once that a pull would replace a kept image."""
+        is_kept = bool(lookup.kept) and not _has_digest(lookup.name)
+        if not is_kept or resolved.stale_reason or lookup.pull_policy is PullPolicy.NEVER:
+            return False
+        if is_loaded(self._state, resolved.manifest):
+            return False  # a loaded tag is never looked up upstream
+        image = ImageReference.parse(resolved.name)
+        assert image is not None, "it was resolved"
+        resolver = self._agent.get(ImageServices).resolver
+        digest = await resolver.peek_digest(image, COURTESY_WAIT_S)
+        if digest in ("", image.digest):
+            return False
+        newest = find_image(self._state, replace(image, digest=digest))
+        return newest is None or not has_same_content(newest, resolved.manifest, resolver.list_machines())
 
     async def _is_only_on_nodes(self, lookup: _Lookup) -> bool:
         """Return whether the name means an image in the nodes' own engines, so that no registry needs to be asked."""
@@ -253,6 +376,8 @@ class ImagePinner:
         if resolved is not None:
             if resolved.stale_reason:
                 warning = f"{name}: using the cluster's cached image, because {resolved.stale_reason}"
+            elif outcome.is_outdated:
+                warning = f"{name} has a newer image, which is not used. To get it, run 'swarmlet deploy --pull'."
             template = template.model_copy(update={"image": resolved.name, "signed_by": resolved.signed_by})
         elif not may_pull_image(self._principal, self._stack, name):
             template = self._keep_deployed_pin(template)  # a more privileged user may have deployed it
@@ -282,7 +407,9 @@ class ImagePinner:
             pinned = ImageReference.parse(deployed.image)
             if not (declared and pinned):
                 continue
-            pins_declared_tag = pinned.digest and not declared.digest and pinned.tag == declared.effective_tag
+            pins_declared_tag = (
+                pinned.digest and declared.digest in ("", pinned.digest) and pinned.tag == declared.effective_tag
+            )
             if not pins_declared_tag:
                 continue
             # Pinning expands a short name, such as `acme/web` to `docker.io/acme/web`.

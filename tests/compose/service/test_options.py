@@ -103,6 +103,8 @@ def test_every_option_has_a_case_here() -> None:
     [
         ("pull_policy: missing", PullPolicy.MISSING),
         ("pull_policy: if_not_present", PullPolicy.MISSING),
+        ("pull_policy: build", PullPolicy.MISSING),
+        ("pull_policy: daily", PullPolicy.MISSING),
         ("pull_policy: always", PullPolicy.ALWAYS),
         ("pull_policy: never", PullPolicy.NEVER),
     ],
@@ -114,7 +116,8 @@ def test_a_pull_policy_is_read(keys: str, policy: PullPolicy) -> None:
 @pytest.mark.parametrize(
     ("keys", "part"),
     [
-        ("pull_policy: every_12h", "services.web.pull_policy: 'every_12h' is treated as 'always'"),
+        ("pull_policy: refresh", "services.web.pull_policy: has no effect without an interval"),
+        ("pull_refresh_after: 1d", "services.web.pull_refresh_after: has no effect without 'pull_policy: refresh'"),
         ("logging: {driver: syslog}", "services.web.logging.driver: 'syslog' is not used: output is kept on its node"),
         ("logging: {options: {max-file: 3}}", "services.web.logging.options.max-file: has no effect, only max-size"),
         ("logging: {options: {max-size: 1g}}", "no more than 10m of a task's output are kept"),

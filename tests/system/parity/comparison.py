@@ -69,6 +69,12 @@ class Comparison:
                 target.write_bytes(file.read_bytes()) if file.stat().st_size else target.unlink()
         self.deploy(step="edit")
 
+    def pull(self) -> None:
+        """Deploy the project again with the newest images."""
+        done = self._lab.docker.compose(self._reference, "pull", "--ignore-buildable", variables=self._variables)
+        assert done.returncode == 0, done.stderr
+        self.deploy("--pull", step="pull")
+
     def restart(self) -> None:
         self._step("restart", ["restart"], ["stack", "restart", self.name])
 

@@ -68,10 +68,6 @@ EXPLAINED = (
     Explained("Host names", "network.host-with-data", "deploy", "hostname", "host-with-data-1", "the task keeps its"),
     Explained("Host names", "network.server", "deploy", "hostname -f", "box", "is not part of 'hostname -f'"),
     Explained("Service addresses", "network.replicas", "deploy", "count_addresses replicas", "1"),
-    Explained("Image tags", "images.missing", "edit restart", "var VERSION", "2", "the tag has moved"),
-    Explained("Image tags", "images.latest", "edit restart", "var VERSION", "2", "the tag has moved"),
-    Explained("Image tags", "images.unchanged", "edit", "runs", "1", "the tag has moved"),
-    Explained("Image tags", "images.unchanged", "restart", "var VERSION", "2", "the tag has moved"),
 )
 
 

@@ -21,6 +21,7 @@ from swarmlet.model import objects
 from swarmlet.model.images import (
     IMAGE_BLOBS,
     IMAGE_MANIFESTS,
+    IMAGE_PINS,
     IMAGE_TAGS,
     ImageBlob,
     ImageManifest,
@@ -98,6 +99,10 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
     tags = tuple(tag for tag in all_tags if (tag.repository, tag.digest) not in live_manifests)
     manifests = _sort_unmarked(state, live_manifests)
     steps: list[_SweepStep] = [(Delete(record.key), ()) for record in (*tags, *manifests)]
+    # A stack's pin does not keep its image, and goes with it.
+    for pin in state.tables[IMAGE_PINS].objects.values():
+        if (pin.value.repository, pin.value.digest) not in live_manifests:
+            steps.append((Delete(pin.key), (pin.unchanged_precondition,)))
     blobs = []
     for digest, stored in state.image_blobs.items():
         blob = stored.value

@@ -16,7 +16,7 @@ from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE
 from swarmlet.features.images.building.core.messages import BuildRequest, BuiltImage
 from swarmlet.features.images.client.archive import DOCKER_LISTING, ImageArchive, open_archive
 from swarmlet.features.images.client.protocol import DOCKER_INDEX, Descriptor, Progress, Repository, ignore_progress
-from swarmlet.features.images.client.push import READ_BYTES, ArchivePusher
+from swarmlet.features.images.client.push import READ_BYTES, ArchivePusher, list_blobs
 from swarmlet.features.images.endpoints import BUILD_IMAGE
 from swarmlet.model.images import DOCKER_LAYER
 from swarmlet.model.redaction import LineBuffer
@@ -84,6 +84,15 @@ def push_node_image(repository: Repository, image: BuiltImage, context: BuildCon
     layers = {diff_id: Descriptor(DOCKER_LAYER, blob.digest, blob.size_bytes) for diff_id, blob in image.layers.items()}
     # Every layer is in the repository already, so no archive is read.
     return ArchivePusher(repository, ImageArchive(Path()), ignore_progress).push_docker_manifest(config, layers, "")
+
+
+def copy_built_image(source: Repository, target: Repository, manifest: Descriptor) -> None:
+    """Put one platform's image in another repository of the stack, without a tag. No layer is transferred."""
+    content = source.read_manifest(manifest.digest)
+    for blob in list_blobs(json.loads(content)):
+        if not target.mount_blob(blob.digest, source.name):
+            raise ActionFailed("BuildFailed", f"{source.name} no longer has {blob.digest}: try again")
+    target.put_manifest(manifest, content)
 
 
 def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor]) -> tuple[Descriptor, bytes]:

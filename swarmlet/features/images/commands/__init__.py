@@ -77,7 +77,10 @@ def pull(
         ),
     ] = None,
 ) -> None:
-    """Fetch an image and its signatures into the cluster, so that a later deploy does not wait for its registry."""
+    """Fetch an image and its signatures into the cluster, so that a later deploy does not wait for its registry.
+
+    Every stack that uses the tag gets this image at its next deploy.
+    """
     client = connect()
     progress = ProgressPrinter()
     request = build_validated_request(ImagePullRequest, name=image, nodes=nodes or [])

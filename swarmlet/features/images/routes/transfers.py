@@ -12,6 +12,7 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images import endpoints
 from swarmlet.features.images.catalog import changes, manifests
+from swarmlet.features.images.catalog.pins import build_explicit_pull
 from swarmlet.features.images.catalog.queries import (
     check_digest,
     closure_of,
@@ -63,6 +64,11 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
                 await agent.get(ImageServices).resolver.cache_signatures(image)
         except (SwarmletError, TimeoutError) as error:
             warnings.append(f"its signatures, if it has any, were not fetched: {error or 'timed out'}")
+
+    # Only a tag that its registry has just confirmed moves the stacks' pins. The client repeats with a digest.
+    pulled = ImageReference.parse(resolved.name)
+    if pulled and "@" not in request.name and not resolved.stale_reason:
+        await call.commit(partial(build_explicit_pull, image=pulled, now=call.now()))
 
     # Copy files until the time is up. The client repeats the request while any are pending.
     state = agent.consensus.replica.state

@@ -141,6 +141,14 @@ class ImageResolver:
                     failure = error
         raise failure
 
+    async def peek_digest(self, image: ImageReference, timeout_s: float) -> str:
+        """Return the digest that an upstream tag has now, or "" if that is not known in time. Nothing is recorded."""
+        if self._is_voter(self._calls.node_id):
+            with suppress(UpstreamError, TimeoutError):
+                async with asyncio.timeout(timeout_s), self._get_lookup_limit(image), self.cache.open(image) as client:
+                    return await client.peek_digest(image.effective_tag)
+        return ""
+
     async def verify_signature(self, name: str, key_pem: str) -> None:
         """Verify on this node that a pinned image is signed with a key. Raises `ImageUnverified`."""
         image = ImageReference.parse(name)

@@ -251,6 +251,7 @@ def build_deploy_request(given: ComposeInputs) -> DeployRequest:
         encrypted={},
         starts=True,
         snapshot=None,
+        pulls=False,
         digests={},
         based_on=None,
         reveals=False,

@@ -27,7 +27,12 @@ from swarmlet.features.projects.commands.compose_files import (
 )
 from swarmlet.features.revisions.commands import report_stack_rollback, wait_until_started
 from swarmlet.features.stacks.commands.deploy_output import confirm_removals, format_endpoints, summarize_changes
-from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, RemoteOption, with_built_images
+from swarmlet.features.stacks.commands.images.build_step import (
+    NoBuildOption,
+    PullOption,
+    RemoteOption,
+    with_built_images,
+)
 from swarmlet.features.stacks.commands.sent_paths import (
     deploy_with_uploads,
     report_conflicts_on_failure,
@@ -46,6 +51,7 @@ def deploy(
     profile: ProfilesOption = None,
     remote: RemoteOption = False,
     no_build: NoBuildOption = False,
+    pull: PullOption = False,
     no_start: Annotated[
         bool, typer.Option("--no-start", help="Start no service that is new or stopped. Running ones are updated.")
     ] = False,
@@ -94,6 +100,7 @@ def deploy(
         given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
     request = build_encrypted_deploy_request(client, stack, given)
     request.starts = not no_start
+    request.pulls = pull
     request.snapshot = snapshot
     request.commit = commit
 

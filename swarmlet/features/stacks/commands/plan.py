@@ -12,7 +12,7 @@ from swarmlet.features.projects.commands.compose_files import (
     ProjectArgument,
     build_encrypted_deploy_request,
 )
-from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, with_built_images
+from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, PullOption, with_built_images
 from swarmlet.features.stacks.commands.variables import read_project
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 
@@ -27,6 +27,7 @@ def plan(
     files: FilesOption = None,
     profile: ProfilesOption = None,
     no_build: NoBuildOption = False,
+    pull: PullOption = False,
     detailed_exitcode: Annotated[
         bool, typer.Option("--detailed-exitcode", help="Exit with 2 if there are changes.")
     ] = False,
@@ -41,6 +42,7 @@ def plan(
     if not no_build:
         given = with_built_images(client, stack, given, is_dry_run=True)
     request = build_encrypted_deploy_request(client, stack, given)
+    request.pulls = pull
     view = print_plan(client.plan(DEPLOY_STACK, stack, body=request))
     if detailed_exitcode and view.changes:
         raise typer.Exit(CHANGES_STATUS)

@@ -101,7 +101,7 @@ class Deployment:
         self._agent, self._principal = agent, principal
         self._secrets, self._certificates, self._kept = secrets, certificates, kept
         self._stack, self._salt = StackName(parsed.spec.name), new_salt()
-        self.images = ImagePinner(agent, principal, self._stack)
+        self.images = ImagePinner(agent, principal, self._stack, pulls=request is not None and request.pulls)
         self._revisions: dict[ServiceId, RevisionHash] = {}
         """Each service's revision according to the transaction that was built last."""
         self._stack_revision, self._awaits_snapshot = 0, False
@@ -207,7 +207,6 @@ class Deployment:
             raise await add_source_locations(refused, self._files) from refused
         if self.bundles.missing and not is_dry_run:
             return Transaction((), ())
-        await self._warn_about_moved_tags()
         return transaction
 
     def _build_deploy(
@@ -242,15 +241,6 @@ class Deployment:
 
         after = replace(snapshot.reconcile_input, state=snapshot.state.after(deploy))
         return find_protection_warnings(snapshot.state, after, self._stack, services)
-
-    async def _warn_about_moved_tags(self) -> None:
-        """Warn where Docker Compose would have kept the old image, since a new version may convert its data."""
-        if not (moved := self.images.moved_tags) or self._files is None:
-            return
-        advice = "write its old digest to keep it, or 'pull_policy: always' to follow the tag without this warning"
-        for name, place in zip(moved, await self._files.locate([(name, "image") for name in moved]), strict=True):
-            where = f"{place.filename}:{place.line}:{place.column}: " if place else ""
-            self.images.warnings.append(f"{where}the tag has moved, so '{name}' gets a new image: {advice}")
 
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
         release = build_restore_release(state, self._stack)

@@ -49,6 +49,7 @@ from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import revisions
+from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
 from swarmlet.workloads.controllers.stacks.revisions import SnapshotChoice
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
 from swarmlet.workloads.controllers.view import pods
@@ -361,6 +362,7 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     operations = _delete_services(state, services)
     revision_keys = [stored.key for stored in state.stack_revisions.get(stack, {}).values()]
     operations += map(Delete, [*revision_keys, STACKS + stack, *settings_keys])
+    operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
     return Transaction(admission.compares, tuple(operations), reason=f"remove {stack}")
 
 

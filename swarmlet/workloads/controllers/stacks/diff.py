@@ -65,6 +65,7 @@ _COMPOSE_NAMES = (
     ("job", "x-swarmlet.job"),
     ("max_unavailable", "x-swarmlet.max_unavailable"),
     ("pin_to_data", "x-swarmlet.pin_to_data"),
+    ("pull_refresh_s", "pull_refresh_after"),
     ("priority", "x-swarmlet.priority"),
     ("rollout", "x-swarmlet.rollout"),
 )

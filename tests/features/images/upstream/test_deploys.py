@@ -56,7 +56,7 @@ async def push(deployer: Deployer, name: str, version: str = "1") -> str:
     return f"{repository}:1@{manifest.digest}"
 
 
-async def test_a_moved_tag_is_a_new_revision_and_a_plan_records_nothing(
+async def test_a_pulled_tag_is_a_new_revision_and_a_plan_records_nothing(
     deployer: Deployer, repository: Repository
 ) -> None:
     name = f"{repository.name}:1"
@@ -70,7 +70,7 @@ async def test_a_moved_tag_is_a_new_revision_and_a_plan_records_nothing(
     assert deployer.state.revision == revision
 
     repository.image = repository.push("1", "moved")
-    assert (await deployer.deploy(name, ": the tag has moved, so 'web' gets a new image")).image == repository.pinned
+    assert (await deployer.deploy(name, pulls=True)).image == repository.pinned
     repository.image = repository.push("1", "moved again")
     assert (await deployer.deploy(name, pull_policy="always")).image == repository.pinned
 
@@ -87,9 +87,12 @@ async def test_a_cached_image_is_deployed_and_read_while_the_registry_is_down(
         layer = find_image(deployer.state, f"{repository.name}@{image}").blobs[-1].digest
         await read(repository.name, layer)
 
-    _, plan = await deployer.send(f"{repository.name}:1", PLAN)
+    _, plan = await deployer.send(f"{repository.name}:1", PLAN, pulls=True)
     assert "using the cluster's cached image" in plan["warnings"][0]
-    assert (await deployer.deploy(f"{repository.name}:1", "be reached (connection refused)")).image == repository.pinned
+    assert (await deployer.deploy(f"{repository.name}:1")).image == repository.pinned
+    assert (
+        await deployer.deploy(f"{repository.name}:1", "(connection refused)", pulls=True)
+    ).image == repository.pinned
     assert (await deployer.deploy(repository.pinned)).image == repository.pinned
     for digest in (repository.image["digest"], image, layer):
         assert compute_digest(await read(repository.name, digest)) == digest
@@ -133,7 +136,7 @@ async def test_a_short_name_follows_its_tag_after_the_nodes_have_pulled_it(
 
     moved = repository.push("1", "moved")
 
-    assert (await deployer.deploy(short, "the tag has moved")).image == f"docker.io/{short}@{moved['digest']}"
+    assert (await deployer.deploy(short, pulls=True)).image == f"docker.io/{short}@{moved['digest']}"
     assert (await deployer.deploy(f"{short}@{moved['digest']}")).image == f"docker.io/{short}@{moved['digest']}"
 
 
@@ -149,7 +152,8 @@ async def test_an_outage_neither_unpins_a_short_name_nor_hands_it_to_the_next_re
     searched = 'unqualified-search-registries = ["127.0.0.1:1"]\n' + INSECURE.format(address="127.0.0.1:1")
     (settings / "registries.conf").write_text(searched + HUB.format(address=served))
 
-    assert await deployer.deploy(short, "keeping the deployed image") == deployed
+    assert await deployer.deploy(short, "keeping the deployed image", pulls=True) == deployed
+    assert await deployer.deploy(short, "has a newer image") == deployed
 
 
 async def test_a_wrong_architecture_is_refused_unless_the_service_avoids_those_nodes(
@@ -164,7 +168,7 @@ async def test_a_wrong_architecture_is_refused_unless_the_service_avoids_those_n
     await deployer.deploy(name, platform="linux/amd64")
     repository.image = repository.push("1", "moved")
     repository.wrap_in_index(["amd64", "s390x"])
-    assert "is built for linux/amd64, linux/s390x" in await deployer.refusal(name)
+    assert "is built for linux/amd64, linux/s390x" in await deployer.refusal(name, pulls=True)
 
 
 async def test_a_private_registry_needs_the_cluster_s_login(deployer: Deployer, settings: Path) -> None:
@@ -192,7 +196,7 @@ async def test_a_private_registry_needs_the_cluster_s_login(deployer: Deployer, 
         assert PASSWORD not in str(deployer.state.tables[REGISTRY_LOGINS].objects[address])
         assert (await cli("logins")).split()[-2:] == [address, USERNAME]
         await cli("logout", address)
-        await deployer.deploy(name, "denies access")
+        await deployer.deploy(name, "denies access", pulls=True)
     assert "could not be checked" in await cli(*login, password=PASSWORD)
 
 
@@ -341,7 +345,7 @@ async def test_a_cached_tag_is_deployed_while_the_registry_limits_or_stalls(
     monkeypatch.setattr(upstream_client, "UPSTREAM_STALL_S", 0.2)
 
     async with RawTestServer(respond, port=port):
-        assert (await deployer.deploy(f"{repository.name}:1", "cached image")).image == repository.pinned
+        assert (await deployer.deploy(f"{repository.name}:1", "cached image", pulls=True)).image == repository.pinned
 
 
 async def test_a_tag_that_has_moved_only_for_another_platform_changes_nothing(
@@ -354,11 +358,12 @@ async def test_a_tag_that_has_moved_only_for_another_platform_changes_nothing(
 
     repository.image = image
     repository.wrap_in_index(["amd64", "ppc64le"])
-    assert await deployer.deploy(name) == deployed
+    assert await deployer.deploy(name, pulls=True) == deployed
+    assert await deployer.deploy(name) == deployed, "and no newer image is announced"
     assert (await deployer.deploy(repository.pinned)).image == repository.pinned, "a written digest counts"
 
     repository.image = repository.push("1", "moved")
-    assert (await deployer.deploy(name)).image == repository.pinned
+    assert (await deployer.deploy(name, pulls=True)).image == repository.pinned
 
 
 async def test_a_service_records_the_architectures_of_its_image(deployer: Deployer, repository: Repository) -> None:

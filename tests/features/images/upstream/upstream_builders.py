@@ -65,13 +65,13 @@ class Deployer:
         self.agent.membership.publish(FACTS_KEY, NodeFacts(**usual | facts, cpus=8, memory_bytes=2**33))
 
     async def send(
-        self, image: str, line: str = "PUT /v1/stacks/shop", token: str = TOKEN, **keys: object
+        self, image: str, line: str = "PUT /v1/stacks/shop", token: str = TOKEN, *, pulls: bool = False, **keys: object
     ) -> tuple[int, Any]:
         compose = json.dumps({"services": {"web": {"image": image, **keys}}})
-        status, text = await self.api.ask(token, line, json={"compose": compose})
+        status, text = await self.api.ask(token, line, json={"compose": compose, "pulls": pulls})
         return status, json.loads(text)
 
-    async def deploy(self, image: str, warning: str = "", token: str = TOKEN, **keys: object) -> TaskTemplate:
+    async def deploy(self, image: str, warning: str = "", token: str = TOKEN, **keys: Any) -> TaskTemplate:
         """Deploy, check that exactly the expected warning is given, and return the stored template."""
         status, reply = await self.send(image, token=token, **keys)
         assert status == 200, reply
@@ -79,7 +79,7 @@ class Deployer:
         assert [warning in text for text in warnings] == [True] * bool(warning), warnings
         return self.state.services["shop.web"].value.spec.template
 
-    async def refusal(self, image: str, token: str = TOKEN, **keys: object) -> str:
+    async def refusal(self, image: str, token: str = TOKEN, **keys: Any) -> str:
         status, reply = await self.send(image, token=token, **keys)
         assert 400 <= status < 500, reply
         return str(reply["detail"])

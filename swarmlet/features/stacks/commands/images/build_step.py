@@ -19,6 +19,9 @@ RemoteOption = Annotated[
 NoBuildOption = Annotated[
     bool, typer.Option("--no-build", help="Use the newest builds in the cluster, and do not read the sources.")
 ]
+PullOption = Annotated[
+    bool, typer.Option("--pull", help="Use the newest image of each upstream tag. By default a tag keeps its digest.")
+]
 
 
 def with_built_images(

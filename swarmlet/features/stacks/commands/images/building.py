@@ -3,6 +3,8 @@
 Each build is tagged with the fingerprint of its sources. A deploy that finds this tag builds nothing, so unchanged
 sources give the same digest on any machine, whatever its engine has cached. The fingerprint is a tag and not part of
 the image, so that a change to a file that the Dockerfile does not use can still give the same digest.
+
+Services with the same build share it: the first one is built, and the others' repositories get a copy of its manifest.
 """
 
 import os
@@ -13,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from swarmlet.api.queries import StackQuery
 from swarmlet.cli.heartbeat import HEARTBEAT
@@ -20,6 +23,7 @@ from swarmlet.cli.output import ProgressPrinter, heartbeat
 from swarmlet.client import ApiClient
 from swarmlet.client.errors import ApiError
 from swarmlet.compose import BUILT_TAG, BuildSpec, ComposeInputs, ParsedStack
+from swarmlet.compose.parse_context import SecretSource
 from swarmlet.compose.service.build import IMAGE_CONTEXT, SERVICE_CONTEXT
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.images.building.context import BuildContext
@@ -28,7 +32,13 @@ from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE
 from swarmlet.features.images.building.core.messages import BuiltImage
 from swarmlet.features.images.building.core.references import Platforms
 from swarmlet.features.images.building.local import LocalEngine, Show, find_local_engine
-from swarmlet.features.images.client.built import build_on_node, combine_platforms, push_built_image, push_node_image
+from swarmlet.features.images.client.built import (
+    build_on_node,
+    combine_platforms,
+    copy_built_image,
+    push_built_image,
+    push_node_image,
+)
 from swarmlet.features.images.client.protocol import Descriptor, Progress, Repository
 from swarmlet.features.images.commands.progress import shorten_digest, show_layer_progress
 from swarmlet.features.images.endpoints import GET_IMAGE, LIST_IMAGES, ImageQuery
@@ -48,6 +58,25 @@ SOURCE_TAG_DIGITS = 24
 # Older Podman services kill a step if the thread that started it ends (containers/podman#17918).
 KILLED_BY_PODMAN = "while running runtime: signal: killed"
 KILLED_RETRIES_MAX = 2
+
+
+class _BuildKey(NamedTuple):
+    """Everything that determines the result of a build for one platform."""
+
+    fingerprint: str
+    platform: str
+    secrets: tuple[tuple[str, SecretSource], ...]
+    """The fingerprint has only the ids of the secrets, which may stand for different values in two services."""
+    no_cache: bool
+    pull: bool
+
+
+class _FinishedBuild(NamedTuple):
+    """A build for one platform that other services may share."""
+
+    service: str
+    context: BuildContext
+    manifest: Descriptor
 
 
 class StackBuilder:
@@ -80,6 +109,8 @@ class StackBuilder:
         """The build contexts that have been read, by source: `service:NAME` or a directory."""
         self._local_images: dict[tuple[BuildContext, str], str] = {}
         """The local engine's name for each image that it has built, by build context and platform."""
+        self._builds: dict[_BuildKey, _FinishedBuild | ActionFailed] = {}
+        """The result of each build so far. An error means that the platform is unavailable."""
         self.cleanup = ExitStack()
         """The caller closes this after the last build, which removes the local engine's temporary tags."""
 
@@ -217,9 +248,12 @@ class StackBuilder:
         # An unavailable platform is only a warning, unless the service lists its platforms explicitly or the image
         # would run on no node at all.
         failed_platforms = {}
+        builders = set()
         for platform in platforms:
             try:
-                manifests[platform] = self._build_platform(service, context, platform, repository)
+                build = self._build_once(service, context, platform, repository)
+                manifests[platform] = build.manifest
+                builders.add(build.service)
                 has_usable_platform = True
             except ActionFailed as error:
                 if error.kind != PLATFORM_UNAVAILABLE or context.spec.platforms:
@@ -243,9 +277,34 @@ class StackBuilder:
                     repository.delete_tag(tag)
 
         outcome = "still using" if len(failed_platforms) == len(platforms) else "built and pushed"
+        if builders and service not in builders:
+            outcome = f"same build as {min(builders)}, pushed"
         took_s = time.monotonic() - started_at
         self._show_status(service, f"{outcome} {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)
         return manifest.digest
+
+    def _build_once(self, service: str, context: BuildContext, platform: str, repository: Repository) -> _FinishedBuild:
+        """Put a service's image for one platform in its repository, building it unless another service has done so."""
+        spec = context.spec
+        key = _BuildKey(context.fingerprint(), platform, tuple(sorted(spec.secrets.items())), spec.no_cache, spec.pull)
+        build = self._builds.get(key)
+        if isinstance(build, ActionFailed):
+            raise build
+        if build is None:
+            try:
+                build = _FinishedBuild(service, context, self._build_platform(service, context, platform, repository))
+            except ActionFailed as error:
+                self._builds[key] = error
+                raise
+            self._builds[key] = build
+            return build
+
+        copy_built_image(Repository(self._client, build.context.spec.repository), repository, build.manifest)
+        context.is_unchanged &= build.context.is_unchanged  # a file that changed during that build is in this image too
+        # A third service may use this one as its base, which must not build it after all.
+        if local_image := self._local_images.get((build.context, platform)):
+            self._local_images[context, platform] = local_image
+        return build
 
     def _build_platform(self, service: str, context: BuildContext, platform: str, repository: Repository) -> Descriptor:
         """Build and push a service's image for one platform, with the local engine or else on a node."""
