@@ -63,7 +63,7 @@ class Lab:
         placement = {"constraints": [f"node.hostname=={self.cluster.agents[node].name}"]}
         service = {"image": image, "stop_signal": "SIGKILL", "deploy": {"placement": placement}}
         self.stack = self.stack or f"app{next(self._stacks)}"
-        request = {"compose": json.dumps({"services": {"web": service}})}
+        request = {"compose": json.dumps({"services": {"web": service}}), "pulls": True}
         return dict(self.cluster.agents[0].request("PUT", f"/v1/stacks/{self.stack}", request, WITHIN_S))
 
     def list_tasks(self) -> list[dict[str, Any]]:

@@ -1,7 +1,7 @@
 """Before admission, pin the images of a deploy or a debug container to digests, and verify their signatures.
 
-An upstream tag keeps its digest (`catalog.pins`) until the request or a service's `pull_policy` asks for a pull. As with
-Docker, a pull applies to all the stack's services with that tag. Pushed and loaded tags are always followed.
+An upstream tag keeps its digest (`catalog.pins`) until the request or a service's `pull_policy` asks for a pull.
+As with Docker, a pull applies to all the stack's services with that tag. Pushed and loaded tags are always followed.
 
 An image is refused if its registry lacks it, denies access or limits requests, unless the cluster or a node has it.
 After any other failure it stays as it is, with a warning: nodes may reach a registry that this voter cannot. Admission
@@ -77,7 +77,7 @@ class ImagePinner:
     """Pins the images of one request. It asks each upstream registry once, even if the transaction is retried."""
 
     def __init__(self, agent: AgentContext, principal: Principal, stack: StackName, *, pulls: bool = False) -> None:
-        """`pulls` looks up the upstream tags of a stack again, except those with `pull_policy: never`."""
+        """Create a pinner. With `pulls`, it looks up upstream tags again, except under `pull_policy: never`."""
         self._agent = agent
         self._principal = principal
         self._stack = stack
@@ -117,12 +117,8 @@ class ImagePinner:
             outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
             outcome = self._keep_equivalent_pin(service, outcome)
             template = self._apply(service.template, outcome)
-            if (
-                lookup
-                and not lookup.keys
-                and template.pull_policy is PullPolicy.NEVER
-                and template is not service.template
-            ):
+            is_pinned = template is not service.template  # `_apply` returns its argument if it finds no digest
+            if is_pinned and lookup and not lookup.keys and template.pull_policy is PullPolicy.NEVER:
                 # `never` forbids a pull from upstream. A node must still get the pinned image from the cluster.
                 template = template.model_copy(update={"pull_policy": PullPolicy.MISSING})
             if name in to_pull and outcome.image is not None and not outcome.image.stale_reason:
@@ -142,7 +138,6 @@ class ImagePinner:
             if is_dry_run and service.template.image.endswith(UNBUILT_DIGEST):
                 self._note_unbuilt(service)
             else:
-                is_pinned = template is not service.template  # `_apply` returns its argument if it finds no digest
                 problems = self._find_problems(service, outcome, is_pinned=is_pinned)
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
@@ -407,10 +402,8 @@ class ImagePinner:
             pinned = ImageReference.parse(deployed.image)
             if not (declared and pinned):
                 continue
-            pins_declared_tag = (
-                pinned.digest and declared.digest in ("", pinned.digest) and pinned.tag == declared.effective_tag
-            )
-            if not pins_declared_tag:
+            has_fitting_digest = pinned.digest and declared.digest in ("", pinned.digest)
+            if not has_fitting_digest or pinned.tag != declared.effective_tag:
                 continue
             # Pinning expands a short name, such as `acme/web` to `docker.io/acme/web`.
             is_expanded = not declared.registry and pinned.repository.endswith(f"/{declared.path}")

@@ -90,9 +90,7 @@ async def test_a_cached_image_is_deployed_and_read_while_the_registry_is_down(
     _, plan = await deployer.send(f"{repository.name}:1", PLAN, pulls=True)
     assert "using the cluster's cached image" in plan["warnings"][0]
     assert (await deployer.deploy(f"{repository.name}:1")).image == repository.pinned
-    assert (
-        await deployer.deploy(f"{repository.name}:1", "(connection refused)", pulls=True)
-    ).image == repository.pinned
+    assert (await deployer.deploy(f"{repository.name}:1", "connection refused", pulls=True)).image == repository.pinned
     assert (await deployer.deploy(repository.pinned)).image == repository.pinned
     for digest in (repository.image["digest"], image, layer):
         assert compute_digest(await read(repository.name, digest)) == digest

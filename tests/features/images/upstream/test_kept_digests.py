@@ -109,7 +109,7 @@ async def test_image_pull_moves_the_next_deploy_and_a_rollback_holds(
 
     assert (await deployer.deploy(name, NEWER)).image == new
 
-    await deployer.change("POST /v1/stacks/shop/rollback", revision=1)
+    await deployer.change("POST /v1/stacks/shop/rollback", to=1)
     assert deployer.state.services["shop.web"].value.spec.template.image == old
     await deployer.change("DELETE /v1/stacks/shop")
     assert (await deployer.deploy(name, NEWER)).image == old
@@ -122,7 +122,7 @@ async def test_a_deploy_after_a_rollback_keeps_the_old_image(
     move(repository)
     await deployer.deploy(name, pulls=True)
 
-    await deployer.change("POST /v1/stacks/shop/rollback", revision=1)
+    await deployer.change("POST /v1/stacks/shop/rollback", to=1)
 
     assert (await deployer.deploy(name, NEWER, scale=2)).image == old
 
