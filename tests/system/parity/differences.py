@@ -68,6 +68,13 @@ EXPLAINED = (
     Explained("Host names", "network.host-with-data", "deploy", "hostname", "host-with-data-1", "the task keeps its"),
     Explained("Host names", "network.server", "deploy", "hostname -f", "box", "is not part of 'hostname -f'"),
     Explained("Service addresses", "network.replicas", "deploy", "count_addresses replicas", "1"),
+    # Compose counts an interval from the image's last `docker tag`, so it pulls an image without one at each `up`.
+    Explained("Image tags", "images.daily", "edit restart", "var VERSION", "1"),
+    Explained("Image tags", "images.daily", "pull", "runs", "1"),
+    Explained("Image tags", "images.weekly", "edit restart", "var VERSION", "1"),
+    Explained("Image tags", "images.weekly", "pull", "runs", "1"),
+    Explained("Image tags", "images.refresh", "edit restart", "var VERSION", "1"),
+    Explained("Image tags", "images.refresh", "pull", "runs", "1"),
 )
 
 
