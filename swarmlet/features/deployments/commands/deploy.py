@@ -55,7 +55,12 @@ from swarmlet.features.projects.commands.compose_files import (
     build_encrypted_deploy_request,
 )
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
-from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, RemoteOption, with_built_images
+from swarmlet.features.stacks.commands.images.build_step import (
+    NoBuildOption,
+    PullOption,
+    RemoteOption,
+    with_built_images,
+)
 from swarmlet.features.stacks.commands.variables import read_project
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus, Origin
@@ -73,6 +78,7 @@ def deploy(
     profile: ProfilesOption = None,
     remote: RemoteOption = False,
     no_build: NoBuildOption = False,
+    pull: PullOption = False,
     no_start: Annotated[
         bool, typer.Option("--no-start", help="Start no service that is new or stopped. Running ones are updated.")
     ] = False,
@@ -131,6 +137,7 @@ def deploy(
             )
         request = build_encrypted_deploy_request(client, stack, inputs)
         request.starts = not no_start
+        request.pulls = pull
         request.snapshot = snapshot
         request.check = check_command
         request.accepted_risks = accept_risk or []

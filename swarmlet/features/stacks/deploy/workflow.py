@@ -43,13 +43,13 @@ from swarmlet.features.stacks.deploy.release import (
     require_credential,
     warn_about_replaced_edit,
 )
+from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.risks import (
     find_file_deletions,
     find_moved_databases,
     find_unsaved_databases,
     merge_risks,
 )
-from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.protection.records import build_restore_release
 from swarmlet.model.access import Principal
@@ -129,7 +129,7 @@ class StackUpdate:
         self._kept = kept
         self._stack = StackName(parsed.spec.name)
         self._salt = new_salt()
-        self.images = ImagePinner(agent, principal, self._stack)
+        self.images = ImagePinner(agent, principal, self._stack, pulls=request is not None and request.pulls)
         self._earlier_listings: EarlierListings = {}
         self.saved_bundles: Mapping[str, SecretEnvelope] = {}
         """For a restore: the indexes of the stack's bundles, by name."""
@@ -238,7 +238,6 @@ class StackUpdate:
             raise await add_source_locations(refused, self._files) from refused
         if self.bundles.missing and not is_dry_run:
             return Transaction((), ())
-        await self._warn_about_moved_tags()
         return transaction
 
     def _build_deploy(
@@ -263,7 +262,8 @@ class StackUpdate:
         if deployment is not None:
             unhealthy = self._list_services_to_retry(snapshot, deployment)
             release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
-        transaction = self.images.protect(state, spec, self._admit(state, spec, context, release), self.bundles.uploads)
+        transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
+        transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
         restore_changes = self._build_restore_changes(state)
         transaction = secret_writes.merge_into(transaction.merge(restore_changes))
 
@@ -324,15 +324,6 @@ class StackUpdate:
 
         inputs = replace(snapshot.reconcile_input, state=after)
         return find_protection_warnings(snapshot.state, inputs, self._stack, services)
-
-    async def _warn_about_moved_tags(self) -> None:
-        """Warn where Docker Compose would have kept the old image, since a new version may convert its data."""
-        if not (moved := self.images.moved_tags) or self._files is None:
-            return
-        advice = "write its old digest to keep it, or 'pull_policy: always' to follow the tag without this warning"
-        for name, place in zip(moved, await self._files.locate([(name, "image") for name in moved]), strict=True):
-            where = f"{place.filename}:{place.line}:{place.column}: " if place else ""
-            self.images.warnings.append(f"{where}the tag has moved, so '{name}' gets a new image: {advice}")
 
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
         """Return the writes that let services start on volumes whose restore has failed."""

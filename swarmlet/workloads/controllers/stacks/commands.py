@@ -49,6 +49,7 @@ from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_depl
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import deployments
 from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice
+from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
 from swarmlet.workloads.controllers.view import pods
 
@@ -370,6 +371,7 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     deployment_keys = [stored.key for stored in history.values()]
     input_keys = [stored.key for stored in waiting_inputs.values()]
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
+    operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
     return Transaction(admission.compares, tuple(operations), reason=f"remove {stack}")
 
 

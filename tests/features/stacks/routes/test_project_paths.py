@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from aiohttp.test_utils import TestClient
+from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from typer.testing import CliRunner
 
 from swarmlet.api.agent_context import AGENT, AgentContext
@@ -26,7 +27,6 @@ from swarmlet.features.projects.commands.compose_files import build_deploy_reque
 from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.secrets.controller import collect_unused_secrets
 from swarmlet.features.secrets.delivery import SecretDelivery
-from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 from swarmlet.features.volumes.bundle_cache import NODE_BYTES_MAX, BundleCache
 from swarmlet.features.volumes.mounts.seeds import SeedMerger

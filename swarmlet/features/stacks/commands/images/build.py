@@ -55,7 +55,7 @@ def build(
     if unknown := sorted(set(services or ()) - parsed.builds.keys()):
         raise ActionFailed("NothingToBuild", f"{unknown[0]} has no 'build': choose from {', '.join(parsed.builds)}")
 
-    builder = StackBuilder(connect(), parsed, inputs, ProgressPrinter(), is_remote=remote)
+    builder = StackBuilder(connect(), parsed, inputs, ProgressPrinter(), record=None, is_remote=remote)
     results = []
     chosen = {service: parsed.builds[service] for service in services or parsed.builds}
     # Mark all chosen services as forced first, because building one (`update`) also builds its base images.

@@ -1,6 +1,7 @@
 """The build step of `deploy` and `plan`. It loads the builder only for a stack that needs it."""
 
 import sys
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Annotated
@@ -19,12 +20,26 @@ RemoteOption = Annotated[
 NoBuildOption = Annotated[
     bool, typer.Option("--no-build", help="Use the newest builds in the cluster, and do not read the sources.")
 ]
+PullOption = Annotated[
+    bool, typer.Option("--pull", help="Use the newest image of each upstream tag. By default a tag keeps its digest.")
+]
 
 
 def with_built_images(
-    client: ApiClient, stack: str, given: ComposeInputs, *, is_dry_run: bool, is_remote: bool = False
+    client: ApiClient,
+    stack: str,
+    given: ComposeInputs,
+    progress: ProgressPrinter,
+    record: Callable[[str], None] | None,
+    *,
+    is_dry_run: bool,
+    is_remote: bool = False,
 ) -> ComposeInputs:
-    """Build the images whose sources have changed, and return the inputs with the digests of all built images."""
+    """Build the images whose sources have changed, and return the inputs with the digests of all built images.
+
+    Args:
+        record: Gets each line that the builds print, for the deployment's log.
+    """
     # A stack without the word "build" in any file has nothing to build, and need not be parsed.
     file_contents = [source.text for source in given.sources]
     file_contents += given.files.values()
@@ -36,8 +51,7 @@ def with_built_images(
     parse_stack(stack, given)  # reports missing secrets and files now, not after minutes of building
     from swarmlet.features.stacks.commands.images.building import StackBuilder
 
-    progress = ProgressPrinter()
-    builder = StackBuilder(client, parsed, given, progress, is_remote=is_remote, is_dry_run=is_dry_run)
+    builder = StackBuilder(client, parsed, given, progress, record, is_remote=is_remote, is_dry_run=is_dry_run)
     with builder.cleanup, nullcontext() if is_dry_run else progress.live():
         built = {service: builder.update(service) for service in parsed.builds}
     if unbuilt := [service for service, digest in built.items() if digest == UNBUILT_DIGEST]:

@@ -3,6 +3,8 @@
 Each build is tagged with the fingerprint of its sources. A deploy that finds this tag builds nothing, so unchanged
 sources give the same digest on any machine, whatever its engine has cached. The fingerprint is a tag and not part of
 the image, so that a change to a file that the Dockerfile does not use can still give the same digest.
+
+Services with the same build share it: the first one is built, and the others' repositories get a copy of its manifest.
 """
 
 import os
@@ -13,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from swarmlet.api.queries import StackQuery
 from swarmlet.cli.heartbeat import HEARTBEAT
@@ -20,6 +23,7 @@ from swarmlet.cli.output import ProgressPrinter, heartbeat
 from swarmlet.client import ApiClient
 from swarmlet.client.errors import ApiError
 from swarmlet.compose import BUILT_TAG, BuildSpec, ComposeInputs, ParsedStack
+from swarmlet.compose.parse_context import SecretSource
 from swarmlet.compose.service.build import IMAGE_CONTEXT, SERVICE_CONTEXT
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.images.building.context import BuildContext
@@ -28,7 +32,13 @@ from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE
 from swarmlet.features.images.building.core.messages import BuiltImage
 from swarmlet.features.images.building.core.references import Platforms
 from swarmlet.features.images.building.local import LocalEngine, Show, find_local_engine
-from swarmlet.features.images.client.built import build_on_node, combine_platforms, push_built_image, push_node_image
+from swarmlet.features.images.client.built import (
+    build_on_node,
+    combine_platforms,
+    copy_built_image,
+    push_built_image,
+    push_node_image,
+)
 from swarmlet.features.images.client.protocol import Descriptor, Progress, Repository
 from swarmlet.features.images.commands.progress import shorten_digest, show_layer_progress
 from swarmlet.features.images.endpoints import GET_IMAGE, LIST_IMAGES, ImageQuery
@@ -50,6 +60,25 @@ KILLED_BY_PODMAN = "while running runtime: signal: killed"
 KILLED_RETRIES_MAX = 2
 
 
+class _BuildKey(NamedTuple):
+    """Everything that determines the result of a build for one platform."""
+
+    fingerprint: str
+    platform: str
+    secrets: tuple[tuple[str, SecretSource], ...]
+    """The fingerprint has only the ids of the secrets, which may stand for different values in two services."""
+    no_cache: bool
+    pull: bool
+
+
+class _FinishedBuild(NamedTuple):
+    """A build for one platform that other services may share."""
+
+    service: str
+    context: BuildContext
+    manifest: Descriptor
+
+
 class StackBuilder:
     """Builds a stack's images and pushes them to the cluster. It reports in a live display, or on standard error."""
 
@@ -59,11 +88,14 @@ class StackBuilder:
         parsed: ParsedStack,
         given: ComposeInputs,
         progress: ProgressPrinter,
+        record: Callable[[str], None] | None,
         *,
         is_remote: bool,
         is_dry_run: bool = False,
     ) -> None:
         self._progress = progress
+        self._record = record
+        """Gets each line of output, for the log of a deployment."""
         self._client = client
         self._stack = parsed.name
         self._is_remote = is_remote
@@ -80,6 +112,8 @@ class StackBuilder:
         """The build contexts that have been read, by source: `service:NAME` or a directory."""
         self._local_images: dict[tuple[BuildContext, str], str] = {}
         """The local engine's name for each image that it has built, by build context and platform."""
+        self._builds: dict[_BuildKey, _FinishedBuild | ActionFailed] = {}
+        """The result of each build so far. An error means that the platform is unavailable."""
         self.cleanup = ExitStack()
         """The caller closes this after the last build, which removes the local engine's temporary tags."""
 
@@ -217,9 +251,12 @@ class StackBuilder:
         # An unavailable platform is only a warning, unless the service lists its platforms explicitly or the image
         # would run on no node at all.
         failed_platforms = {}
+        builders = set()
         for platform in platforms:
             try:
-                manifests[platform] = self._build_platform(service, context, platform, repository)
+                build = self._build_once(service, context, platform, repository)
+                manifests[platform] = build.manifest
+                builders.add(build.service)
                 has_usable_platform = True
             except ActionFailed as error:
                 if error.kind != PLATFORM_UNAVAILABLE or context.spec.platforms:
@@ -228,7 +265,7 @@ class StackBuilder:
         for platform, cause in failed_platforms.items():
             if not has_usable_platform:
                 raise cause
-            _print_line(f"warning: {service} cannot run on the nodes with {platform}, because {cause}")
+            self._print_line(f"warning: {service} cannot run on the nodes with {platform}, because {cause}")
 
         manifest, content = combine_platforms(repository, manifests)
         # If a file changed during the build, the fingerprint does not describe the image and must not become its tag.
@@ -243,9 +280,34 @@ class StackBuilder:
                     repository.delete_tag(tag)
 
         outcome = "still using" if len(failed_platforms) == len(platforms) else "built and pushed"
+        if builders and service not in builders:
+            outcome = f"same build as {min(builders)}, pushed"
         took_s = time.monotonic() - started_at
         self._show_status(service, f"{outcome} {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)
         return manifest.digest
+
+    def _build_once(self, service: str, context: BuildContext, platform: str, repository: Repository) -> _FinishedBuild:
+        """Put a service's image for one platform in its repository, building it unless another service has done so."""
+        spec = context.spec
+        key = _BuildKey(context.fingerprint(), platform, tuple(sorted(spec.secrets.items())), spec.no_cache, spec.pull)
+        build = self._builds.get(key)
+        if isinstance(build, ActionFailed):
+            raise build
+        if build is None:
+            try:
+                build = _FinishedBuild(service, context, self._build_platform(service, context, platform, repository))
+            except ActionFailed as error:
+                self._builds[key] = error
+                raise
+            self._builds[key] = build
+            return build
+
+        copy_built_image(Repository(self._client, build.context.spec.repository), repository, build.manifest)
+        context.is_unchanged &= build.context.is_unchanged  # a file that changed during that build is in this image too
+        # A third service may use this one as its base, which must not build it after all.
+        if local_image := self._local_images.get((build.context, platform)):
+            self._local_images[context, platform] = local_image
+        return build
 
     def _build_platform(self, service: str, context: BuildContext, platform: str, repository: Repository) -> Descriptor:
         """Build and push a service's image for one platform, with the local engine or else on a node."""
@@ -256,7 +318,7 @@ class StackBuilder:
         platforms = Platforms(platform, native_platform)
 
         def show(line: str) -> None:
-            _print_line(f"{service} | {line.expandtabs()}")
+            self._print_line(f"{service} | {line.expandtabs()}")
             if cause := explain_output(line, platforms):
                 recognized_causes.append(cause)
 
@@ -364,14 +426,26 @@ class StackBuilder:
         HEARTBEAT.status = f"{service}: {status}"
         if self._progress.is_live:
             self._progress.update_row(service, status, is_done=is_done)
+            self._record_line(f"{service}: {status}")
         else:
-            _print_line(f"{service}: {status}")
+            self._print_line(f"{service}: {status}")
+
+    def _print_line(self, line: str) -> None:
+        print(escape_unprintable(line), file=sys.stderr, flush=True)
+        HEARTBEAT.record_output()
+        self._record_line(line)
+
+    def _record_line(self, line: str) -> None:
+        if self._record is not None:
+            self._record(line)
 
     def _warn_of_dot_env(self, service: str, context: BuildContext) -> None:
         """Warn if `.env` is in the build context and has the value of a build argument, which may be a secret."""
         values = {value for value in context.args.values() if len(value) >= MASKED_CHARS_MIN}
         if context.contains(self._folder / ".env") and values & set(load_variables(self._folder, {}).values()):
-            _print_line(f"warning: {service}: .env holds a build argument and may be copied: add it to .dockerignore")
+            self._print_line(
+                f"warning: {service}: .env holds a build argument and may be copied: add it to .dockerignore"
+            )
 
     @cached_property
     def _local_engine(self) -> LocalEngine | None:
@@ -425,8 +499,3 @@ def _retry_if_killed(build: Callable[[Show], BuiltImage], show: Show) -> BuiltIm
                 raise
             show("Podman has killed this step by mistake, so it runs again")
     return build(show)
-
-
-def _print_line(line: str) -> None:
-    print(escape_unprintable(line), file=sys.stderr, flush=True)
-    HEARTBEAT.record_output()
