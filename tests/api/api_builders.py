@@ -38,6 +38,7 @@ from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_json_object
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.client import UpstreamRegistries
@@ -155,6 +156,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     DataPlaneReports(lambda: None, lambda _service: None, lambda _counts: None),
                 ):
                     agent.provide(service)
+                agent.provide(DeploymentLogs(agent, network, directory / "deployment-logs"))
                 yield agent
             finally:
                 history.close()

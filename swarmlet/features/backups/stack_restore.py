@@ -10,7 +10,7 @@ Repeating it after a failure is safe. Under another name, an isolated copy is de
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -62,6 +62,8 @@ from swarmlet.features.volumes.protection.records import find_state_nodes
 from swarmlet.model.backups import Backup
 from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretValue
+from swarmlet.model.service.container import FileMount
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volumes import Volume
@@ -106,12 +108,7 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     saved_cluster = saved_stack.cluster
     volumes = saved_stack.volumes
     specs = saved_stack.cluster.decrypt_services(stack)
-    # Collect the secrets and configs that the services mount. A file with a `path` is an uploaded bundle instead.
-    files_by_secret_id = {}
-    for spec in specs.values():
-        for file in spec.template.files:
-            if not file.path:
-                files_by_secret_id[file.secret_id] = file
+    files_by_secret_id = _index_secret_files(specs.values())
 
     def build_imports(state: ClusterState) -> Transaction:
         """Record the stack's volumes and their backups, and create the external secrets that the cluster lacks."""
@@ -158,6 +155,16 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
         revisions={service.id: service.revision for service in restored_services},
         warnings=[*_warn_about_backups(saved_stack), *update.images.warnings],
     )
+
+
+def _index_secret_files(specs: Iterable[ServiceSpec]) -> dict[str, FileMount]:
+    """Return the secrets and configs that services mount, by id."""
+    files_by_secret_id = {}
+    for spec in specs:
+        for file in spec.template.files:
+            if not file.path:  # with a path, it is an uploaded bundle instead
+                files_by_secret_id[file.secret_id] = file
+    return files_by_secret_id
 
 
 async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: StackName) -> StackRestoreReply:

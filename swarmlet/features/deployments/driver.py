@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from math import inf
 
 import structlog
-from msgspec import Struct, field
+from msgspec import Struct
 
 from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import wait_until
@@ -51,7 +51,6 @@ class _Watch(Struct):
     first_seen_at: float
     observer: Observer
     next_observation_at: float = 0.0
-    logged_lines: set[str] = field(default_factory=set)
     has_background_work: bool = False
 
 
@@ -121,11 +120,8 @@ class Driver:
         watch.next_observation_at = now + (OBSERVATION_INTERVAL_S if is_active else IDLE_OBSERVATION_INTERVAL_S)
         services = list_observed_services(snapshot.state, deployment)
         views = [service_view(snapshot, service) for service in services]
-        if is_active:
-            new_lines = [line for line in watch.observer.describe(views, now) if line not in watch.logged_lines]
-            watch.logged_lines.update(new_lines)
-            if new_lines:
-                self._log_progress(snapshot, deployment, new_lines)
+        if is_active and (lines := list(watch.observer.describe_news(views, now))):
+            self._log_progress(snapshot, deployment, lines)
         return watch.observer.observe(snapshot.state, views, now)
 
     def _log_progress(self, snapshot: ClusterSnapshot, deployment: Deployment, lines: list[str]) -> None:

@@ -35,7 +35,7 @@ from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.clones import Clone, CloneStep
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RehearsalReport, RollbackVerdict
 from swarmlet.model.evidence import strip_terminal_escapes
-from swarmlet.model.ids import NAME_CHARACTERS_MAX, REHEARSAL_PREFIX, StackName, service_id, stack_of
+from swarmlet.model.ids import NAME_CHARACTERS_MAX, REHEARSAL_PREFIX, StackName, TaskId, service_id, stack_of
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Health, Phase
 from swarmlet.model.revisions import REASON_CHARS_MAX
@@ -289,7 +289,7 @@ class _Rehearsal:
         outcome = run.reason if run.exit_code is None else f"exit status {run.exit_code}"
         return f"the check has failed with {outcome}"
 
-    def _measure_migrations(self, earlier_task_ids: set[str]) -> dict[str, float]:
+    def _measure_migrations(self, earlier_task_ids: set[TaskId]) -> dict[str, float]:
         """Return how long each of the new release's tasks took that has run to completion, by service."""
         snapshot = self._agent.take_snapshot()
         durations_s = {}

@@ -35,8 +35,8 @@ def plan(
 ) -> None:
     """Preview the changes that 'deploy' would make.
 
-    Shows the affected services, tasks, nodes, images and risks. Exits with 1 if the deployment would be rejected or would not
-    converge.
+    Shows the affected services, tasks, nodes, images and risks. Exits with 1 if the deployment would be rejected or
+    would not converge.
     """
     stack, given = read_project(files, profile, stack)
     client = connect()

@@ -69,7 +69,7 @@ class Watcher:
         raise NotConverged("; ".join([cause, *self._list_problems()]), self._describe_next_steps())
 
     def _show(self, view: DeploymentView) -> None:
-        """Show one line for each stage and for each step of a service. A terminal has a row for each service instead."""
+        """Show one line for each stage and each step of a service. A terminal has a row for each service instead."""
         has_rows = self._progress.is_live and bool(view.activated_at)
         if view.status in ANNOUNCED_STATUSES:
             self._show_once(f"{view.status}: {view.reason}" if view.reason else view.status)
@@ -129,7 +129,7 @@ def ask_for_approval(client: ApiClient, view: DeploymentView) -> None:
 
 
 def require_success(client: ApiClient, view: DeploymentView) -> None:
-    """Return if a watched deployment has done what was asked. Otherwise raise `SwarmletError`, or exit if it is held."""
+    """Return if a watched deployment has succeeded. Otherwise raise `SwarmletError`, or exit if it is held."""
     if view.status in SUCCESSES:
         return
     name = f"deployment {view.number} of {view.stack}"

@@ -41,6 +41,8 @@ class Observer:
         self._failing_since = inf
         self._seen_states: set[int] = set()
         """Hashes of the states that the services have been in. A crash loop only repeats them, so it is no progress."""
+        self._described_steps: set[tuple[str, str]] = set()
+        self._described_problems: set[tuple[str, str]] = set()
 
     def observe(self, state: ClusterState, views: Sequence[ServiceView], now: float) -> Verdict:
         """Return the status that the observed services (`list_observed_services`) support."""
@@ -63,12 +65,17 @@ class Observer:
         is_only_observing = bool(unfinished) and all(_is_in_observation(view) for view in unfinished)
         return Verdict(DeploymentStatus.OBSERVING if is_only_observing else DeploymentStatus.ROLLING_OUT)
 
-    def describe(self, views: Sequence[ServiceView], now: float) -> Iterator[str]:
-        """Yield a line for the step that each service is in, and another for its problem."""
+    def describe_news(self, views: Sequence[ServiceView], now: float) -> Iterator[str]:
+        """Yield a line for each step that a service has reached for the first time, and for its new problems."""
         for view in views:
-            if step := name_step(view):
+            step = _name_step(view)
+            if step and (view.id, step) not in self._described_steps:
+                self._described_steps.add((view.id, step))
                 yield f"{view.name}: {step}"
-            if view.problem and now - self._began_at >= PROBLEM_DELAY_S:
+            # The text of a problem changes with every restart, so a service gets one for each status.
+            is_due = view.problem and now - self._began_at >= PROBLEM_DELAY_S
+            if is_due and (view.id, view.status) not in self._described_problems:
+                self._described_problems.add((view.id, view.status))
                 yield f"{view.name}: {view.problem}"
 
     def _note_progress(self, views: Sequence[ServiceView], now: float) -> None:
@@ -100,7 +107,7 @@ class Observer:
         return now - self._progress_at >= patience_s
 
 
-def name_step(view: ServiceView) -> str:
+def _name_step(view: ServiceView) -> str:
     """Return the word for what a service is doing: the step of its slowest task, or "" between two steps."""
     if view.state is not ServiceState.PROGRESSING:
         return view.status

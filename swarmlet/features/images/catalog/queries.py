@@ -202,6 +202,14 @@ def list_files(manifests: Iterable[ImageManifest]) -> dict[str, str]:
     return files
 
 
+def _list_reserved_manifests(state: ClusterState) -> list[ManifestKey]:
+    """Return the images and uploads of the deployments that wait for a rehearsal or an approval."""
+    manifests: list[ImageManifest] = []
+    for stored in state.tables[DEPLOYMENTS].objects.values():
+        manifests += filter(None, (find_image(state, name) for name in stored.value.reserved_images))
+    return [(manifest.repository, manifest.digest) for manifest in manifests]
+
+
 def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
     """Return the recorded images that are in use, each with the services that use it.
 
@@ -222,18 +230,12 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
             references.add((spec.template.image, "", service_id(deployment.stack, name)))
 
     # Look up each reference in the catalog. A digest in the name wins over the pulled digest, and that over the tag.
-    users: dict[ManifestKey, set[ServiceId]] = {}
+    users: dict[ManifestKey, set[ServiceId]] = {key: set() for key in _list_reserved_manifests(state)}
     for name, pulled_digest, service in references:
         if (parsed := ImageReference.parse(name)) is not None:
             tag_or_digest = parsed.digest or pulled_digest or parsed.effective_tag
             if (manifest := find_manifest(state, parsed.repository, tag_or_digest)) is not None:
                 users.setdefault((manifest.repository, manifest.digest), set()).add(service)
-
-    # A deployment that waits for its rehearsal or an approval has no services yet.
-    for stored in state.tables[DEPLOYMENTS].objects.values():
-        for name in stored.value.reserved_images:
-            if manifest := find_image(state, name):
-                users.setdefault((manifest.repository, manifest.digest), set())
 
     # The record that names a bundle's manifest is kept in the table of secret values.
     for stored_secret in state.tables[SECRET_VALUES].objects.values():

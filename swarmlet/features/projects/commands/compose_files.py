@@ -243,22 +243,8 @@ def build_deploy_request(given: ComposeInputs) -> DeployRequest:
     first, *others = given.sources
     overrides = [ComposeFileText(filename=source.filename, compose=source.text) for source in others]
     profiles = sorted(given.profiles)
-    return DeployRequest.from_sources(
-        given,
-        compose=first.text,
-        filename=first.filename,
-        overrides=overrides,
-        profiles=profiles,
-        encrypted={},
-        starts=True,
-        snapshot=None,
-        pulls=False,
-        digests={},
-        based_on=None,
-        reveals=False,
-        edits="",
-        commit="",
-    )
+    defaults = DeployRequest(compose=first.text, filename=first.filename)  # the options, which the caller sets
+    return DeployRequest.from_sources(given, defaults, overrides=overrides, profiles=profiles, encrypted={})
 
 
 def build_encrypted_deploy_request(client: "ApiClient", stack: str, given: ComposeInputs) -> DeployRequest:

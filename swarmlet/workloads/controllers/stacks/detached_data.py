@@ -45,7 +45,7 @@ def _find_unused_leftovers(
     before: ClusterState, after: ClusterState, stack: StackName, services: Sequence[Service]
 ) -> Iterator[Risk]:
     """Yield a risk for each volume that a removed stack has left, if its successor gets new volumes instead."""
-    new_names = set()
+    new_names: set[str] = set()
     for service in services:
         new_names.update(claim.name for claim in claims_of(after, service, 1) if not _has_data(after, claim))
     if not new_names:

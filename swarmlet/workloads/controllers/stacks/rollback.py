@@ -1,8 +1,8 @@
 """Return all services of a stack to an earlier deployment, in one transaction.
 
-- A rollback is a new deployment. Services that the earlier one lacks are removed, and those that it has are created again.
-- A service that has already run to completion in that deployment does not run again. An old migration cannot undo a new
-  one, and may fail on its schema.
+- A rollback is a new deployment. It removes the services that the earlier one lacks, and creates missing ones again.
+- A service that has already run to completion in that deployment does not run again. An old migration cannot undo a
+  new one, and may fail on its schema.
 - A database keeps an image that may have converted its files, unless the rollback restores them.
 """
 
@@ -22,7 +22,7 @@ from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutc
 from swarmlet.model.secrets import SECRETS
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
