@@ -83,53 +83,58 @@ def allocate_node_subnets(state: ClusterState, cidr: str) -> list[Transaction]:
 
 def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
     """Release the addresses of deleted owners (services or nodes), and allocate one to each owner that lacks one."""
-    table = state.tables[pool.prefix]
+    allocations = state.tables[pool.prefix]  # keyed by address, and indexed by owner in `by`
     kind_name = pool.prefix.removesuffix("/")
     releases = batch_transactions(_release_orphaned(state, pool), f"{kind_name} released")
 
-    # When the configured range changes, the owners of the old addresses need new ones.
-    out_of_range = [stored for address, stored in table.objects.items() if not is_in_cidr(address, pool.cidr)]
+    # An owner needs an address if it has none, or if a change of the configured range has left its address outside.
+    out_of_range = [stored for address, stored in allocations.objects.items() if not is_in_cidr(address, pool.cidr)]
     displaced_owners = {getattr(stored.value, pool.owner_field) for stored in out_of_range}
     existing_owners = set(pool.owners)
-    owners_with_address = table.by[pool.owner_field].keys()
+    owners_with_address = allocations.by[pool.owner_field].keys()
     owners_in_need = (existing_owners - owners_with_address) | displaced_owners
 
     # A release record remembers who last had a free address, because clients may still have that address cached.
     release_records = state.tables[RELEASED].by["kind"].get(pool.prefix, {})
-    if not owners_in_need and len(release_records) <= RELEASED_MAX:
+    has_too_many_records = len(release_records) > RELEASED_MAX
+    if not owners_in_need and not has_too_many_records:
         return releases
 
-    # Choose the new addresses. The release records are sorted oldest first, because the address that was released
-    # longest ago is the safest one to reuse.
+    # List the released addresses in the order of their release (the store revision of the record), because the address
+    # that was released longest ago is the safest one to reuse.
     former_owners: dict[str, str] = {}
     for record in sorted(release_records.values(), key=lambda record: (record.revision, record.key)):
         former_owners[record.value.address] = record.value.owner
+
+    # Choose the new addresses.
     out_of_range_addresses = {stored.value.key.removeprefix(pool.prefix) for stored in out_of_range}
-    taken_addresses = table.objects.keys() - out_of_range_addresses
+    taken_addresses = allocations.objects.keys() - out_of_range_addresses
     recipients = owners_in_need & existing_owners  # the owner of an out-of-range address may have been deleted
     new_addresses = _pick_free_addresses(pool, recipients, taken_addresses, former_owners)
 
-    steps = [stored.build_delete() for stored in out_of_range]
+    # Delete the out-of-range allocations and store the new ones. Such a write fails if the address is taken meanwhile.
+    writes = [stored.build_delete() for stored in out_of_range]
     for owner, address in new_addresses.items():
         allocation = pool.build_allocation(address, owner)
-        steps.append(build_write(allocation, None))
+        writes.append(build_write(allocation, None))
 
     # Delete the release records of addresses that are in use again, and all but the newest `RELEASED_MAX` records.
     excess_addresses = list(former_owners)[:-RELEASED_MAX]
     forgotten_addresses = {*new_addresses.values(), *excess_addresses} & release_records.keys()
-    steps += [release_records[address].build_delete() for address in sorted(forgotten_addresses)]
-    return releases + batch_transactions(steps, f"{len(owners_in_need)} of {kind_name} allocated")
+    writes += [release_records[address].build_delete() for address in sorted(forgotten_addresses)]
+    return releases + batch_transactions(writes, f"{len(owners_in_need)} of {kind_name} allocated")
 
 
 def _release_orphaned(state: ClusterState, pool: _AddressPool) -> Iterator[Transaction]:
-    """Yield the steps that free the addresses of deleted owners and record who had them.
+    """Yield the transactions that free the addresses of deleted owners (services or nodes) and record who had them.
 
     The general garbage collection would delete these allocations too, but without recording the former owner.
     """
     # An allocation has exactly one kind of owner. `ownership` gives that kind's key prefix and the field that names it.
     (ownership,) = KINDS[pool.prefix].owners
     allocations_by_owner = state.tables[pool.prefix].by[ownership.field]
-    for owner in sorted(allocations_by_owner.keys() - pool.owners):
+    missing_owners = allocations_by_owner.keys() - pool.owners
+    for owner in sorted(missing_owners):
         owner_key = ownership.prefix + owner
         if owner_key in state.unreadable:
             # The owner still exists. A newer swarmlet version wrote it, so this leader cannot decode it.
@@ -139,10 +144,11 @@ def _release_orphaned(state: ClusterState, pool: _AddressPool) -> Iterator[Trans
                 # An address outside the configured range is never reused, so `_allocate` deletes it without a release
                 # record.
                 continue
+            # Replace the allocation with a release record, unless the owner has been created again meanwhile.
             record = ReleasedAddress(address=address, kind=pool.prefix, owner=owner)
             owner_is_absent = RevisionPrecondition(owner_key, revision=0)
-            guards = (allocation.unchanged_precondition, owner_is_absent)
-            yield Transaction(guards, (Delete(allocation.key), put(record.key, record)))
+            preconditions = (allocation.unchanged_precondition, owner_is_absent)
+            yield Transaction(preconditions, (Delete(allocation.key), put(record.key, record)))
 
 
 def _pick_free_addresses(
@@ -175,7 +181,8 @@ def _pick_free_addresses(
     new_addresses = {}
     # Owners that had an address before choose first, so that no other owner takes that address.
     for owner in sorted(owners, key=lambda owner: (owner not in previous_address_of, owner)):
-        if len(unavailable_addresses) >= len(pool.offsets):
+        is_range_full = len(unavailable_addresses) >= len(pool.offsets)
+        if is_range_full:
             break
         # Prefer the owner's previous address, then one that was never used. An address that another owner has released
         # is the last resort, because clients may still have it cached.

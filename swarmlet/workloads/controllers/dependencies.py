@@ -59,8 +59,8 @@ class DependencyWait(Struct, frozen=True):
 def unmet_dependencies(view: ClusterView, service: Service, *, ignore_own_tasks: bool = False) -> DependencyWait | None:
     """Return what the service's new tasks must wait for, or None if they may start.
 
-    With `ignore_own_tasks`, as for a one-off command, the service is treated as if it had never started, and its hold
-    does not apply.
+    With `ignore_own_tasks`, as for a one-off command, the service is treated as if it had never started, and
+    `service.hold` does not apply.
     """
     # A hold is a stored reason why the service must not start yet, such as a pending snapshot of its volumes.
     if service.hold and not ignore_own_tasks:
@@ -80,6 +80,7 @@ def unmet_dependencies(view: ClusterView, service: Service, *, ignore_own_tasks:
         return None  # dependencies delay only the first task of a revision
     is_first_start = not own_tasks
 
+    # Check the direct dependencies. A first start also waits for the dependencies of the service's init services.
     waits = []
     awaited_names = []
     for name in sorted(service.spec.depends_on):
@@ -100,8 +101,9 @@ def unmet_dependencies(view: ClusterView, service: Service, *, ignore_own_tasks:
 def _indirect_waits(view: ClusterView, service: Service) -> list[DependencyWait]:
     """Return the waits for the dependencies of the service's init services.
 
-    Suppose `web` depends on `migrate`, which depends on `db`. After a stop and start of the stack, `migrate` does not
-    run again, so only these waits make `web` start after `db`.
+    An init service is a dependency that runs to completion first, such as a migration. Suppose `web` depends on
+    `migrate`, which depends on `db`. After a stop and start of the stack, `migrate` does not run again, so only these
+    waits make `web` start after `db`.
     """
     waits = []
     for init_name in init_dependencies(service.spec):
@@ -112,7 +114,8 @@ def _indirect_waits(view: ClusterView, service: Service) -> list[DependencyWait]
             wait = _wait_for_dependency(view, init_service.value, name, is_first_start=True)
             if wait is not None:
                 waits.append(wait)
-    return list(dict.fromkeys(waits))  # several init services may wait for the same dependency
+    # Remove duplicates, because several init services may wait for the same dependency.
+    return list(dict.fromkeys(waits))
 
 
 def find_dependencies(state: ClusterState, services: Iterable[Service]) -> list[Service]:
@@ -182,8 +185,10 @@ def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_firs
     if dependency.is_skipped:
         return None  # it has already run to completion on this data, and does not run again
 
-    # A long-running dependency, such as a database, is awaited in three cases: its only task is being replaced, the
-    # service starts for the first time, or the service is an init service, which gets only one attempt.
+    # A long-running dependency, such as a database, is awaited in three cases:
+    # - Its only task is being replaced, so it is about to be unavailable.
+    # - The service starts for the first time.
+    # - The service is an init service, such as a migration, which gets only one attempt.
     is_long_running = condition is not DependencyCondition.COMPLETED
     is_being_replaced = is_long_running and _is_only_task_being_replaced(view, dependency)
     must_wait_for_start = is_long_running and (is_being_replaced or is_first_start or is_init_service(service.spec))
@@ -202,12 +207,13 @@ def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_firs
     # For any other dependency, collect the tasks that may meet the condition. A task of an earlier revision does not
     # qualify if it is about to be stopped.
     accepts_outdated = not is_being_replaced and _accepts_earlier_revisions(dependency, service)
-    tasks = []
+    qualifying_tasks = []
     for record in view.tasks_of(dependency.id):
-        is_current = record.task.revision == dependency.revision
-        if record.should_run and not record.is_retired(dependency) and (is_current or accepts_outdated):
-            tasks.append(record)
-    return _wait_for_tasks(view, dependency, tasks, condition, is_optional=is_optional)
+        if not record.should_run or record.is_retired(dependency):
+            continue  # the task was told to stop, or must stop because its service was stopped or restarted
+        if record.task.revision == dependency.revision or accepts_outdated:
+            qualifying_tasks.append(record)
+    return _wait_for_tasks(view, dependency, qualifying_tasks, condition, is_optional=is_optional)
 
 
 def _wait_for_tasks(
@@ -233,17 +239,18 @@ def _wait_for_tasks(
         if failure is not None:
             return failure
 
-    # Count the dependency's replicas that meet the condition.
+    # Count the dependency's replicas that meet the condition. During a rollout one replica can have two tasks, so the
+    # tasks are counted by `slot_key`, which identifies their replica.
     mode = dependency.spec.mode
     if mode is ServiceMode.GLOBAL:
         desired_count = len(view.global_service_nodes(dependency))
     else:
         desired_count = view.state.desired_replicas_of(dependency)
-    satisfied_slots = {slot_key(record.task, mode) for record in tasks if _meets_condition(record, condition)}
-    if len(satisfied_slots) >= desired_count:
+    satisfied_replicas = {slot_key(record.task, mode) for record in tasks if _meets_condition(record, condition)}
+    if len(satisfied_replicas) >= desired_count:
         return None
 
-    progress = f"{len(satisfied_slots)} of {desired_count} tasks {_CONDITION_LABELS[condition]}"
+    progress = f"{len(satisfied_replicas)} of {desired_count} tasks {_CONDITION_LABELS[condition]}"
     if condition is DependencyCondition.HEALTHY and any(_has_provisional_health(record) for record in tasks):
         progress += _EARLY_HEALTH_HINT
     return DependencyWait(f"{name} ({progress})")
@@ -277,13 +284,14 @@ def _blocks_new_revision(service: Service, dependency: Service, condition: Depen
 
 
 def _is_only_task_being_replaced(view: ClusterView, service: Service) -> bool:
-    """Return whether a single-replica service is in a stop-first rollout, and so is about to be unavailable."""
+    """Return whether a rollout stops the service's only task before starting the new one, which causes an outage."""
     spec = service.spec
     is_replicated = not spec.job and spec.mode is not ServiceMode.GLOBAL
     has_single_replica = is_replicated and view.state.desired_replicas_of(service) == 1
     if not has_single_replica:
         return False
     rollout = view.state.rollouts.get(service.id)
+    # If the stored rollout is for another revision, the current revision's rollout is just about to begin.
     if rollout and rollout.value.revision == service.revision and rollout.value.state is not RolloutState.RUNNING:
         return False  # the rollout of the current revision is done or paused
     return view.requires_stop_first(service)
@@ -292,7 +300,8 @@ def _is_only_task_being_replaced(view: ClusterView, service: Service) -> bool:
 def _accepts_earlier_revisions(dependency: Service, service: Service) -> bool:
     """Return whether a task of an earlier revision of the dependency can meet the service's condition.
 
-    Init services and dependencies with `restart: true` must be at their current revision.
+    Init services, which must run to completion first, and dependencies with `restart: true` must be at their current
+    revision.
     """
     name = dependency.spec.name
     is_init = service.spec.depends_on[name] is DependencyCondition.COMPLETED
@@ -318,7 +327,7 @@ def _wait_for_run(
     if run is not None:
         if run.state is RunState.SUCCEEDED or (needs_only_start and run.started):
             return None
-        if not run.state.is_active:
+        if not run.state.is_active:  # it has failed or was cancelled, and only a user can start another run
             description = f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}"
             return DependencyWait(description, is_permanent=True)
     awaited_event = "started" if needs_only_start else "succeeded"
@@ -331,7 +340,8 @@ def _meets_condition(record: TaskRecord, condition: DependencyCondition) -> bool
         return record.readiness is TaskReadiness.ENDED and record.succeeded
     if condition is DependencyCondition.HEALTHY:
         return record.readiness is TaskReadiness.READY and not _has_provisional_health(record)
-    # The remaining condition is `service_started`.
+    # The remaining condition is `service_started`. It is met by a task that has already exited, and by a running task
+    # whose node's report is current, whether or not the task is ready.
     if record.readiness is TaskReadiness.ENDED:
         return True
     return record.phase is Phase.RUNNING and record.readiness in (TaskReadiness.READY, TaskReadiness.UNREADY)
@@ -370,12 +380,13 @@ EXITS_RECORDED_MAX = 1_000
 
 
 def rerun_failed_init_services(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
-    """Yield the transactions that make a deploy rerun failed init services, even though they are unchanged."""
+    """Yield the transactions that make a deploy rerun failed init services (such as migrations), even if unchanged."""
     deployed_revisions = {service.id: service.revision for service in services}
     for stored in state.tasks.values():
         task = stored.value
+        # A task that has exited keeps the desired state RUN, which prevents its replacement.
         has_failed = task.desired is DesiredTaskState.RUN and task.final_exit_code not in (None, 0)
-        # Once the failed task is stopped, the next reconcile pass starts a new task in its place.
+        # Once the failed task is marked as stopped, the next reconcile pass starts a new task in its place.
         if has_failed and deployed_revisions.get(task.service) == task.revision:
             yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
 
@@ -397,14 +408,16 @@ def record_exit_codes(view: ClusterView, written_keys: Iterable[str]) -> list[Tr
 
 def _unrecorded_exits(view: ClusterView, written_keys: frozenset[str]) -> Iterator[TaskRecord]:
     """Yield the tasks whose exit must be stored and is not yet."""
-    init_ids = init_services(view.state)
-    for id_ in sorted(view.services_with_new_successes | init_ids):
+    init_service_ids = init_services(view.state)
+    for id_ in sorted(view.services_with_new_successes | init_service_ids):
         for record in view.tasks_of(id_):
-            if not record.should_run or record.readiness is not TaskReadiness.ENDED:
+            has_exited_by_itself = record.should_run and record.readiness is TaskReadiness.ENDED
+            is_already_stored = record.task.final_exit_code is not None
+            if not has_exited_by_itself or is_already_stored or record.task.key in written_keys:
                 continue
-            if record.task.key in written_keys or record.task.final_exit_code is not None:
-                continue
-            if record.succeeded or id_ in init_ids:
+            # A success is stored for every service. A failure is stored only for an init service, such as a migration,
+            # where it must keep blocking the dependent services.
+            if record.succeeded or id_ in init_service_ids:
                 yield record
 
 
@@ -416,24 +429,30 @@ def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
     if record.exit_code is not None:
         return record.stored.build_update(final_exit_code=record.exit_code)
 
-    # Count this replica's earlier reruns. Each has left a stopped task with the code `UNKNOWN_EXIT`.
-    # The service's real mode is not needed, because `slot_key` recognizes a global task by its index 0.
-    slot = slot_key(record.task, ServiceMode.REPLICATED)
-    rerun_count = 0
-    for sibling in view.tasks_of(record.task.service):
-        task = sibling.task
-        was_rerun = task.revision == record.task.revision and task.stop_code is StopCode.UNKNOWN_EXIT
-        if was_rerun and slot_key(task, ServiceMode.REPLICATED) == slot:
-            rerun_count += 1
-    if rerun_count >= UNKNOWN_EXIT_RERUNS_MAX or is_exit_code_pending(view, record):
+    if _count_reruns(view, record) >= UNKNOWN_EXIT_RERUNS_MAX or is_exit_code_pending(view, record):
         return None
 
+    # Marking the task as stopped makes the next reconcile pass start a new task in its place.
     return record.stored.build_update(
         desired=DesiredTaskState.STOP,
         stop_reason=RERUN_AFTER_UNKNOWN_EXIT,
         stop_code=StopCode.UNKNOWN_EXIT,
         stopped_at=view.now,
     )
+
+
+def _count_reruns(view: ClusterView, record: TaskRecord) -> int:
+    """Count how often the task's replica has been rerun at this revision because an exit code was lost."""
+    # `slot_key` identifies a task's replica. It recognizes a global service's task whichever mode it is given.
+    replica = slot_key(record.task, ServiceMode.REPLICATED)
+    rerun_count = 0
+    for sibling in view.tasks_of(record.task.service):
+        task = sibling.task
+        # Each rerun has left behind a stopped task with the code `UNKNOWN_EXIT`.
+        was_rerun = task.revision == record.task.revision and task.stop_code is StopCode.UNKNOWN_EXIT
+        if was_rerun and slot_key(task, ServiceMode.REPLICATED) == replica:
+            rerun_count += 1
+    return rerun_count
 
 
 def is_exit_code_pending(view: ClusterView, record: TaskRecord) -> bool:

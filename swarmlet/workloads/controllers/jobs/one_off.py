@@ -52,8 +52,9 @@ def start_one_off_run(
     stored = require_service(state, service)
     id_ = one_off_id(service, name)
     if id_ in state.one_off_runs:
-        return Transaction((), ())
-    if stored.value.spec.template.exclusive:
+        return Transaction((), ())  # a client's retry must not start the command twice
+
+    if stored.value.spec.template.exclusive:  # such a service must never have two tasks running
         message = f"'{service}' is exclusive and cannot have a second task: use 'swarmlet exec {service}'"
         raise AdmissionError(AdmissionRefusal("exclusive", SERVICES + service, message))
     active_count = sum(run.value.state.is_active for run in state.one_off_runs_of(service))
@@ -90,8 +91,8 @@ def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[Ru
     """Plan each of the service's one-off runs as the only run of a job."""
     plans = {}
     for stored in view.state.one_off_runs_of(service.value.id):
-        # Pretend that the service is a job, so that the planning of job runs applies. This job is never stored. It has
-        # the service's store revision, so the task is created only if the real service is unchanged.
+        # Pretend that the service is a job, so that the planning of job runs applies. This job is never stored. It
+        # keeps the version number of the stored service, so the task is created only if the real service is unchanged.
         job = service.value.model_copy(update={"spec": _as_job(service.value, stored.value)})
         versioned_job = replace(service, value=job)
         versioned_run: Versioned[JobRun] = Versioned(stored.value, stored.revision)  # only widens the type
@@ -113,7 +114,9 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
     # The overrides `tty` and `stdin_open` belong in the container options. The others are fields of the task template.
     overrides = run.overrides.model_dump(exclude_none=True)
     options = {name: overrides.pop(name) for name in ("tty", "stdin_open")}
-    options["logging"] = Logging()  # the output is read from the task's log
+    # Reset the logging options to their defaults, because the command's output is read from the task's log.
+    options["logging"] = Logging()
+
     template_changes = {
         **overrides,
         # The command is not a replica: it is never restarted or probed, and gets no traffic.
@@ -121,7 +124,11 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
         "health_check": None,
         "image_health_check": ImageHealthCheck(),
         "readiness": None,
-        **dict.fromkeys(("ports", "exposed_ports", "ingress_ports", "scraped_ports", "proxy_protocol"), ()),
+        "ports": (),
+        "exposed_ports": (),
+        "ingress_ports": (),
+        "scraped_ports": (),
+        "proxy_protocol": (),
         "pod": "",
         "exclusive": False,
         # Reserve nothing, because the command may have to run on the node with the service's data, where a replica may
@@ -129,7 +136,9 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
         "reservations": template.reservations.model_copy(update={"cpus": 0.0, "memory_bytes": 0}),
         "options": template.options.model_copy(update=options),
     }
-    replica_affinity = ServiceAffinity(service=service.id, required=False)  # a replica's node already has the image
+
+    # Prefer a node that runs a replica, because it already has the image.
+    replica_affinity = ServiceAffinity(service=service.id, required=False)
     # Lift the limit on tasks per node (0 means none), which the replicas may have used up.
     placement = spec.placement.model_copy(update={"affinities": (replica_affinity,), "per_node_max": 0})
     return spec.model_copy(

@@ -58,7 +58,7 @@ def _stop_with_outcome(
     *guards: RevisionPrecondition,
     code: StopCode = StopCode.OTHER,
 ) -> StopDecision:
-    """Return the decision to mark a task as stopped and store its outcome, provided that `guards` still hold."""
+    """Return the decision to mark a task as stopped and store its outcome. `guards` are its commit preconditions."""
     if record.on_lost_node:
         guards += (record.node_unchanged_precondition,)  # do not commit if the node has returned meanwhile
     return StopDecision(record, reason, guards, outcome=outcome, code=code)
@@ -72,11 +72,15 @@ class JobRunPlan(Plan, kw_only=True):
     run: JobRun
     """The run as it will be after this pass."""
     tasks: list[TaskRecord]
+    """All stored tasks of the run, oldest first."""
     busy: bool = False
     """Whether the run is active, or one of its tasks may still be running."""
 
     def preempt(self, record: TaskRecord, reason: str, preemptor_guard: RevisionPrecondition) -> None:
-        """Stop one of the run's tasks to make room for another service, provided that the preemptor is unchanged."""
+        """Stop one of the run's tasks to make room for another service, provided that the latter is unchanged.
+
+        The task counts as lost rather than failed, so it uses up none of the job's retries.
+        """
         self.stops[record.id] = _stop_with_outcome(record, TaskOutcome.LOST, reason, preemptor_guard)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
 
@@ -115,7 +119,15 @@ def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, Job
 def plan_run(
     view: ClusterView, service: Versioned[Service], stored: Versioned[JobRun], *, is_latest: bool, is_redeployed: bool
 ) -> JobRunPlan:
-    """Record a run's task outcomes and decide its state. `is_redeployed` means that a later deploy superseded it."""
+    """Record a run's task outcomes and decide its state.
+
+    Args:
+        view: The state of the cluster.
+        service: The job that the run belongs to.
+        stored: The run.
+        is_latest: Whether this is the job's newest run.
+        is_redeployed: Whether a later deploy has superseded the run.
+    """
     run = stored.value
     plan = JobRunPlan(
         service=service.value,
@@ -125,14 +137,15 @@ def plan_run(
         run=run,
         tasks=view.run_tasks.get(run.id, []),
     )
-    # Give an outcome to each task that has finished or must be interrupted.
+
+    # Give an outcome to each task that has finished or must be interrupted. It is stored as part of the task's stop.
     undecided_tasks = [record for record in plan.tasks if record.task.outcome is TaskOutcome.NONE]
     for record in undecided_tasks:
         if stop := _decide_outcome(view, plan, record):
             plan.stops[record.id] = stop
 
-    # The counters are recomputed from the tasks in every pass rather than incremented, so that a new leader cannot
-    # count a task twice.
+    # A completion is one of the successful exits that the run needs, as in a Kubernetes Job. The counters are always
+    # recomputed from the tasks rather than incremented, so that a new leader cannot count a task twice.
     completions = _tally_completions(view, plan)
     if run.state.is_active:
         counters = {
@@ -163,10 +176,14 @@ def plan_missing_job_tasks(view: ClusterView, plan: JobRunPlan) -> None:
     running_count = sum(completion.running_count for completion in completions.values())
     startable_count = run.policy.max_parallel_tasks(run.completions) - running_count
 
+    # A completion is one of the successful exits that the run needs. Start an attempt at each one that is still open,
+    # lowest number first, as far as the parallelism allows.
     for number, completion in sorted(completions.items()):
         if startable_count <= 0:
             return
-        if completion.has_succeeded or completion.running_count or _has_lost_its_node(view, plan, number, completion):
+        if completion.has_succeeded or completion.running_count > 0:
+            continue
+        if _is_skipped_for_its_node(view, plan, number, completion):
             continue
         # After a failure, the next attempt waits for the retry delay.
         if completion.failure_count:
@@ -177,9 +194,10 @@ def plan_missing_job_tasks(view: ClusterView, plan: JobRunPlan) -> None:
 
         # A global job has one completion for each of its nodes, numbered from 1.
         node = run.nodes[number - 1] if run.nodes else NO_NODE
+        # Ask the scheduler for the task. A completion takes the place (slot) that a replica has in a service.
         slot_key = (number, node)
         plan.vacancies.append(MissingTask(slot_key, plan.service, overlaps_old_task=False))
-        if completion.newest_task:
+        if completion.newest_task:  # the new task's id is derived from that of the previous attempt
             plan.newest_tasks[slot_key] = completion.newest_task
         startable_count -= 1
 
@@ -188,7 +206,7 @@ def _decide_outcome(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -> 
     """Return the outcome to record for a task that has none yet, or None if the task carries on."""
     if record.succeeded:
         return _stop_with_outcome(record, TaskOutcome.SUCCEEDED, "completed")
-    if not record.should_run:
+    if not record.should_run:  # it was already told to stop, so keep the reason that was given
         return _stop_with_outcome(record, TaskOutcome.STOPPED, record.task.stop_reason, code=record.task.stop_code)
     if record.readiness is TaskReadiness.ENDED:
         return _classify_failure(view, plan, record)
@@ -211,7 +229,8 @@ def _is_wait_for_node_over(view: ClusterView, job: Service, record: TaskRecord) 
     if record.node is None:
         return True  # the node was removed
     if record.task.template.needs_lease:
-        # The task must not run twice, and it may be running on the unresponsive node until its lease expires.
+        # The task must not run twice. It may be running on the unresponsive node until its lease, a time-limited
+        # permission to run, has expired.
         view.schedule_reconcile(record.lease_end)
         return record.lease_end <= view.now
 
@@ -230,7 +249,7 @@ def _must_evict_now(record: TaskRecord, job: Service) -> bool:
         return False
     awaits_container = record.status is not None and record.status.is_awaiting_container
     cannot_start_here = node.disk_failed and awaits_container
-    # Even then the task stays if it has no eviction reason, as when no other node would accept it.
+    # A task that cannot start here gets no eviction reason if moving would not help, as when no other node accepts it.
     if record.eviction_reason and cannot_start_here:
         return True
     return find_evicting_taint(node.node, job.spec) is not None
@@ -249,7 +268,8 @@ def _classify_failure(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -
     # retries, so they need a limit of their own.
     rerun_count = 0
     for attempt in plan.tasks:
-        if attempt.task.slot == record.task.slot and attempt.task.stop_code is StopCode.UNKNOWN_EXIT:
+        is_same_completion = attempt.task.slot == record.task.slot  # `slot` is the completion's number
+        if is_same_completion and attempt.task.stop_code is StopCode.UNKNOWN_EXIT:
             rerun_count += 1
     if rerun_count >= UNKNOWN_EXIT_RERUNS_MAX:
         return _stop_with_outcome(record, TaskOutcome.FAILED, status.message)
@@ -259,13 +279,13 @@ def _classify_failure(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -
 
 
 def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Completion]:
-    """Return the progress of each completion by its number, including the outcomes that this pass records."""
+    """Return the progress of each completion (a successful exit that the run needs), by its number."""
     completions = {number: _Completion() for number in range(1, plan.run.completions + 1)}
     for record in plan.tasks:  # oldest first, so the latest attempt's details remain
         completion = completions.setdefault(record.task.slot, _Completion())
         completion.newest_task = record
 
-        # An outcome that this pass has decided is not in the stored task yet.
+        # An outcome that has just been decided is only in the plan, and not in the stored task yet.
         if stop := plan.stops.get(record.id):
             outcome = stop.outcome
             stopped_at = view.now
@@ -291,9 +311,10 @@ def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Comple
 def _may_be_running(view: ClusterView, record: TaskRecord, outcome: TaskOutcome) -> bool:
     """Return whether a task counts against the run's parallelism, because its container may be running."""
     if outcome is TaskOutcome.NONE:
-        return True
-    has_finished = outcome not in INTERRUPTED_OUTCOMES or record.readiness is TaskReadiness.ENDED
-    if has_finished or record.on_lost_node:
+        return True  # it has neither finished nor been interrupted
+    was_interrupted = outcome in INTERRUPTED_OUTCOMES
+    has_exited = record.readiness is TaskReadiness.ENDED
+    if not was_interrupted or has_exited or record.on_lost_node:
         return False
     # The leader has interrupted the task, but its node may not have stopped the container yet.
     is_stop_only_planned = record.should_run  # this pass has decided the stop, which is not stored yet
@@ -308,13 +329,14 @@ def _decide_run_state(
     policy = run.policy
     now = view.now
 
-    # Look at the completions that have not succeeded: whether any can still run, and which have failed too often.
+    # A completion is one of the successful exits that the run needs. Of those that are still open, find out whether any
+    # can still run, and which have failed too often.
     has_work_left = False
     numbers_out_of_retries = []
     for number, completion in completions.items():
         if completion.has_succeeded:
             continue
-        if not _has_lost_its_node(view, plan, number, completion):
+        if not _is_skipped_for_its_node(view, plan, number, completion):
             has_work_left = True
         if completion.failure_count > policy.retries:
             numbers_out_of_retries.append(number)
@@ -326,12 +348,12 @@ def _decide_run_state(
 
     # With no work left, each completion has succeeded or, in a global job, is skipped because its node is gone.
     has_any_success = run.succeeded > 0
-    was_any_task_interrupted = run.lost > 0
+    is_interrupted_command = run.cause is RunTrigger.ONE_OFF and run.lost > 0
     if not has_work_left and has_any_success:
         plan.end(RunState.SUCCEEDED, now)
     elif not has_work_left:
         plan.end(RunState.FAILED, now, "all of its nodes were lost or are no longer eligible")
-    elif run.cause is RunTrigger.ONE_OFF and was_any_task_interrupted:  # a one-off command never gets a second task
+    elif is_interrupted_command:  # a one-off command (`swarmlet run`) never gets a second task
         plan.end(
             RunState.FAILED,
             now,
@@ -353,7 +375,8 @@ def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, is_redeployed: 
     run = plan.run
     # A one-off command may finish after a deploy once it has started, and runs even if its service is stopped.
     is_one_off = run.cause is RunTrigger.ONE_OFF
-    may_outlast_deploy = is_one_off and run.started > 0
+    has_started_task = run.started > 0
+    may_outlast_deploy = is_one_off and has_started_task
     if run.revision != plan.service.revision and not may_outlast_deploy:
         return "a new revision was deployed"
     if plan.service.is_stopped and not is_one_off:
@@ -365,21 +388,21 @@ def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, is_redeployed: 
     return ""
 
 
-def _has_lost_its_node(view: ClusterView, plan: JobRunPlan, number: int, completion: _Completion) -> bool:
+def _is_skipped_for_its_node(view: ClusterView, plan: JobRunPlan, number: int, completion: _Completion) -> bool:
     """Return whether a global job skips a completion, because the node that it belongs to is lost or ineligible.
 
-    A completion that has used up its retries is not skipped, and so still fails the run.
+    A global job needs one successful exit (completion) on each of its nodes. A completion that has used up its retries
+    is not skipped, and so still fails the run.
     """
     run = plan.run
     is_global = bool(run.nodes)
     is_out_of_retries = completion.failure_count > run.policy.retries
     if not is_global or completion.running_count > 0 or is_out_of_retries:
         return False
-    # A global job has one completion for each of its nodes, numbered from 1.
-    record = view.nodes.get(run.nodes[number - 1])
-    if record is None or view.is_overdue(record, plan.service):
-        return True
-    return not view.eligibility.allows_service(record.node, plan.service.spec)
+    node_record = view.nodes.get(run.nodes[number - 1])  # completions are numbered from 1
+    if node_record is None or view.is_overdue(node_record, plan.service):
+        return True  # the node was removed, or has been down for longer than the job waits
+    return not view.eligibility.allows_service(node_record.node, plan.service.spec)
 
 
 TASKS_KEPT_MAX = 20
@@ -403,13 +426,13 @@ def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
             failed_ids.append(run.value.id)
     history_ids = {*succeeded_ids[: policy.history_succeeded], *failed_ids[: policy.history_failed]}
 
-    steps: list[Transaction] = []
+    deletions: list[Transaction] = []
     for run in finished_runs:
         # The latest run of an unscheduled job is never deleted, because services that depend on the job check its
         # result.
         is_awaited = not policy.schedule and run is runs[-1]
-        steps += _expire_run(view, run, is_in_history=run.value.id in history_ids, is_awaited=is_awaited)
-    return batch_transactions(steps, f"{job}: retention period expired")
+        deletions += _expire_run(view, run, is_in_history=run.value.id in history_ids, is_awaited=is_awaited)
+    return batch_transactions(deletions, f"{job}: retention period expired")
 
 
 def _expire_run(
@@ -424,7 +447,7 @@ def _expire_run(
     def deletion_order(record: TaskRecord) -> tuple[bool, float, str]:
         return record.task.outcome is TaskOutcome.FAILED, record.task.created_at, record.id
 
-    # A run in the history keeps the last tasks of that order. Any other run loses all its tasks.
+    # A run within the job's history limits keeps the last tasks of that order. Any other run loses all its tasks.
     ordered_tasks = sorted(tasks, key=deletion_order)
     expired_tasks = ordered_tasks[:-TASKS_KEPT_MAX] if is_in_history else ordered_tasks
     for record in expired_tasks:
@@ -432,5 +455,6 @@ def _expire_run(
         if not is_still_stopping:
             yield record.stored.build_delete().with_preconditions(run.unchanged_precondition)
 
+    # A run that still has tasks is deleted by a later call, when their deletions have been committed.
     if not is_in_history and not is_awaited and not tasks:
         yield run.build_delete()

@@ -38,7 +38,9 @@ START_DEADLINE_S = 60.0
 
 
 def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable[JobRunPlan]) -> Transaction | None:
-    """Return the transaction that starts the job's due run and records missed times, or None.
+    """Return the transaction that starts the job's due run and records missed scheduled times, or None.
+
+    A job is a service that runs to completion. Its `Job` record tracks which runs it has had.
 
     Raises `BadSchedule` if the schedule is invalid.
     """
@@ -47,8 +49,9 @@ def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable
     stored = view.state.jobs.get(service.value.id)
     old_job = stored.value if stored else Job(service=service.value.id)
     if service.value.is_stopped or service.value.hold:
-        # A job that is stopped or on hold starts no runs. `schedule_key` records the schedule in effect. Clearing it
-        # makes the schedule count as new when the job resumes, so that the times in between are not reported as missed.
+        # A job starts no runs while it is stopped or on hold, as during a restore of its data. `schedule_key` records
+        # the schedule in effect. Clearing it makes the schedule count as new when the job resumes, so that the times in
+        # between are not reported as missed.
         new_job = old_job.model_copy(update={"schedule_key": ""})
         run = None
     elif policy.schedule:
@@ -121,8 +124,10 @@ def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) 
     job = skip_used_run_numbers(view.state, job)
     job = job.model_copy(update={"deployed": service.revision})
     # Run numbers restart when a job is removed and redeployed, while its old runs and tasks may still exist. The
-    # service's store revision keeps the new run's id distinct from theirs.
-    id_seed = f"{versioned.revision}\n{service.revision}\n{job.last_number + 1}"
+    # store's version number of the service, which changes with every write, keeps the new run's id distinct from
+    # theirs.
+    store_version = versioned.revision
+    id_seed = f"{store_version}\n{service.revision}\n{job.last_number + 1}"
     return new_run(service, job, RunTrigger.DEPLOY, id_seed, view.now, nodes)
 
 
@@ -167,10 +172,12 @@ def _run_for_schedule(
     if is_too_late:
         return job, None
 
-    # Admission control refuses the run if the job's concurrency policy forbids it to overlap with the busy runs. The
-    # run is then skipped, not postponed.
     nodes = global_job_nodes(view, service) or ()
-    job_after_start, run = new_run(service, job, RunTrigger.SCHEDULE, f"{latest_time:.3f}", now, nodes, latest_time)
+    id_seed = f"{latest_time:.3f}"
+    job_after_start, run = new_run(service, job, RunTrigger.SCHEDULE, id_seed, now, nodes, scheduled_at=latest_time)
+
+    # Admission control refuses the run if the job's concurrency policy forbids it to overlap with the busy runs, which
+    # are active or may still have a task running. The run is then skipped, not postponed.
     busy_run_ids = [plan.run.id for plan in runs if plan.busy]
     try:
         admit_change(view.state, DesiredChange(run=run, active_runs=busy_run_ids), Initiator.CLUSTER)
@@ -206,6 +213,7 @@ def start_requested_run(
         message = f"'{service}' is stopped: run 'swarmlet stack start {service}' first"
         raise AdmissionError(AdmissionRefusal("stopped", stored_service.key, message, RefusalKind.CONFLICT))
 
+    # The job's record counts its runs. It does not exist until it is first written.
     stored_job = state.jobs.get(service)
     job = stored_job.value if stored_job else Job(service=service)
     job = skip_used_run_numbers(state, job)

@@ -120,25 +120,16 @@ def assess_autoscaling(
     proposals = propose_replicas(scaling, current, service.spec.template, scaled_tasks)
     recommended, reasons = _recommend_replicas(scaling, proposals, current)
 
-    # Extend the stored history of recommendations, which the stabilization windows look at.
+    # Add it to the history of recommendations (`levels`), which the stabilization windows look at.
     old_history = history
     if old_history is None:
         old_history = AutoscalerState(service=service.id, levels=(_build_recommendation(now, current),), seen_at=now)
-    recommendations = old_history.levels  # oldest first; each is a range from `low` to `high`
-    was_scale_down_pending = recommendations[-1].high < current
-    # `seen_at` is when the history was last written. A heartbeat counts as missed once it is a whole interval late.
-    has_missed_heartbeat = now > old_history.seen_at + 2 * HEARTBEAT_INTERVAL_S
-    if was_scale_down_pending and has_missed_heartbeat:
-        # No leader has watched the metrics for a while, so the load may have been high meanwhile. Assume that the
-        # current count was needed during that gap, which restarts the scale-down window.
-        recommendations = (*recommendations, _build_recommendation(old_history.seen_at, current))
-    window_s = max(scaling.scale_up.stabilization_s, scaling.scale_down.stabilization_s)
-    recommendations = append_recommendation(recommendations, recommended, now, window_s)
+    recommendations = _extend_recommendations(scaling, old_history, current, recommended, now)
     new_history = old_history.model_copy(update={"levels": recommendations, "seen_at": now})
 
     # A count outside the service's minimum and maximum is corrected at once. Any other change is limited first by the
     # stabilization window, and then by the rate policies.
-    timers: list[float] = []
+    recheck_times: list[float] = []
     is_out_of_bounds = scaling.clamp_replicas(current) != current
     if is_out_of_bounds:
         recommended = scaling.clamp_replicas(current)
@@ -147,14 +138,14 @@ def assess_autoscaling(
     else:
         stabilized = apply_stabilization_window(scaling, recommendations, current, recommended, now)
         rules = scaling.scale_up if stabilized.replicas > current else scaling.scale_down
-        past_changes = old_history.moves
+        past_changes = old_history.moves  # the recent changes of the replica count, with their times
         rate_limited = apply_rate_policies(rules, past_changes, current, stabilized.replicas, now)
         desired = rate_limited.replicas
         for limit in (stabilized, rate_limited):
             if limit.reason:
                 reasons.append(limit.reason)
             if limit.expires_at is not None:
-                timers.append(limit.expires_at)
+                recheck_times.append(limit.expires_at)
 
     # Decide when the history must be stored, and when to assess the service again.
     is_first_assessment = history is None
@@ -163,8 +154,8 @@ def assess_autoscaling(
     else:
         is_scale_down_pending = recommended < current
         write_due_at = _history_write_due_at(scaling, old_history, new_history, is_scale_down_pending)
-    timers.append(write_due_at)
-    future_timers = [moment for moment in timers if now < moment < math.inf]
+    recheck_times.append(write_due_at)
+    future_times = [moment for moment in recheck_times if now < moment < math.inf]
 
     return AutoscaleAssessment(
         current=current,
@@ -174,19 +165,40 @@ def assess_autoscaling(
         reasons=tuple(reasons),
         history=new_history,
         needs_write=now >= write_due_at,
-        wake_at=min(future_timers, default=None),
+        wake_at=min(future_times, default=None),
     )
+
+
+def _extend_recommendations(
+    scaling: Autoscale, history: AutoscalerState, current: int, recommended: int, now: float
+) -> tuple[ReplicaRecommendation, ...]:
+    """Return the past recommendations that are still within a stabilization window, followed by the new one."""
+    recommendations = history.levels  # oldest first; each is a range of replica counts from `low` to `high`
+
+    # While a scale-down is pending, the leader regularly writes the history as a heartbeat, and `seen_at` is the time
+    # of the last write. A heartbeat counts as missed once it is a whole interval late.
+    was_scale_down_pending = recommendations[-1].high < current
+    has_missed_heartbeat = now > history.seen_at + 2 * HEARTBEAT_INTERVAL_S
+    if was_scale_down_pending and has_missed_heartbeat:
+        # No leader has watched the metrics for a while, so the load may have been high meanwhile. Assume that the
+        # current count was needed during that gap, which restarts the scale-down window.
+        recommendations = (*recommendations, _build_recommendation(history.seen_at, current))
+
+    longest_window_s = max(scaling.scale_up.stabilization_s, scaling.scale_down.stabilization_s)
+    return append_recommendation(recommendations, recommended, now, longest_window_s)
 
 
 def _history_write_due_at(
     scaling: Autoscale, old_history: AutoscalerState, new_history: AutoscalerState, is_scale_down_pending: bool
 ) -> float:
-    """Return when the history must be written even though the replica count is unchanged."""
+    """Return when the history must be written even though the replica count is unchanged; infinity for never."""
     # `levels` holds the past recommendations, oldest first.
     stored_recommendation = old_history.levels[-1]
     new_recommendation = new_history.levels[-1]
     # A changed recommendation is stored, but not too soon after the previous one.
-    if (stored_recommendation.low, stored_recommendation.high) != (new_recommendation.low, new_recommendation.high):
+    stored_range = (stored_recommendation.low, stored_recommendation.high)
+    new_range = (new_recommendation.low, new_recommendation.high)
+    if new_range != stored_range:
         return stored_recommendation.since + WRITE_INTERVAL_MIN_S
     # While a scale-down waits for its stabilization window, write the history regularly. These heartbeats prove to the
     # next leader that the metrics were watched, and stayed low, for the whole time.
@@ -296,7 +308,8 @@ def _build_transaction(
     except AdmissionError as refused:
         why = f"{REFUSAL_PREFIX}{refused}"[:REASON_CHARS_MAX]
         rejection = ScaleChange(at=now, before=current, after=current, why=why)
-        if history.changes and history.changes[-1].why == rejection.why:
+        is_already_recorded = bool(history.changes) and history.changes[-1].why == rejection.why
+        if is_already_recorded:
             return None
         history = _with_scaling_event(history, rejection)
         history_write = build_write(history, stored_history, f"{summary} is refused: {refused}")
@@ -310,6 +323,8 @@ def _build_transaction(
     history = history.model_copy(update={"moves": recent_scale_changes(scaling, all_moves, now)})
     scaling_event = ScaleChange(at=now, before=current, after=desired, why=assessment.explanation)
     history = _with_scaling_event(history, scaling_event)
+
+    # The new count and the history commit together, so the rate policies never miss a change.
     service_write = service.build_update(f"{summary}: {assessment.explanation}", spec=admission.change.services[id_])
     return service_write.merge(build_write(history, stored_history))
 

@@ -47,7 +47,9 @@ class _TaskSample(Struct, frozen=True):
 
     ready: bool
     value: float | None
+    """The task's measured usage; None if there is no measurement."""
     target: float
+    """The usage that the task should have, in the same unit as `value`."""
     assumed_value: float
     """The usage assumed for a missing sample when scaling down."""
 
@@ -134,7 +136,11 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 def _propose(
     metric: str, target: float, unit: str, samples: list[_TaskSample], current: int, tolerance: float, problem: str = ""
 ) -> ReplicaProposal:
-    """Compute the replica count that one metric calls for. `problem` is the reported reason for missing samples."""
+    """Compute the replica count that one metric calls for.
+
+    `metric`, `target`, `unit` and `problem`, the reported reason for missing samples, are used only in the explanation.
+    The `current` count is kept if the usage differs from its target by no more than the fraction `tolerance`.
+    """
     groups = _SampleGroups()
     for sample in samples:
         if not sample.ready:
@@ -144,6 +150,7 @@ def _propose(
         else:
             groups.measured.append(sample)
 
+    # Without any measurement of a ready task, the metric proposes no count.
     if not groups.measured and not groups.missing:
         return ReplicaProposal(metric, None, f"{metric}: no task is ready")
     if not groups.measured:
@@ -192,6 +199,7 @@ def _replicas_for_ratio(ratio: float, groups: _SampleGroups, current: int, toler
     has_reversed_direction = is_scale_down != (adjusted_ratio < 1)
     if is_within_tolerance or has_reversed_direction:
         return current
+    # The number of tasks can differ from `current`, as during a rollout. That must not reverse the change either.
     replicas = _ceil(adjusted_ratio * len(counted_samples))
     return min(replicas, current) if is_scale_down else max(replicas, current)
 

@@ -92,8 +92,10 @@ def scale_idle_to_zero(inputs: ReconcileInput, written_keys: Collection[str]) ->
     recheck_times: list[float] = []
     for id_, idle_for_s in sorted(inputs.idle_s.items()):
         stored = state.services.get(id_)
-        if stored is None or id_ in state.asleep or id_ in inputs.quarantined or stored.key in written_keys:
+        if stored is None or id_ in state.asleep or stored.key in written_keys:
             continue
+        if id_ in inputs.quarantined:
+            continue  # reconciling this service has failed, so it is left unchanged
         service = stored.value
         with wrap_errors_as_service_fault(id_):
             if not _may_scale_to_zero(state, inputs.observed, service):

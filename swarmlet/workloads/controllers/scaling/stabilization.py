@@ -68,8 +68,9 @@ def _merge_recommendations(
     merged: list[ReplicaRecommendation] = []
     previous_slice = None
     for recommendation, successor in pairwise(recommendations):
-        end_slice = successor.since // slice_s
+        end_slice = successor.since // slice_s  # a recommendation ends when its successor begins
         if end_slice == previous_slice:
+            # Widen the previous entry, so that it keeps the extremes, which are all that a window looks at.
             previous = merged[-1]
             low = min(previous.low, recommendation.low)
             high = max(previous.high, recommendation.high)
@@ -92,7 +93,7 @@ def apply_stabilization_window(
     window_s = rules.stabilization_s
 
     # For each count that was recommended within the window, find when it last applied. A recommendation applies until
-    # the next one begins.
+    # the next one begins. It is a range if several were merged, and then its more cautious end counts.
     last_recommended_at: dict[int, float] = {}
     for recommendation, successor in pairwise(recommendations):
         replaced_at = successor.since
@@ -166,7 +167,7 @@ def _policy_limit(
 ) -> int:
     """Return the furthest replica count that a policy allows, counted from the start of its period."""
     change_in_period = sum(delta for changed_at, delta in past_changes if changed_at > now - policy.period_s)
-    start_count = current - change_in_period
+    start_count = current - change_in_period  # the replica count at the start of the period
     if policy.tasks:  # a policy allows either a number of tasks or a percentage
         return start_count + policy.tasks if is_scale_up else start_count - policy.tasks
     # Round in the direction of the change. Otherwise a small percentage of a few replicas would allow no change.

@@ -42,14 +42,16 @@ class CanaryAnalysisRun(Struct, frozen=True):
         canary = service.spec.rollout.canary
         if canary is None or canary.analysis is None or rollout.step >= len(canary.steps):
             return None
-        if rollout.rollback or rollout.state is RolloutState.DONE or rollout.revision != service.revision:
+        is_superseded = rollout.revision != service.revision  # another revision has been deployed since
+        if rollout.rollback or rollout.state is RolloutState.DONE or is_superseded:
             return None
         if state.last_healthy_revision(service.id, service.revision) is None:
             return None  # there is no healthy revision to return to, as in a first deploy
 
         # Nodes count requests per named window, so changing the name resets the counts. The name includes the latency
         # limit, because a different limit changes which requests count as slow.
-        counted_from = rollout.failures_count_from or rollout.started_at  # moves on with each resume or step
+        # `failures_count_from` is 0 at first, and is set to the current time by each resume and each new step.
+        counted_from = rollout.failures_count_from or rollout.started_at
         window = f"{rollout.step}/{counted_from:.3f}/{canary.analysis.latency_s_max:g}"
         return cls(service, canary.analysis, window)
 

@@ -18,34 +18,36 @@ from swarmlet.workloads.controllers.view.task import SlotKey, TaskRecord, slot_k
 
 def expire_dead_tasks(view: ClusterView, plan: ServicePlan) -> None:
     """Add deletions to the plan for the service's dead tasks that exceed the retention limits."""
+    # The limits apply per slot, which is the place of one replica. A task is dead once it was told to stop and no
+    # longer runs.
     dead_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     for record in view.tasks_of(plan.service.id):
-        # A task that this pass stops is dead at once if it no longer runs, as on a lost node.
+        # A task that the plan stops is dead at once if it no longer runs, as on a lost node.
         is_newly_dead = record.id in plan.stops and record.is_gone
         if view.is_task_dead(record) or is_newly_dead:
             dead_by_slot[slot_key(record.task, plan.service.spec.mode)].append(record)
 
     desired_slots = frozenset(plan.desired_slots)
-    refilled_slots = {creation.vacancy.key for creation in plan.creations}
-    for key, dead_tasks in dead_by_slot.items():
-        awaits_successor = key in desired_slots and key not in refilled_slots
+    slots_getting_new_task = {creation.vacancy.key for creation in plan.creations}
+    for slot, dead_tasks in dead_by_slot.items():
+        may_get_task_later = slot in desired_slots and slot not in slots_getting_new_task
         # Sort the slot's dead tasks so that the most recently stopped one comes first.
         dead_tasks.sort(key=lambda record: (_stopped_at(view, record), record.task.created_at, record.id), reverse=True)
         for recency_rank, record in enumerate(dead_tasks):
-            if record is plan.newest_tasks[key] and awaits_successor:
+            if record is plan.newest_tasks[slot] and may_get_task_later:
                 # The id of the slot's next task is derived from this task's id, so keep it until that task exists.
                 continue
             _expire_task(view, plan, record, recency_rank)
 
 
 def _expire_task(view: ClusterView, plan: ServicePlan, record: TaskRecord, recency_rank: int) -> None:
-    """Plan to delete a dead task if it is too old, or its slot has too many more recent dead tasks.
+    """Plan to delete a dead task if it is too old, or its replica has too many more recent dead tasks.
 
-    `recency_rank` is 0 for the slot's most recently stopped task.
+    `recency_rank` is 0 for the replica's most recently stopped task.
     """
     expires_at = _stopped_at(view, record) + view.settings.dead_kept_s
     if recency_rank < view.settings.dead_kept_max and view.now < expires_at:
-        view.schedule_reconcile(expires_at)
+        view.schedule_reconcile(expires_at)  # keep the task, and check again when it expires
         return
     # `drop` deletes the task's record instead of marking the task as stopped.
     if record.id in plan.stops:
@@ -59,10 +61,10 @@ def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecis
     stored = view.state.services.get(service)
     # The stops commit only if the service is unchanged, so that they cannot hit the tasks of a redeployed service.
     # Store revision 0 means that the service must still be absent.
-    service_guard = RevisionPrecondition(SERVICES + service, stored.revision if stored else 0)
+    service_unchanged = RevisionPrecondition(SERVICES + service, stored.revision if stored else 0)
 
-    # A run's tasks are orphaned unless the run is still valid. A job run needs a service that is still a job, and a
-    # one-off command needs a service of any kind.
+    # A run is one execution of a job or of a one-off command. Its tasks are orphaned unless the run is still valid: a
+    # job run needs a service that is still a job, and a one-off command needs a service of any kind.
     is_job = stored is not None and stored.value.spec.job is not None
     valid_job_runs = view.state.job_runs if is_job else {}
     valid_one_off_runs = view.state.one_off_runs if stored else {}
@@ -75,13 +77,14 @@ def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecis
     if stored is None or is_job:
         orphaned_tasks += view.tasks_of(service)
 
+    # Tell each orphaned task to stop, and delete it (`drop`) once it has stopped.
     stops = []
     for record in orphaned_tasks:
-        guards: tuple[RevisionPrecondition, ...] = (service_guard,)
+        guards: tuple[RevisionPrecondition, ...] = (service_unchanged,)
         if record.should_run:
             if record.on_lost_node:
                 guards += (record.node_unchanged_precondition,)  # do not commit if the node has returned meanwhile
-            # `drop` deletes the task at once if it no longer runs, as on a lost node, which cannot confirm a stop.
+            # A task that no longer runs is deleted at once, as on a lost node, which could not confirm a stop.
             stop = StopDecision(record, "service removed", guards, drop=record.is_gone, code=StopCode.SERVICE_REMOVED)
             stops.append(stop)
         elif view.is_task_dead(record):

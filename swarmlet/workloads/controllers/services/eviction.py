@@ -37,8 +37,9 @@ AVAILABLE_STATES = (TaskReadiness.READY, TaskReadiness.ENDED)
 class DisruptionBudget(Struct):
     """The number of a service's replicas that voluntary disruptions may make unavailable.
 
-    `max_unavailable` applies to evictions and stop-first rollouts. Slots that are already unavailable count against it.
-    Scale-downs and overdue drains ignore the budget.
+    This is like a PodDisruptionBudget. It applies to evictions, and to rollouts that stop an old task before starting
+    the new one. Slots (replicas) that are already unavailable count against it. Scale-downs, and drains that are past
+    their deadline, ignore the budget.
 
     An unready task may stop at any time. A task of unknown status is treated with caution both ways: it may be down,
     so its slot counts as unavailable, and it may be serving, so stopping it needs budget.
@@ -60,7 +61,7 @@ class DisruptionBudget(Struct):
         """Compute the disruption budget from the service's slots. The exempt tasks are treated as available."""
         serving_count = 0
         for slot in slots:
-            task = slot.best_task
+            task = slot.best_task  # during a rollout a slot has two tasks, and the readier one counts
             if task.readiness in AVAILABLE_STATES or task.id in exempt_task_ids:
                 serving_count += 1
         return cls(allowed=limit.count_for(desired_replicas), unavailable=max(0, desired_replicas - serving_count))
@@ -96,7 +97,8 @@ def is_drain_overdue(view: ClusterView, task: TaskRecord) -> bool:
 def may_stop_first(view: ClusterView, task: TaskRecord, services: Collection[Service]) -> bool:
     """Return whether an evicted task may stop before its replacement has been placed.
 
-    It may if it cannot stay on its node in any case, or if some node accepts all of `services`, which move together.
+    `services` are the task's own service and any others that must move to the same node. The task may stop if its node
+    was removed, drained or tainted, so that it cannot stay in any case. Otherwise some node must accept all `services`.
     """
     if task.node is None or any(must_leave_node(task.node.node, service.spec) for service in services):
         return True
@@ -113,9 +115,9 @@ def has_eligible_node(view: ClusterView, services: Collection[Service]) -> bool:
 
 
 def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) -> bool:
-    """Return whether the replica slot's only task is evicted together with its pod.
+    """Return whether a replica's only task must stop together with the other tasks of its pod, which is being evicted.
 
-    If the slot has two tasks, the evicted one is replaced like any outdated task.
+    `slot` holds the replica's tasks. If there are two, the evicted one is replaced like a task of an old revision.
     """
     if not view.pods.leaving or len(slot) != 1:
         return False
@@ -129,19 +131,22 @@ def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) 
 def slots_needing_replacement(
     view: ClusterView, service: Service, slots: Iterable[ReplicaSlot], context: RolloutContext
 ) -> list[tuple[ReplicaSlot, TaskRecord]]:
-    """Return each slot, with its evicted task, that needs a replacement to start while that task is still running."""
+    """Return the slots (replicas) whose evicted task keeps running and needs a replacement, each with that task."""
     if service.spec.mode is ServiceMode.GLOBAL or view.requires_stop_first(service):
-        return []  # a global task gets no replacement, and a stop-first task gets one only after it has stopped
+        # A global service's task gets no replacement. A stop-first service's task gets one only once it has stopped.
+        return []
     slots_with_evicted_task = []
     for slot in slots:
         evicted = evicted_tasks(slot)
         other_task_count = len(slot) - len(evicted)
         if len(evicted) != 1 or other_task_count > 1:
+            continue  # nothing is evicted, or the slot already has too many tasks to get another one
+        # A second task in the slot is the replacement, unless it cannot take over, for example because it has failed.
+        if find_replacement_task(slot, context) is not None:
             continue
-        # The slot may have a second task already. A replacement is still needed if that task cannot take over, for
-        # example because it has failed.
-        if find_replacement_task(slot, context) is None and not is_stopped_by_blue_green_switch(slot, context):
-            slots_with_evicted_task.append((slot, evicted[0]))
+        if is_stopped_by_blue_green_switch(slot, context):
+            continue  # the rollout is about to replace the evicted task anyway
+        slots_with_evicted_task.append((slot, evicted[0]))
     return slots_with_evicted_task
 
 

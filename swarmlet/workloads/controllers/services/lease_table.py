@@ -35,7 +35,11 @@ class LeaseTable:
         """Stopping tasks whose lease has expired and must never be renewed."""
 
     def begin_term(self, term: int, now: float) -> None:
-        """Reset the table if the term is new. Call this first, with a `now` later than the election."""
+        """Reset the table if the Raft term is new.
+
+        Call this before any other method. `now` must be later than the election, because the table assumes that the
+        previous leader granted no lease after that time.
+        """
         if term == self._term:
             return
         self._term = term
@@ -48,8 +52,8 @@ class LeaseTable:
         """Renew the requested leases and return those granted. Read `state` after confirming leadership."""
         leased_tasks = self._sync_with_tasks(state.tasks, now)
 
-        # Collect each service's exclusive tasks that should be running. There is normally one, but a service that has
-        # just become exclusive may have several.
+        # An exclusive service must never have two tasks running. Collect its tasks that should be running, so that no
+        # lease is granted while there are several.
         exclusive_by_service: dict[ServiceId, set[TaskId]] = defaultdict(set)
         for task_id, task in leased_tasks.items():
             if task.desired is DesiredTaskState.RUN and task.template.exclusive:
@@ -75,7 +79,8 @@ class LeaseTable:
         for task_id, task in self._sync_with_tasks(tasks, now).items():
             expires_at = self._expiry_of(task)
             # The caller may start a replacement because this lease has expired, so a late renewal must be refused.
-            if task_id in self._stopping_since and expires_at <= now:
+            is_stopping = task_id in self._stopping_since
+            if is_stopping and expires_at <= now:
                 self._revoked_tasks.add(task_id)
             wall_expiries[task_id] = wall_now + expires_at - now  # converts monotonic to wall-clock time
 
@@ -97,6 +102,7 @@ class LeaseTable:
             if task.desired is DesiredTaskState.STOP:
                 stopping_since[task_id] = self._stopping_since.get(task_id, now)
 
+        # Forget the tasks that no longer exist, so that the table does not grow without limit.
         self._stopping_since = stopping_since
         self._revoked_tasks.intersection_update(stopping_since)
         self._granted_at = {task_id: at for task_id, at in self._granted_at.items() if task_id in leased_tasks}

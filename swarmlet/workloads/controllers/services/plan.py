@@ -41,12 +41,12 @@ class MissingTask(Struct, frozen=True):
         if slot_node:
             return slot_node  # a global service's slot
         if self.evicted_task is not None and self.evicted_task.task.relocate_to:
-            return self.evicted_task.task.relocate_to
+            return self.evicted_task.task.relocate_to  # the eviction request has named a target node
         return None
 
     @property
     def pod(self) -> PodKey | None:
-        """The pod instance that the new task belongs to, if any."""
+        """The pod that the new task belongs to, if any. A pod has one instance for each replica index."""
         slot_index, _ = self.key
         spec = self.service.spec
         is_replicated = slot_index != 0  # the slots of a global service have index 0
@@ -59,6 +59,7 @@ class TaskCreation(Struct, frozen=True):
     """A new task, with the replica that it fills, its node and the transaction that creates it."""
 
     vacancy: MissingTask
+    """The replica that lacked a task."""
     task: Task
     step: Transaction
     """The transaction that stores the task."""
@@ -72,8 +73,9 @@ class Plan(Struct, kw_only=True):
     service_guard: RevisionPrecondition
     """The transaction precondition that the stored service has not changed since this plan was made."""
     newest_tasks: dict[SlotKey, TaskRecord] = field(default_factory=dict)
-    """The newest stored task of each slot, running or not."""
+    """The newest stored task of each slot (the place of one replica), running or not."""
     run_id: RunId = NO_RUN
+    """The job run that is planned, or `NO_RUN` for a long-running service."""
     started_at: float = 0.0
     """When the service's rollout started. New tasks are dated no earlier, so that they count as part of it."""
     stops: dict[TaskId, StopDecision] = field(default_factory=dict)
@@ -84,6 +86,7 @@ class Plan(Struct, kw_only=True):
     cancelled_evictions: list[TaskRecord] = field(default_factory=list)
     """Tasks that no longer have to move, because the node that they were asked to move to rejects them."""
     report: ProblemCollector = field(default_factory=ProblemCollector)
+    """The messages that tell the user why the service has not reached its desired state."""
     blocked_reason: str = ""
     """Why a rollout or an eviction cannot proceed; empty if nothing is blocked."""
 
@@ -101,12 +104,15 @@ class ServicePlan(Plan, kw_only=True):
     """The plan of a long-running service, with its slots and rollout progress."""
 
     slots: dict[SlotKey, ReplicaSlot]
-    """The slots as they will be after the planned stops."""
+    """The tasks that remain after the planned stops, by slot (replica). A slot without a task has no entry."""
     desired_slots: list[SlotKey]
     """The slots that the service should have."""
     progress: RolloutProgress
     pending_evictions: list[TaskRecord] = field(default_factory=list)
-    """Evicted tasks that must stop before they are replaced. `plans` stops them as the disruption budget allows."""
+    """Evicted tasks that must stop before they are replaced.
+
+    `plans.stop_evicted_groups` stops them as far as the disruption budget (`max_unavailable`) allows.
+    """
     budget_exempt_task_ids: frozenset[TaskId] = frozenset()
     """Tasks that are not serving but do not count against the disruption budget of evictions."""
     waits_for_data_node: bool = False
@@ -124,9 +130,11 @@ class ServicePlan(Plan, kw_only=True):
 
     @property
     def is_interrupted_by_volume(self) -> bool:
-        """Whether a slot is empty because its task had to release a volume, which is not the rollout's fault."""
+        """Whether a replica has no task because its last one had to release a volume, as when the volume is moved."""
         for key in self.desired_slots:
-            if key in self.slots or key not in self.newest_tasks:
+            has_task = key in self.slots
+            lacks_earlier_task = key not in self.newest_tasks
+            if has_task or lacks_earlier_task:
                 continue
             last_task = self.newest_tasks[key]
             # A stop that this pass has planned is not in the stored task yet.
@@ -163,7 +171,7 @@ class ServicePlan(Plan, kw_only=True):
                 self.report.per_node.setdefault(view.node_name(node_id), reason)
 
     def tasks_in_slots(self) -> Iterator[TaskRecord]:
-        """Yield the tasks of all slots."""
+        """Yield the tasks of all slots (replicas)."""
         for slot in self.slots.values():
             yield from slot
 
@@ -172,6 +180,7 @@ class ServicePlan(Plan, kw_only=True):
         if not self.stops:
             return
         for slot in list(self.slots.values()):
+            # A slot lists its tasks in two groups: `outdated` ones must be replaced, and `updated` ones may stay.
             slot.updated = [record for record in slot.updated if record.id not in self.stops]
             slot.outdated = [record for record in slot.outdated if record.id not in self.stops]
             if not len(slot):

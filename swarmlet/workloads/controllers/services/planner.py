@@ -45,14 +45,16 @@ from swarmlet.workloads.controllers.volumes.writers import volume_stop_reason
 
 
 def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
-    """Decide which of the service's tasks to stop and which slots to fill."""
+    """Decide which of the service's tasks to stop, and which of its slots (the places of replicas) get a new task."""
     plan = _start_plan(view, versioned)
-    # This comes before the early return below, because an operation on a volume, such as a move or a restore, cannot
-    # wait until the service has finished shutting down.
+
+    # A volume's move or restore cannot wait until the service has finished shutting down, so this step comes first.
     _stop_tasks_blocking_volumes(view, plan)
     if plan.service.is_stopped or is_shutting_down(view, plan.service):
         _apply_stop_or_restart(view, plan)
         return plan
+
+    # Remove the surplus tasks and slots, so that the rollout considers only those that remain.
     _stop_duplicate_tasks(plan)
     if plan.is_global:
         _stop_exited_tasks_without_slot(plan)
@@ -81,15 +83,18 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
     """Advance the rollout, stop replaced and evicted tasks, and list the slots that need a new task."""
     progress = plan.progress
 
-    # Check whether the rollout has failed before letting it change any more tasks.
+    # Check whether the rollout has failed before letting it change any more tasks. A dependency that cannot recover by
+    # itself, such as a failed migration, fails it too.
     progress.check_for_failure(plan.slots.values())
     dependency_wait = unmet_dependencies(view, plan.service)
-    if dependency_wait is not None and dependency_wait.is_permanent and progress.rollback_transaction is None:
+    is_already_rolled_back = progress.rollback_transaction is not None
+    if dependency_wait is not None and dependency_wait.is_permanent and not is_already_rolled_back:
         progress.fail_permanently(dependency_wait.description)
     if progress.rollback_transaction is not None:
         # The service is being rolled back, so any further decision would be made for the failed revision.
         return
 
+    # `context` has the limits that now apply to the rollout. While a dependency is unmet, no replica is updated.
     context = progress.advance(plan.slots.values())
     if dependency_wait is not None:
         context = replace(context, is_halted=True)
@@ -98,7 +103,7 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
     for stop in rollout.stop_obsolete_tasks(view, plan.slots.values(), context, plan.service_guard):
         plan.stops[stop.record.id] = stop
     plan.remove_stopping_tasks()
-    stop_next_batch(view, plan, context)
+    stop_next_batch(view, plan, context)  # only if the rollout stops old tasks before it starts new ones
     _stop_evicted_tasks(view, plan, context)
 
     _plan_vacancies(view, plan, context, dependency_wait)
@@ -111,7 +116,8 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
 def _plan_vacancies(
     view: ClusterView, plan: ServicePlan, context: RolloutContext, dependency_wait: DependencyWait | None
 ) -> None:
-    """Fill `plan.vacancies` with the slots that get a new task now, and report what the other slots wait for."""
+    """List in `plan.vacancies` the slots (replicas) that get a new task now, and report what the others wait for."""
+    # An exclusive service must never run twice, so it gets no new task while an earlier one may still be running.
     exclusive_wait = _describe_exclusive_wait(view, plan.service)
     if not exclusive_wait:
         plan.vacancies = VacancyFinder(view, plan, context).find_vacancies()
@@ -136,7 +142,8 @@ def _starts_earlier_revision(vacancy: MissingTask, plan: ServicePlan) -> bool:
 def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
     """Return why an exclusive service, which must never run twice, cannot start a task yet; empty if it can.
 
-    This ignores the stops that the current pass has planned, because such a task may just have renewed its lease.
+    Its task runs under a lease, a time-limited permission without which its node kills it. Stops that are only planned
+    so far are ignored, because such a task may just have renewed its lease.
     """
     if not service.spec.template.exclusive:
         return ""
@@ -149,7 +156,10 @@ def _describe_exclusive_wait(view: ClusterView, service: Service) -> str:
 
 
 def finalize_plan(plan: ServicePlan) -> None:
-    """Fail a rollout that has been blocked past its deadline, and report its status. Call once, after placement."""
+    """Fail a rollout that has been blocked past its deadline, and report its status.
+
+    Call this once, after nodes have been chosen for the new tasks, because a lack of nodes can block the rollout too.
+    """
     is_already_rolled_back = plan.progress.rollback_transaction is not None
     # If a task had to stop to release a volume, as for a move, the blockage is not the rollout's fault.
     if plan.blocked_reason and not is_already_rolled_back and not plan.is_interrupted_by_volume:
@@ -158,18 +168,20 @@ def finalize_plan(plan: ServicePlan) -> None:
 
 
 def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
-    """Create the initial plan: group the tasks into slots, load the rollout, and handle tasks on lost nodes."""
+    """Create the initial plan: group the tasks by slot (replica), load the rollout, and handle tasks on lost nodes."""
     service = versioned.value
     mode = service.spec.mode
     all_tasks = view.tasks_of(service.id)
     running_tasks = [record for record in all_tasks if record.should_run]
 
-    # Leave out the lost tasks that must be replaced. Their slots are then empty, and are refilled like any other.
+    # A task is lost if its node has failed. Leave out the lost tasks that are due for replacement, so that their slots
+    # look empty and get a new task like any other empty slot.
     lost = silence.classify_lost_tasks(view, service, running_tasks)
-    vacated_ids = {record.id for record in lost.vacating_slot + lost.to_stop}
-    tasks_in_slots = [record for record in running_tasks if record.id not in vacated_ids]
+    replaced_ids = {record.id for record in lost.vacating_slot + lost.to_stop}
+    tasks_in_slots = [record for record in running_tasks if record.id not in replaced_ids]
 
-    # The tasks are visited oldest first, so each slot ends up with its newest task.
+    # Find each slot's newest task by visiting the tasks oldest first. `generation` is the number of earlier tasks in
+    # the slot, which orders them even if the leaders' clocks disagreed.
     newest_by_slot: dict[SlotKey, TaskRecord] = {}
     for record in sorted(all_tasks, key=lambda record: (record.task.generation, record.task.created_at, record.id)):
         newest_by_slot[slot_key(record.task, mode)] = record
@@ -187,16 +199,22 @@ def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan
     )
 
     for record in lost.to_stop:
-        has_node_left = record.node is not None and record.node.node.status is NodeStatus.LEFT
-        reason = "node left" if has_node_left else "node lost"
-        # The node's precondition makes the stop fail if the node has returned meanwhile.
-        plan.stop_task(record, reason, plan.service_guard, record.node_unchanged_precondition)
-        # A global service has no slot on a lost node, so delete the task's record. But keep the record of a task with a
-        # lease, because its replacement must wait until that lease has expired.
-        plan.stops[record.id].drop = plan.is_global and not record.task.template.needs_lease
-    if lost.keeping_slot:
+        _stop_lost_task(plan, record)
+    if lost.keeping_slot:  # these tasks are not replaced yet, because their nodes may still return
         plan.report.add_message(silence.describe_awaited_tasks(view, service, lost.keeping_slot))
     return plan
+
+
+def _stop_lost_task(plan: ServicePlan, record: TaskRecord) -> None:
+    """Plan to stop a task whose node has failed or left, provided that the node has not returned by commit time."""
+    has_node_left = record.node is not None and record.node.node.status is NodeStatus.LEFT
+    reason = "node left" if has_node_left else "node lost"
+    plan.stop_task(record, reason, plan.service_guard, record.node_unchanged_precondition)
+
+    # A global service has no replica on a lost node, so its task is deleted (`drop`) instead of being marked as
+    # stopped. The exception is a task with a lease, a time-limited permission to run: a successor must wait for that to
+    # expire.
+    plan.stops[record.id].drop = plan.is_global and not record.task.template.needs_lease
 
 
 def _list_desired_slots(view: ClusterView, service: Service) -> list[SlotKey]:
@@ -214,7 +232,8 @@ def _stop_exited_tasks_without_slot(plan: ServicePlan) -> None:
 
     Nothing else would remove them: those nodes get no new task, and exited tasks are never evicted.
     """
-    for key in sorted(plan.slots.keys() - set(plan.desired_slots)):
+    undesired_slots = plan.slots.keys() - set(plan.desired_slots)
+    for key in sorted(undesired_slots):
         for record in plan.slots[key].outdated:
             if record.readiness is TaskReadiness.ENDED:
                 plan.stop_task(record, "superseded by a newer revision", plan.service_guard)
@@ -230,7 +249,7 @@ def _stop_tasks_blocking_volumes(view: ClusterView, plan: ServicePlan) -> None:
 
 
 def _stop_duplicate_tasks(plan: ServicePlan) -> None:
-    """Keep only the best task of the current revision in each slot.
+    """Keep only one task of the current revision in each slot (replica): the readiest, and among those the oldest.
 
     A slot has two such tasks if a lost node returns after its task was replaced.
     """
@@ -238,7 +257,7 @@ def _stop_duplicate_tasks(plan: ServicePlan) -> None:
         best_task = slot.new_task
         if best_task is None:
             continue
-        for record in slot.updated:
+        for record in slot.updated:  # the tasks of the current revision
             if record is not best_task:
                 reason = f"duplicate of task {best_task.id}"
                 plan.stop_task(record, reason, plan.service_guard, best_task.unchanged_precondition)
@@ -246,13 +265,14 @@ def _stop_duplicate_tasks(plan: ServicePlan) -> None:
 
 
 def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
-    """Scale a replicated service down to its desired number of slots."""
+    """Stop the tasks of a replicated service's surplus slots (replicas)."""
     slots = plan.slots.values()
     replicas = plan.desired_replicas
+    has_data_per_replica = plan.service.id in view.volumes.pinned or plan.service.id in view.volumes.writers
     if plan.service.spec.template.pod:
         # Tasks with the same replica index form one pod instance, so all services of a pod must keep the same indexes.
         surplus_slots = [slot for slot in slots if replica_index(slot) > replicas]
-    elif plan.service.id in view.volumes.pinned or plan.service.id in view.volumes.writers:
+    elif has_data_per_replica:
         # Each replica index has its own data, so keep exactly the lowest indexes. If replica 3 were kept instead, its
         # eventual replacement would get the free index 1, and with it different data. Index 0 is a slot left over from
         # when the service was global.
@@ -260,6 +280,7 @@ def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
     else:
         surplus_slots = _choose_slots_to_remove(slots, count=len(slots) - replicas)
 
+    # The choice assumes that the remaining tasks keep running. `if_others_stay` checks that again at commit time.
     for slot in surplus_slots:
         for record in slot:
             plan.stop_task(record, "scaled down", plan.service_guard, if_others_stay=True)
@@ -267,26 +288,32 @@ def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
 
 
 def _choose_slots_to_remove(slots: Collection[ReplicaSlot], count: int) -> list[ReplicaSlot]:
-    """Choose slots to remove: unready first, then outdated or evicted, then those on the most crowded nodes."""
+    """Choose `count` slots (replicas) to remove in a scale-down.
+
+    The order is: the least ready, then those with only an old or evicted task, then those on the most crowded nodes,
+    and then those with the highest replica index.
+    """
     if count <= 0:
         return []
-    # Rank the slots by the readiness of their best task, and then by whether they have a task of the current revision.
-    usefulness_by_slot = {slot.key: (slot.best_task.readiness, bool(slot.updated)) for slot in slots}
+
+    def usefulness(slot: ReplicaSlot) -> tuple[TaskReadiness, bool]:
+        has_up_to_date_task = bool(slot.updated)
+        return slot.best_task.readiness, has_up_to_date_task
 
     # List each node's slots in the order in which they would be removed.
     slots_by_node: dict[NodeId, list[ReplicaSlot]] = defaultdict(list)
-    for slot in sorted(slots, key=lambda slot: (usefulness_by_slot[slot.key], -replica_index(slot))):
+    for slot in sorted(slots, key=lambda slot: (usefulness(slot), -replica_index(slot))):
         slots_by_node[slot.best_task.task.node].append(slot)
 
-    # A slot's crowding is the number of slots that its node would still have just before this slot is removed. Removing
-    # the slots with the highest crowding first spreads the remaining tasks evenly over the nodes.
+    # A slot's crowding is the number of slots that its node would still have just before this slot is removed: 3, 2 and
+    # 1 on a node with three. Removing the highest crowding first spreads the remaining tasks evenly over the nodes.
     crowding: dict[SlotKey, int] = {}
     for node_slots in slots_by_node.values():
         for position, slot in enumerate(node_slots):
             crowding[slot.key] = len(node_slots) - position
 
     removal_order = sorted(
-        slots, key=lambda slot: (usefulness_by_slot[slot.key], -crowding[slot.key], -replica_index(slot), slot.key)
+        slots, key=lambda slot: (usefulness(slot), -crowding[slot.key], -replica_index(slot), slot.key)
     )
     return removal_order[:count]
 
@@ -297,20 +324,22 @@ def _report_drains_blocked_by_data(view: ClusterView, plan: ServicePlan) -> None
         return
     for task in plan.tasks_in_slots():
         is_draining = task.node is not None and task.node.node.drain is not None
-        if is_draining and not task.eviction_reason and task.readiness is not TaskReadiness.ENDED:
+        # A drain evicts every task that has not exited, so only its data can have kept this one from being evicted.
+        is_staying = not task.eviction_reason and task.readiness is not TaskReadiness.ENDED
+        if is_draining and is_staying:
             plan.report.add_message(waits.describe_held_drain(view, task))
 
 
 def _stop_evicted_tasks(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
     """Decide for each evicted task whether it stops now, waits for disruption budget, or waits for its replacement."""
     slots = plan.slots.values()
-    # Evicted tasks count as outdated, so `slot.outdated` is a quick way to skip most slots.
+    # Find the slots (replicas) with an evicted task. Such a task is listed in `slot.outdated`, which is usually empty.
     evicting_slots = [slot for slot in slots if slot.outdated and eviction.evicted_tasks(slot)]
     if not evicting_slots:
         return
 
-    # A task that has failed its rollout, or has been stuck since its creation, may never become ready. It must not
-    # count against the disruption budget, or it could block evictions forever.
+    # The disruption budget limits how many replicas may be unavailable. A task that has failed its rollout, or has been
+    # stuck since its creation, may never become ready. If it counted, it could block evictions forever.
     exempt_ids: set[TaskId] = set()
     for slot in slots:
         best_task = slot.best_task
@@ -328,19 +357,24 @@ def _stop_evicted_tasks(view: ClusterView, plan: ServicePlan, context: RolloutCo
 def _evict_task(
     view: ClusterView, plan: ServicePlan, context: RolloutContext, slot: ReplicaSlot, task: TaskRecord
 ) -> None:
-    """Stop an evicted task now, queue it for the disruption budget, or by default let it serve until it is replaced."""
-    guards = (plan.service_guard, task.node_unchanged_precondition)
+    """Decide when a task that must leave its node stops. If no case below applies, it serves until it is replaced.
+
+    `slot` holds the tasks of the same replica. The tasks in `plan.pending_evictions` are stopped later, as far as the
+    disruption budget (the limit on unavailable replicas) allows.
+    """
+    preconditions = (plan.service_guard, task.node_unchanged_precondition)
     if eviction.is_drain_overdue(view, task):
-        plan.stop_task(task, f"{task.eviction_reason}, past its deadline", *guards)
+        plan.stop_task(task, f"{task.eviction_reason}, past its deadline", *preconditions)
     elif eviction.is_evicted_with_pod(view, plan.service, slot):
-        plan.pending_evictions.append(task)  # stopped later, together with the other tasks of its pod
+        plan.pending_evictions.append(task)  # it must stop together with the other tasks of its pod
     elif plan.is_global:
         # A global service's task is the last to leave a draining node, because the node's other tasks may need it.
-        if task.task.node not in view.unfinished_drains:
-            plan.stop_task(task, task.eviction_reason, *guards)
+        are_other_tasks_still_leaving = task.task.node in view.unfinished_drains
+        if not are_other_tasks_still_leaving:
+            plan.stop_task(task, task.eviction_reason, *preconditions)
     elif task.readiness is TaskReadiness.UNREADY:
         # An unready task serves nothing, so it can stop without waiting for a replacement or for disruption budget.
-        plan.stop_task(task, task.eviction_reason, *guards)
+        plan.stop_task(task, task.eviction_reason, *preconditions)
     elif view.requires_stop_first(plan.service) and rollout.find_replacement_task(slot, context) is None:
         plan.pending_evictions.append(task)  # its replacement cannot start until it has stopped
 
@@ -354,7 +388,7 @@ def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
         if new_task is None:
             continue
         if failure := rollout.describe_task_failure(new_task):
-            # This message has no task count, which could contradict the count in the rollout's own failure message. The
-            # report ignores repeats of a message.
+            # The report shows a repeated message only once. The message gives no number of tasks, because that could
+            # contradict the number in the rollout's own failure message.
             plan.report.add_message("the rollout waits for new tasks that do not become ready; the old ones are kept")
             plan.report.per_node.setdefault(view.node_name(new_task.task.node), f"task {new_task.id} {failure}")

@@ -51,7 +51,7 @@ def revisions_of(state: ClusterState, service: ServiceId) -> History:
 
 
 def service_at_last_healthy(state: ClusterState, service: Service) -> Service | None:
-    """Return the service at its last healthy revision, or None if there is none with compatible slots."""
+    """Return the service at its last healthy revision; None if there is none, or its tasks could not be replicas."""
     return _with_revision(service, state.last_healthy_revision(service.id, service.revision))
 
 
@@ -86,15 +86,16 @@ def _has_compatible_slots(earlier: ServiceSpec, current: ServiceSpec) -> bool:
 def image_digests(state: ClusterState, service: ServiceId, revision: RevisionHash) -> dict[str, str]:
     """Return the image digests that a revision is pinned to, by architecture."""
     digests: dict[str, str] = {}
+    # A rollback adds the same revision to the history again, so there may be several entries. They are visited oldest
+    # first, and for each architecture the digest that was pinned first wins.
     for _, stored in sorted(revisions_of(state, service).items()):
         if stored.value.revision == revision:
-            # For each architecture, the digest that was pinned first wins.
             digests = {**stored.value.image_digests, **digests}
     return digests
 
 
 def capture_healthy_baseline(state: ClusterState, service: Service, now: float) -> RevisionBaseline:
-    """Record the network policy and nodes under which the current revision has just become healthy."""
+    """Return the network policy and nodes with which the revision has become healthy, to diagnose later failures."""
     node_ids = set()
     for stored in state.tasks_of(service.id):
         task = stored.value
@@ -111,8 +112,9 @@ def new_rollout(state: ClusterState, service: Service, now: float, **extra_field
     stored = state.rollouts.get(service.id)
     previous = stored.value if stored else None
 
-    # In a blue-green rollout, the traffic stays on the revision that has all of it now. If an unfinished rolling update
-    # has left the traffic split between revisions, `serving` stays unset and this is a normal rollout.
+    # `serving` is the only revision that gets traffic during a blue-green rollout. At first that is the revision which
+    # has all the traffic now. If an unfinished rolling update has left the traffic split between revisions, `serving`
+    # stays unset and this is a normal rollout.
     serving = NO_REVISION
     if previous is not None and service.spec.rollout.blue_green:
         if previous.serving != NO_REVISION:
@@ -120,6 +122,7 @@ def new_rollout(state: ClusterState, service: Service, now: float, **extra_field
         elif previous.state is RolloutState.DONE:
             serving = previous.revision
 
+    # Revision numbers count up, and are never reused.
     last_number = max(revisions_of(state, service.id), default=0)
     if previous is not None:
         last_number = max(last_number, previous.number)
@@ -167,8 +170,10 @@ def record_rollout_start(
         image_digests=image_digests(state, service.id, service.revision),
         baseline=baseline,
     )
+    # A service has one rollout record, which is overwritten. The history entry is new.
     previous_rollout = state.rollouts.get(service.id)
-    transaction = build_write(rollout, previous_rollout).merge(build_write(revision, None))
+    rollout_write = build_write(rollout, previous_rollout)
+    transaction = rollout_write.merge(build_write(revision, None))
 
     # Record how the previous revision ended. An outcome that it already has is overwritten only by a failure.
     history = revisions_of(state, service.id)
@@ -196,10 +201,13 @@ def build_rollback(
 ) -> Transaction:
     """Return the transaction that starts a rollback of the whole service to revision `target_number`.
 
+    With `keep_replicas`, the service keeps its current replica count instead of returning to the old one.
+
     Raises `AdmissionError` if admission rejects the old spec, for example because another service now has its ports.
     """
     current = service.value
     target = revisions_of(state, current.id)[target_number]
+    # If the stack is a clone (an isolated copy of another stack), its present restrictions apply to the old spec too.
     spec = restrict_earlier_service(state, current.stack, target.value.spec)
 
     # A rollback restores the old replica count too, unless the service was scaled after its current rollout began.
@@ -208,8 +216,8 @@ def build_rollback(
     replicas = _replicas_after_rollback(state, current, spec, keep_replicas=keep_replicas or was_scaled)
     spec = spec.model_copy(update={"replicas": replicas})
 
-    # If two tasks of the old spec would write to the same files, they must not overlap. The old spec may date from
-    # before the service was made stop-first, so carry the current stop-first order over to it.
+    # If an old and a new task would write to the same files, the old one must stop before the new one starts. The old
+    # spec may date from before the service was given that stop-first order, so carry the order over to it.
     may_stop_task = spec.max_unavailable.count_for(spec.replicas) > 0  # otherwise stop-first could never proceed
     is_stop_first_now = current.spec.rollout.update.order is UpdateOrder.STOP_FIRST
     if spec.has_overlapping_writes and may_stop_task and is_stop_first_now:
@@ -219,9 +227,9 @@ def build_rollback(
     admission = admit_change(state, DesiredChange({current.id: spec}), initiator, now=now)
     spec = admission.change.services[current.id]
     restored = current.model_copy(update={"spec": spec, "revision": target.value.revision, "is_skipped": False})
-    service_write = Transaction(
-        (target.unchanged_precondition, *admission.compares), (put(restored.key, restored), *admission.operations)
-    )
+    preconditions = (target.unchanged_precondition, *admission.compares)
+    operations = (put(restored.key, restored), *admission.operations)
+    service_write = Transaction(preconditions, operations)
 
     # A rollback is a rollout to the old spec, begun in the same transaction.
     reason = f"back to revision {target_number}: {why}"[:REASON_CHARS_MAX]
@@ -239,7 +247,7 @@ def _replicas_after_rollback(state: ClusterState, current: Service, spec: Servic
     if keep_replicas:
         spec = spec.model_copy(update={"replicas": current.spec.replicas})
     if spec.template.exclusive:
-        return min(spec.replicas, 1)
+        return min(spec.replicas, 1)  # an exclusive service must never run twice
     # All services in a pod must have the same replica count, so use that of a member that is not being rolled back.
     for member in services_by_pod(state).get((current.stack, spec.template.pod), ()):
         if member.id != current.id:
@@ -263,7 +271,7 @@ def update_revision(history: History, number: int, changes: Mapping[str, object]
     """Return the transaction that updates a stored revision; empty if nothing changes."""
     stored = history.get(number)
     if stored is None or stored.value.model_copy(update=changes) == stored.value:
-        return Transaction((), ())
+        return Transaction((), ())  # no preconditions and no operations
     return stored.build_update(**changes)
 
 
@@ -294,7 +302,7 @@ def resume_rollout(state: ClusterState, service: ServiceId, now: float) -> Trans
 def abort_rollout(state: ClusterState, service: ServiceId, now: float) -> Transaction:
     """Return the transaction that aborts an unfinished rollout and restores the last healthy revision."""
     stored = _require_rollout(state, service, "abort")
-    if stored.value.state is RolloutState.DONE or stored.value.rollback:
+    if stored.value.state is RolloutState.DONE or stored.value.rollback:  # a rollback is never rolled back
         raise _no_rollout_error(service, "abort")
     target = state.last_healthy_revision(service, state.services[service].value.revision)
     return _build_manual_rollback(state, service, target, now, "aborted", keep_replicas=False)

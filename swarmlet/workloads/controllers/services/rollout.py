@@ -59,7 +59,7 @@ class RolloutContext(Struct, frozen=True):
     failed_task_ids: frozenset[TaskId] = frozenset()
     """The tasks of the new revision that count as failed."""
     has_next_batch: bool = False
-    """Whether some slots have no task of the new revision yet."""
+    """Whether some slots (replicas) have no task of the new revision yet."""
 
     @property
     def has_switched_traffic(self) -> bool:
@@ -75,10 +75,11 @@ class RolloutContext(Struct, frozen=True):
     def fallback_service(self) -> Service | None:
         """The service at its last healthy revision, while the new revision is limited to some slots; else None.
 
-        Lost tasks are then replaced with this fallback revision. If they got the new revision instead, a node failure
+        The tasks of failed nodes are then replaced with this fallback revision. If they got the new one, a node failure
         could grow a 10 % canary to 40 %.
         """
-        is_partial = self.is_halted or self.canary_slots_max is not None or self.awaits_blue_green_switch
+        is_in_canary_step = self.canary_slots_max is not None
+        is_partial = self.is_halted or is_in_canary_step or self.awaits_blue_green_switch
         return self.last_healthy_service if is_partial else None
 
     @property
@@ -90,8 +91,9 @@ class RolloutContext(Struct, frozen=True):
 def stop_obsolete_tasks(
     view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, service_guard: RevisionPrecondition
 ) -> list[StopDecision]:
-    """Return stop decisions for the tasks that the rollout no longer needs. The slots are not modified.
+    """Return stop decisions for the tasks that the rollout no longer needs.
 
+    Each slot holds the tasks of one replica, typically an old task and its replacement. The slots are not modified.
     `service_guard` makes each stop fail at commit time if the stored service has changed meanwhile.
     """
     stops: list[StopDecision] = []
@@ -104,7 +106,7 @@ def stop_obsolete_tasks(
             stopped_ids.add(stop.record.id)
 
         # One of the slot's remaining tasks, the primary task, is the replica itself. Every other task is an extra one:
-        # either the replacement for an evicted task, or a surge task of the rollout.
+        # either the replacement for an evicted task, or a surge task, which the rollout runs above the replica count.
         remaining_old_tasks = [record for record in slot.outdated if record.id not in stopped_ids]
         primary = _primary_task(slot, remaining_old_tasks, context)
         replacement = find_replacement_task(slot, context)
@@ -127,39 +129,33 @@ def _stop_replaced_tasks(
 ) -> Iterator[StopDecision]:
     """Yield stop decisions for the old tasks in one slot (replica) that are no longer needed to serve traffic.
 
-    An old (outdated) task has an earlier revision, or is being evicted from its node, or both. It normally stops when
-    the slot's new task takes over. A blue-green rollout has three cases:
-    - An evicted task of the new revision follows the normal rule.
-    - Before the traffic switch, a task of an earlier revision is not replaced by the new task, which gets no traffic.
-    - After the switch, a task of an earlier revision stops at once, since it gets no traffic any more.
+    An old (outdated) task has an earlier revision, or is being evicted from its node, or both.
     """
-    # `replaceable_tasks` follow the normal rule: they stop as soon as this slot's new task takes over.
-    if not context.is_blue_green:
-        replaceable_tasks = slot.outdated
-    else:
-        replaceable_tasks = []
-        for outdated_task in slot.outdated:
-            if outdated_task.task.revision == context.revision:
-                # This task has the new revision, and counts as old only because it is being evicted.
-                replaceable_tasks.append(outdated_task)
-            elif context.has_switched_traffic:
-                yield StopDecision(outdated_task, "replaced by a new revision", (service_guard,))
+    # An old task normally stops when its slot's new task takes over. But in a blue-green rollout, the tasks of earlier
+    # revisions serve until the traffic switches in all slots at once, and then stop immediately.
+    replaceable_tasks = []
+    for old_task in slot.outdated:
+        has_earlier_revision = old_task.task.revision != context.revision
+        follows_traffic_switch = context.is_blue_green and has_earlier_revision
+        if not follows_traffic_switch:
+            replaceable_tasks.append(old_task)
+        elif context.has_switched_traffic:
+            yield StopDecision(old_task, "replaced by a new revision", (service_guard,))
 
+    # Stop the replaceable tasks as soon as the new task has taken over from any of them.
     new_task = slot.new_task
-    has_new_task_taken_over = new_task is not None and any(
-        has_replaced_old_task(view, new_task, outdated_task, context) for outdated_task in replaceable_tasks
-    )
-    is_after_blue_green_switch = context.is_blue_green and context.has_switched_traffic
-    if new_task is not None and has_new_task_taken_over:
-        for outdated_task in replaceable_tasks:
-            reason = outdated_task.eviction_reason or "replaced by a new revision"
+    if new_task is not None and any(has_replaced_old_task(view, new_task, old, context) for old in replaceable_tasks):
+        for old_task in replaceable_tasks:
+            reason = old_task.eviction_reason or "replaced by a new revision"
             # The stop commits only if the new task is unchanged. If something else has stopped the new task meanwhile,
             # stopping the old task too would leave the slot empty.
-            yield StopDecision(outdated_task, reason, (service_guard, new_task.unchanged_precondition))
-    elif not is_after_blue_green_switch:
-        # No new task has taken over yet, so the slot still needs an old task, but only one. After a blue-green switch
-        # this step is skipped, because the tasks of earlier revisions were all stopped above.
-        yield from _stop_superseded_tasks(slot, context, service_guard)
+            yield StopDecision(old_task, reason, (service_guard, new_task.unchanged_precondition))
+        return
+
+    if context.is_blue_green and context.has_switched_traffic:
+        return  # all tasks of earlier revisions were stopped above
+    # No new task has taken over yet, so the slot still needs an old task, but only one.
+    yield from _stop_superseded_tasks(slot, context, service_guard)
 
 
 def _stop_superseded_tasks(
@@ -167,7 +163,8 @@ def _stop_superseded_tasks(
 ) -> Iterator[StopDecision]:
     """Yield stop decisions for all of a slot's old tasks except one, which serves until a new task has taken over.
 
-    A slot has several old tasks if, for example, another revision was deployed in the middle of a rollout.
+    A slot holds the tasks of one replica. It has several old ones if, for example, another revision was deployed in the
+    middle of a rollout.
     """
     retained_task = _old_task_to_keep(slot.outdated, context)
     if retained_task is None:
@@ -200,12 +197,14 @@ def _is_eviction_replacement(old_task: TaskRecord, retained_task: TaskRecord, co
 
 
 def find_replacement_task(slot: ReplicaSlot, context: RolloutContext) -> TaskRecord | None:
-    """Return the task that will take over from the slot's evicted task; None if either of the two does not exist."""
+    """Return the task that will take over from a replica's evicted task; None if either of the two does not exist.
+
+    `slot` holds the replica's tasks. Its `outdated` ones have an old revision or are being evicted.
+    """
     if not any(old_task.eviction_reason for old_task in slot.outdated):
         return None
     # Before a blue-green switch the new revision gets no traffic, so only a task of an old revision can take over.
-    # Otherwise any task can, and iterating over the slot yields all of them.
-    candidates = slot.outdated if context.awaits_blue_green_switch else slot
+    candidates = slot.outdated if context.awaits_blue_green_switch else list(slot)
     for record in candidates:
         if not record.eviction_reason and record.id not in context.failed_task_ids:
             return record
@@ -223,7 +222,7 @@ def has_replaced_old_task(
 ) -> bool:
     """Return whether the new task has taken over, so that the old one can stop."""
     # The old task normally keeps serving while the new task is watched for crashes (its observation window). It may
-    # stop earlier to make room for the next batch, if it must leave its node, or if it is not ready.
+    # stop earlier in three cases: the rollout's next batch needs the room, it must leave its node, or it is not ready.
     is_old_task_ready = old_task.readiness is TaskReadiness.READY
     may_skip_window = context.has_next_batch or bool(old_task.eviction_reason) or not is_old_task_ready
     if is_available(view, new_task, context.policy, may_skip_window=may_skip_window):
@@ -238,7 +237,7 @@ def has_replaced_old_task(
 
 
 def _old_task_to_keep(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """Choose which of a slot's old tasks keeps serving. `outdated` must be sorted oldest first.
+    """Choose which of a replica's old tasks keeps serving. `outdated` must be sorted oldest first.
 
     The first choice is the newest ready task that may stay on its node, then the newest ready task that is being
     evicted, then the oldest task. In a blue-green rollout, tasks of the revision that has the traffic come first.
@@ -262,7 +261,7 @@ def _old_task_to_keep(outdated: list[TaskRecord], context: RolloutContext) -> Ta
 
 
 def _primary_task(slot: ReplicaSlot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """Return the task that counts as the slot's replica rather than as an extra task.
+    """Return which of a replica's tasks (`slot`) counts towards the desired replica count. The others are extra.
 
     This is the old task, unless only the new task is serving. `outdated` has the old tasks that keep running.
     """
@@ -292,7 +291,7 @@ def _stop_above_limit(
 
 def remaining_surge(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
     """Return how many more tasks a rollout may start above the desired replica count."""
-    # Every task beyond the first in a slot is above the desired replica count.
+    # A slot holds the tasks of one replica, so every task beyond its first is above the desired replica count.
     extra_count = sum(len(slot) - 1 for slot in slots)
     # Replacements for evicted tasks have their own limit, and so do not count as surge.
     surge_count = extra_count - count_eviction_replacements(slots, context)
@@ -303,7 +302,8 @@ def count_eviction_replacements(slots: Collection[ReplicaSlot], context: Rollout
     """Count the replacements in progress for evicted tasks. At most `parallelism` are allowed."""
     count = 0
     for slot in slots:
-        if len(slot) > 1 and find_replacement_task(slot, context) is not None:
+        has_extra_task = len(slot) > 1
+        if has_extra_task and find_replacement_task(slot, context) is not None:
             count += 1
     return count
 
@@ -311,11 +311,21 @@ def count_eviction_replacements(slots: Collection[ReplicaSlot], context: Rollout
 def next_slots_to_update(
     view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext, candidates: Collection[ReplicaSlot]
 ) -> list[ReplicaSlot]:
-    """Return the rollout's next batch: the slots among `candidates` to update now, least healthy first."""
+    """Return the rollout's next batch: the slots (replicas) among `candidates` to update now, least healthy first."""
+    batch_size = _next_batch_size(view, slots, context)
+    slots_without_new_task = [slot for slot in candidates if not slot.updated]
+    # Update the least ready slots first, since replacing their tasks costs the least capacity.
+    slots_without_new_task.sort(key=lambda slot: (slot.best_task.readiness, slot.key))
+    return slots_without_new_task[:batch_size]
+
+
+def _next_batch_size(view: ClusterView, slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
+    """Return how many more slots (replicas) the rollout may begin to update now."""
     if context.is_blue_green:
-        batch_size = context.desired_replicas
+        batch_size = context.desired_replicas  # blue-green starts all new tasks at once
     else:
-        # A new task counts against the parallelism until it is available, so a broken revision halts after one batch.
+        # A new task counts against the parallelism until it is available (ready, and stable for long enough), so a
+        # broken revision halts after one batch.
         policy = context.policy
         available = available_new_tasks(view, slots, policy, may_skip_window=True, delay_s=policy.delay_s)
         started_count = sum(slot.new_task is not None for slot in slots)
@@ -327,21 +337,18 @@ def next_slots_to_update(
         # An empty slot has lost its old task and still waits for the new one, so it counts against the parallelism.
         batch_size -= empty_count
     else:
+        # Each new task starts beside the old one, so it needs room above the desired replica count.
         batch_size = min(batch_size, remaining_surge(slots, context))
 
     # A canary step limits how many slots run the new revision. Empty slots will be refilled with the new revision
     # first, so only the rest of that limit is available for this batch.
     if context.canary_slots_max is not None:
         batch_size = min(batch_size, remaining_new_slots(slots, context) - empty_count)
-
-    # Update the least ready slots first, since replacing their tasks costs the least capacity.
-    waiting_slots = [slot for slot in candidates if not slot.updated]
-    waiting_slots.sort(key=lambda slot: (slot.best_task.readiness, slot.key))
-    return waiting_slots[: max(batch_size, 0)]
+    return max(batch_size, 0)
 
 
 def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
-    """Return how many more slots may change over to the new revision; none before a blue-green switch."""
+    """Return how many more slots (replicas) may get the new revision; 0 if halted or before a blue-green switch."""
     if context.is_halted or context.awaits_blue_green_switch:
         return 0
     remaining = context.desired_replicas if context.canary_slots_max is None else context.canary_slots_max
@@ -353,7 +360,7 @@ def remaining_new_slots(slots: Collection[ReplicaSlot], context: RolloutContext)
 
 
 def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -> int:
-    """Count the desired slots that have no task."""
+    """Count the desired replicas that have no task. `slots` has only the replicas that have one."""
     return max(0, context.desired_replicas - len(slots))
 
 
@@ -370,12 +377,14 @@ def observation_window_s(state: ClusterState, task: Task, default_s: float, *, p
     if service is None or task.run:
         return 0.0  # tasks of removed services and of job runs take no part in rollouts
 
+    # Find the rollout of the task's own revision. The service's stored rollout may be for a later one.
     stored = state.rollouts.get(task.service)
     rollout = stored.value if stored and stored.value.revision == task.revision else None
     is_done = rollout is not None and rollout.state is RolloutState.DONE
     if predates_agent and is_done:
         return 0.0  # a restart of the agent does not put a finished rollout's tasks under observation again
 
+    # The service can set the window's length with `monitor`, separately for updates and for rollbacks.
     is_rollback = rollout is not None and rollout.rollback and not is_done
     monitor_s = service.value.spec.rollout.effective_update_policy(is_rollback).monitor_s
     return default_s if monitor_s is None else monitor_s
@@ -389,7 +398,7 @@ def available_new_tasks(
     may_skip_window: bool = False,
     delay_s: float = 0.0,
 ) -> list[TaskRecord]:
-    """Return the new tasks that are available or have exited successfully."""
+    """Return each slot's (replica's) task of the new revision, if it is available or has exited successfully."""
     available = []
     for slot in slots:
         task = slot.new_task
@@ -405,10 +414,11 @@ def is_available(
 ) -> bool:
     """Return whether a ready task has proved stable enough for the rollout to rely on it.
 
-    Two waits apply, which run at the same time. The task's node watches it for crashes during an observation window,
-    which lasts `policy.monitor_s`, or a default time if that is None. The leader requires that the task has been ready
-    for `policy.monitor_s`, if set, plus `delay_s`. With `may_skip_window`, a task that has not crashed may skip a
-    window of the default length.
+    This is like `minReadySeconds` in Kubernetes. Two waits apply, which run at the same time:
+
+    1. The task's node watches it for crashes during an observation window. That lasts `policy.monitor_s`, or a default
+       time if this is None. With `may_skip_window`, a task that has not crashed may skip a default-length window.
+    2. The leader requires that the task has been ready for `policy.monitor_s`, if set, plus `delay_s`.
     """
     status = record.status
     if status is None or record.readiness is not TaskReadiness.READY:
@@ -425,8 +435,9 @@ def is_available(
     available_at = task_changed_at(view, record) + required_ready_s
     # No event occurs when this time has passed, so a timer must trigger the reconcile pass that continues the rollout.
     view.schedule_reconcile(available_at)
-    needs_no_wait = required_ready_s <= 0  # decided without the time, since the node's clock may be ahead
-    return needs_no_wait or view.now >= available_at
+    if required_ready_s <= 0:
+        return True  # do not compare the times, since `available_at` comes from the node's clock, which may be ahead
+    return view.now >= available_at
 
 
 def rollout_failure_reason(
@@ -434,7 +445,8 @@ def rollout_failure_reason(
 ) -> str:
     """Return why a new task counts as failed for the rollout; empty if it does not yet.
 
-    The grace period and the deadline begin no earlier than `failures_count_from`, such as the time of a resume.
+    A failing task gets a grace period, and a slow one has until a deadline. Both begin no earlier than
+    `failures_count_from`, which is for example the time when a paused rollout was resumed.
     """
     if record.readiness is TaskReadiness.ENDED:
         return "" if record.succeeded else describe_task_failure(record)
@@ -466,16 +478,20 @@ def is_readiness_overdue(
     """
     if record.readiness is not TaskReadiness.UNREADY:
         return False
+
     status = record.status
     observed_node = record.node.observed if record.node else None
     is_awaiting_container = status is not None and status.is_awaiting_container
     if is_awaiting_container and observed_node and observed_node.find_pull(record.task.template.image):
         return False  # the node is still pulling the image
 
+    # Count from the task's creation plus the duration of its image pull, or from `failures_count_from` if later.
     pull_s = status.pull_s if status else 0
     counted_from = max(record.task.created_at + pull_s, failures_count_from)
-    # The time starts again when a task turns from ready to unready, but not for one that was never ready or is failing.
-    if status is not None and not (status.never_ready or is_failing(status)):
+
+    # A task that has been ready gets the full time again from when it became unready. A failing task does not, because
+    # it could postpone the deadline with every restart.
+    if status is not None and not status.never_ready and not is_failing(status):
         if is_in_future(status.changed_at, view.now):
             return False  # the node's clock is ahead, so it is unknown when the task became unready
         counted_from = max(counted_from, task_changed_at(view, record))
@@ -511,8 +527,8 @@ def is_stuck(status: TaskStatus | None) -> bool:
 
 
 def is_stuck_since_creation(view: ClusterView, record: TaskRecord, policy: RolloutPolicy) -> bool:
-    """Return whether the replica slot's first task has been stuck from the start, beyond the failure grace period."""
-    has_predecessor = record.task.generation > 0
+    """Return whether a replica's first task has never been ready, and is still stuck after the failure grace period."""
+    has_predecessor = record.task.generation > 0  # `generation` counts the replica's earlier tasks
     was_never_ready = record.status is not None and record.status.never_ready
     if has_predecessor or not was_never_ready:
         return False

@@ -84,15 +84,17 @@ class RolloutProgress(Struct):
         else:
             current_rollout = _end_blue_green_if_disabled(stored.value, service.value)
             current_rollout = _restart_timers_after_clock_jump(current_rollout, view.clock_jumped_at)
-        # A rollout is blue-green while its `serving` revision is set. That runs both revisions at once, which would put
-        # two writers on one volume, so a service that writes to a volume gets a normal rollout.
-        if current_rollout.serving != NO_REVISION and service.value.id in view.volumes.writers:
+
+        # A blue-green rollout runs both revisions at once, which would put two writers on one volume. So a service that
+        # writes to a volume gets a normal rollout. Only blue-green sets `serving`, the revision that has the traffic.
+        is_blue_green = current_rollout.serving != NO_REVISION
+        if is_blue_green and service.value.id in view.volumes.writers:
             current_rollout = current_rollout.model_copy(update={"serving": NO_REVISION})
         return cls(view, service, desired_replicas, current_rollout)
 
     @property
     def _rollout_policy(self) -> RolloutPolicy:
-        """The declared rollout policy, made stop-first if two tasks of a replica would write to the same volume."""
+        """The declared rollout policy, except that a volume's old writer always stops before the new one starts."""
         declared = self.service.value.spec.rollout
         if self.service.value.id not in self.view.volumes.writers:
             return declared
@@ -131,13 +133,16 @@ class RolloutProgress(Struct):
         return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
 
     def advance(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
-        """Advance the canary step or blue-green switch, and return the rollout's current parameters."""
+        """Advance the canary step or blue-green switch, and return the rollout's current parameters.
+
+        Each slot holds the tasks of one replica.
+        """
         context = self._build_context(slots)
         if context.is_halted:
             self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
             return context
 
-        # Blue-green: switch the traffic once every slot has an available new task.
+        # Blue-green: switch the traffic once every replica has a new task that is available (ready and stable).
         if context.awaits_blue_green_switch:
             available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
             if len(available_tasks) == len(slots) and len(slots) >= self.desired_replicas:
@@ -150,8 +155,8 @@ class RolloutProgress(Struct):
         """Combine the policy, the stored rollout and the tasks' failures into the rollout's current parameters."""
         is_done = self.rollout.state is RolloutState.DONE
         last_healthy = None
-        # Lost tasks may be replaced with the last healthy revision, but not during a rollback: the last healthy
-        # revision could be the one that is being rolled back.
+        # While the new revision is unproven, the tasks of failed nodes may be replaced with the last healthy revision.
+        # Not so during a rollback: the last healthy revision could be the one that is being rolled back.
         if not is_done and not self.rollout.rollback and self._may_fall_back():
             last_healthy = revision_history.service_at_last_healthy(self.view.state, self.service.value)
 
@@ -177,6 +182,7 @@ class RolloutProgress(Struct):
             # An init service is typically a migration, and running an older migration would not undo a newer one.
             return False
         target = self._rollback_target()
+        # An older image of a database must not run on files that the new image may have converted.
         return target is None or not self._may_have_upgraded_files(target)
 
     def _may_have_upgraded_files(self, target: Revision) -> bool:
@@ -185,7 +191,11 @@ class RolloutProgress(Struct):
         return may_have_upgraded_files(self.view.state, observed, self.service.value, target.spec.template)
 
     def _advance_canary(self, context: RolloutContext, slots: Collection[ReplicaSlot]) -> RolloutContext:
-        """Move past completed canary steps, and return `context` with the current step's limit on updated slots."""
+        """Move past completed canary steps, and return `context` with the current step's limit on updated replicas.
+
+        A step is the percentage of the replicas (slots) that run the new revision. It is completed once it has been
+        reached, has lasted for the canary's hold time, and has passed the analysis of its requests, if there is one.
+        """
         canary = self.service.value.spec.rollout.canary
         if canary is None or self.rollout.rollback or self.rollout.state is RolloutState.DONE:
             return context
@@ -449,8 +459,10 @@ class RolloutProgress(Struct):
     # Completion and persistence
 
     def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
-        """Mark the rollout as done if every slot holds only an available new task."""
+        """Mark the rollout as done if every slot (replica) has an available new task, and no old one."""
         available_tasks = rollout.available_new_tasks(self.view, slots, context.policy)
+
+        # Note how the tasks are doing. `to_transaction` derives from this whether the revision is recorded as healthy.
         crash_looping_tasks = [task for task in available_tasks if task.status and task.status.crash_looping]
         stable_count = len(available_tasks) - len(crash_looping_tasks)
         self.has_available_task = bool(available_tasks)
@@ -480,6 +492,7 @@ class RolloutProgress(Struct):
         nodes_with_tasks = {record.task.node for record in tasks}
         required_node_count = min(2, len(nodes_with_tasks))  # the reporting worker, and a second node if there is one
 
+        # Collect the nodes that report each (architecture, digest), and pin a digest as soon as it can be trusted.
         nodes_by_reported_digest: dict[tuple[str, str], set[NodeId]] = {}
         for record in tasks:
             if not record.status or not record.status.image_digest or record.task.revision != service.revision:
@@ -491,7 +504,8 @@ class RolloutProgress(Struct):
             digest = record.status.image_digest
             reporting_nodes = nodes_by_reported_digest.setdefault((architecture, digest), set())
             reporting_nodes.add(record.task.node)
-            if not node.node.is_worker or len(reporting_nodes) >= required_node_count:
+            is_confirmed = len(reporting_nodes) >= required_node_count
+            if not node.node.is_worker or is_confirmed:
                 digests.setdefault(architecture, digest)
         return digests
 
@@ -511,7 +525,7 @@ class RolloutProgress(Struct):
         # These decisions apply to this version of the service, so the transaction must fail if a deploy has changed it.
         transaction = Transaction((self.service.unchanged_precondition,), ())
 
-        # A new rollout also adds its revision to the history.
+        # A rollout that is not stored yet also adds its revision to the service's revision history.
         stored = state.rollouts.get(service.id)
         if stored is None or stored.value.number != self.rollout.number:
             outcome = RevisionOutcome.HEALTHY if self._is_healthy else RevisionOutcome.ROLLING
@@ -582,7 +596,8 @@ def _end_blue_green_if_disabled(rollout: Rollout, service: Service) -> Rollout:
 def _restart_timers_after_clock_jump(rollout: Rollout, jumped_at: float) -> Rollout:
     """Return the rollout with its deadlines and its canary hold time counting from the last clock jump.
 
-    The new times are part of the stored rollout, so the next leader uses them too.
+    Otherwise a clock that jumps ahead would end them at once. The new times are part of the stored rollout, so the next
+    leader uses them too.
     """
     counted_from = max(rollout.started_at, rollout.failures_count_from)
     if rollout.state is not RolloutState.RUNNING or jumped_at <= counted_from:

@@ -32,9 +32,9 @@ class LostTasks(Struct, frozen=True):
     """A service's tasks on silent or removed nodes, by what happens to them."""
 
     keeping_slot: list[TaskRecord] = field(default_factory=list)
-    """Tasks that are not replaced yet, because their node may still return."""
+    """Tasks that keep their slot (their place as a replica) and are not replaced yet, since their node may return."""
     vacating_slot: list[TaskRecord] = field(default_factory=list)
-    """Tasks that give up their slot (replica) to a replacement, but are not told to stop until that is ready."""
+    """Tasks that give up their slot to a replacement, but are not told to stop until that is ready."""
     to_stop: list[TaskRecord] = field(default_factory=list)
     """Tasks that give up their slot and are told to stop."""
 
@@ -46,7 +46,7 @@ def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequ
     if not lost_tasks:
         return classified
 
-    # Find the slots that have a serving task. A lost task in such a slot has already been replaced.
+    # Find the slots (replicas) that have a serving task. A lost task in such a slot has already been replaced.
     mode = service.spec.mode
     tasks_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     serving_slots: set[SlotKey] = set()
@@ -57,24 +57,28 @@ def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequ
             serving_slots.add(key)
     has_all_replicas = mode is ServiceMode.REPLICATED and len(serving_slots) >= view.state.desired_replicas_of(service)
 
-    # If the service is completely down, one task is replaced at once instead of waiting for its node. That is ruled out
-    # by volumes, and by a lease, because a task with a lease must never run twice.
+    # If the service is completely down, the task with the lowest replica index is replaced at once instead of waiting
+    # for its node. That is ruled out if the service or its pod has volumes, or needs a lease: a time-limited permission
+    # to run, for tasks that must never run twice.
     urgent_task = None
     is_completely_down = not serving_slots
-    must_wait = view.volumes.concerns(service.id) or _is_in_leased_pod(view, service) or _needs_any_lease(lost_tasks)
-    if is_completely_down and not must_wait:
+    uses_volumes = view.volumes.concerns(service.id)
+    uses_leases = _is_in_leased_pod(view, service) or _needs_any_lease(lost_tasks)
+    if is_completely_down and not uses_volumes and not uses_leases:
         urgent_task = min(lost_tasks, key=lambda record: record.task.slot)
 
+    # A lost task first keeps its slot, then gives it up, and is told to stop only once its replacement is serving.
+    # Until then, a node that returns can carry on running it.
     for record in lost_tasks:
-        key = slot_key(record.task, mode)
-        is_replaced = key in serving_slots or has_all_replicas
         if _must_stop_anyway(view, service, record):
             classified.to_stop.append(record)
             continue
-        gives_up_slot = record is urgent_task or _must_vacate(view, service, record, tasks_by_slot[key])
+        key = slot_key(record.task, mode)
+        gives_up_slot = record is urgent_task or _must_give_up_slot(view, service, record, tasks_by_slot[key])
+        is_replaced = key in serving_slots or has_all_replicas
         if not gives_up_slot:
             classified.keeping_slot.append(record)
-        elif is_replaced and _is_pod_serving(view, record):
+        elif is_replaced and _is_replacement_pod_up(view, record):
             classified.to_stop.append(record)
         else:
             classified.vacating_slot.append(record)
@@ -82,7 +86,7 @@ def classify_lost_tasks(view: ClusterView, service: Service, running_tasks: Sequ
 
 
 def describe_awaited_tasks(view: ClusterView, service: Service, lost_tasks: Sequence[TaskRecord]) -> str:
-    """Describe the wait for the nodes of lost tasks that keep their slots."""
+    """Tell the user how long the service waits for the unresponsive nodes of tasks that are not replaced yet."""
     node_names = {view.node_name(record.task.node) for record in lost_tasks}
     nodes = ", ".join(sorted(node_names))
     if _is_in_leased_pod(view, service) or _needs_any_lease(lost_tasks):
@@ -98,8 +102,8 @@ def _is_lost(record: TaskRecord, service: Service) -> bool:
     """Return whether a task must be treated as lost with its node."""
     if record.readiness is TaskReadiness.LOST:
         return True
-    # A task that has exited stays ENDED even on a lost node. It counts as lost only in a global service, which has no
-    # slot on such a node.
+    # The readiness of a task that has exited stays ENDED even on a lost node. Such a task counts as lost only in a
+    # global service, which has no replica on a lost node.
     if service.spec.mode is not ServiceMode.GLOBAL or not record.on_lost_node:
         return False
     # A task that has succeeded is kept for as long as its node may return, so that the node does not repeat the work.
@@ -109,17 +113,27 @@ def _is_lost(record: TaskRecord, service: Service) -> bool:
 
 def _must_stop_anyway(view: ClusterView, service: Service, record: TaskRecord) -> bool:
     """Return whether a lost task would not keep running even if its node returned now."""
-    if record.node is None or record.is_retired(service) or volume_stop_reason(view, service, record):
-        return True
-    if record.eviction_reason and not record.task.relocate:
-        return True  # it is evicted by a drain, taint or constraint, rather than just asked to move
+    if record.node is None:
+        return True  # its node was removed from the cluster
+    if record.is_retired(service):
+        return True  # its service has been stopped or restarted
+    if volume_stop_reason(view, service, record):
+        return True  # it must release a volume
+    was_asked_to_move = bool(record.task.relocate)  # for example by rebalancing
+    if record.eviction_reason and not was_asked_to_move:
+        return True  # it is evicted by a drain, taint or constraint
     # A task that needs a lease, a time-limited permission to run, is killed by its own node when the lease expires.
     view.schedule_reconcile(record.lease_end)
     return record.task.template.needs_lease and record.lease_end <= view.now
 
 
-def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot_tasks: Sequence[TaskRecord]) -> bool:
-    """Return whether a lost task must give up its slot: the wait for its node is over, or would gain nothing."""
+def _must_give_up_slot(
+    view: ClusterView, service: Service, record: TaskRecord, slot_tasks: Sequence[TaskRecord]
+) -> bool:
+    """Return whether a lost task is due for replacement: the wait for its node is over, or would gain nothing.
+
+    `slot_tasks` are all tasks of the same slot (replica), including this one.
+    """
     assert record.node is not None
     node = record.node.node
     if service.spec.mode is ServiceMode.GLOBAL:
@@ -127,16 +141,21 @@ def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot_t
     if record.task.template.needs_lease:
         return False  # a task with a lease must never run at the same time as its replacement
     if view.data_of(service, record.task.slot):
-        # The replacement cannot start without the data on the lost node. Placing it anyway reports that to the user.
+        # The replica has local volumes, without which no replacement can start. Trying to schedule one anyway produces
+        # the message that explains this to the user.
         return True
 
     # Waiting for the node gains nothing once the task has a replacement, or its pod runs on another node.
     lost_at = node.status_since
     has_replacement = any(other.task.created_at >= lost_at for other in slot_tasks if other is not record)
-    is_pod_running_elsewhere = pod_key_of(record.task) in view.pods.anchors  # lost tasks do not anchor a pod
+    # `anchors` has an entry for each pod that has a task which is neither lost nor exited.
+    is_pod_running_elsewhere = pod_key_of(record.task) in view.pods.anchors
     if has_replacement or is_pod_running_elsewhere:
         return True
-    return not _is_in_leased_pod(view, service) and view.is_overdue(record.node, service)
+
+    if _is_in_leased_pod(view, service):
+        return False  # the pod moves as a whole, and so must wait until its member's lease has expired
+    return view.is_overdue(record.node, service)
 
 
 def _is_in_leased_pod(view: ClusterView, service: Service) -> bool:
@@ -154,8 +173,8 @@ def _is_serving(view: ClusterView, record: TaskRecord) -> bool:
     return has_traffic and (record.readiness is TaskReadiness.READY or record.succeeded)
 
 
-def _is_pod_serving(view: ClusterView, lost_task: TaskRecord) -> bool:
-    """Return False while any member of the lost task's pod has a replacement that is still starting.
+def _is_replacement_pod_up(view: ClusterView, lost_task: TaskRecord) -> bool:
+    """Return whether no service of the lost task's pod still waits for its replacement to start; True without a pod.
 
     The lost tasks of a pod are stopped together, and only when the whole replacement pod is up.
     """

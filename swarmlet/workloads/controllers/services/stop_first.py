@@ -16,23 +16,27 @@ from swarmlet.workloads.controllers.volumes import waits
 
 
 def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
-    """Advance a stop-first rollout: stop the next batch's old tasks. Their slots are refilled when they are gone."""
+    """Advance a stop-first rollout: stop the old tasks of the slots (replicas) that are updated next.
+
+    The slots get their new tasks in a later reconcile pass, once the old tasks are gone.
+    """
     if context.is_halted or not context.is_stop_first:
         return
     slots = plan.slots.values()
     has_volumes = plan.service.id in view.volumes.users
 
-    # Some node must accept the new tasks before any old one stops. Two kinds of task have no choice of node and are
-    # exempt: those of a global service, and those with local data, whose node the loop below checks.
-    outdated_slots = [slot for slot in slots if not slot.updated and not eviction.evicted_tasks(slot)]
-    outdated_count = len(outdated_slots)
-    is_pinned = has_volumes and any(view.data_of(plan.service, replica_index(slot)) for slot in slots)
-    needs_eligible_node = outdated_count > 0 and not plan.is_global and not is_pinned
-    if needs_eligible_node and not eviction.has_eligible_node(view, _placement_group_services(view, plan)):
-        plan.report_no_eligible_node(view, outdated_count)
-        return
+    # Stop nothing unless some node would accept the new tasks. This check is skipped where there is no choice of node:
+    # for a global service, and for replicas with local data, whose nodes the loop below checks one by one.
+    slots_to_update = [slot for slot in slots if not slot.updated and not eviction.evicted_tasks(slot)]
+    has_local_data = has_volumes and any(view.data_of(plan.service, replica_index(slot)) for slot in slots)
+    has_choice_of_node = not plan.is_global and not has_local_data
+    if slots_to_update and has_choice_of_node:
+        colocated_services = _services_on_same_node(view, plan)
+        if not eviction.has_eligible_node(view, colocated_services):
+            plan.report_no_eligible_node(view, len(slots_to_update))
+            return
 
-    # Choose the tasks to stop, within the service's `max_unavailable` budget.
+    # Choose the tasks to stop, within the disruption budget: at most `max_unavailable` replicas may be down at a time.
     budget = DisruptionBudget.from_slots(plan.service.spec.max_unavailable, slots, plan.desired_replicas)
     candidate_slots = [slot for slot in slots if _may_rollout_stop(view, plan.service, slot)]
     tasks_to_stop: list[TaskRecord] = []
@@ -46,6 +50,7 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
             break
         tasks_to_stop += slot.outdated
 
+    # The budget assumes that the other tasks keep running. `if_others_stay` checks that again at commit time.
     for record in tasks_to_stop:
         reason = record.eviction_reason or "stopped for a new revision"
         code = StopCode.OTHER if record.eviction_reason else StopCode.STOP_FIRST
@@ -61,7 +66,7 @@ def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContex
 
 
 def _may_rollout_stop(view: ClusterView, service: Service, slot: ReplicaSlot) -> bool:
-    """Return whether a stop-first rollout may stop the slot's tasks. Evicted tasks must obey the eviction rules."""
+    """Return whether the rollout may stop the tasks of a slot (replica). Only an eviction can prevent that."""
     if eviction.is_evicted_with_pod(view, service, slot):
         return False  # `plans.stop_evicted_groups` stops all tasks of the pod together
     return all(eviction.may_stop_first(view, task, [service]) for task in eviction.evicted_tasks(slot))
@@ -75,21 +80,21 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
     """
     spec = plan.service.spec
     progress = plan.progress
-    facts = old_task.node.observed.facts if old_task.node and old_task.node.observed else None
+    node_report = old_task.node.observed.facts if old_task.node and old_task.node.observed else None
     # Do not wait if the node reports no advance pulls, or the new image needs none.
-    if facts is None or facts.prepulls is None or not old_task.task.needs_prepull(spec.template):
+    if node_report is None or node_report.prepulls is None or not old_task.task.needs_prepull(spec.template):
         return False
     # Waiting for the pull is pointless if the old task is not serving anyway, or must leave its node.
     if old_task.readiness is not TaskReadiness.READY or old_task.eviction_reason:
         return False
 
     # The result is None while the node is pulling, an empty string after success, and otherwise the error message.
-    pull_error = facts.prepulls.get(image_name_hash(spec.template.image))
+    pull_error = node_report.prepulls.get(image_name_hash(spec.template.image))
     has_pulled = pull_error == ""
     if has_pulled:
         return False
     if view.eligibility.misplacement_reason(plan.service.id, spec, old_task.task.node):
-        return False  # the new task will run on another node
+        return False  # this node does not suit the new spec, so the new task will run on another one
 
     node_name = view.node_name(old_task.task.node)
     if pull_error:
@@ -98,7 +103,8 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
         plan.blocked_reason = f"{node_name} pulls the new image"
     plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
 
-    # A failing pull gets the same grace period as a failing task.
+    # A failing pull fails the rollout after the same grace period as a failing task. That counts from the rollout's
+    # start, or from `failures_count_from` if it has been resumed since.
     is_already_rolled_back = progress.rollback_transaction is not None
     if pull_error and not is_already_rolled_back:
         counted_from = max(progress.rollout.started_at, progress.rollout.failures_count_from)
@@ -109,17 +115,18 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
     return True
 
 
-def _placement_group_services(view: ClusterView, plan: ServicePlan) -> list[Service]:
+def _services_on_same_node(view: ClusterView, plan: ServicePlan) -> list[Service]:
     """Return the services that must run on the same node as this one because they share volumes, including itself."""
     if plan.service.id not in view.volumes.users:
         return [plan.service]
-    first_replica = Replica(plan.service.id, slot=1)  # its group stands for those of all replicas
+    # Volumes tie individual replicas together. The first replica is taken as representative of the service.
+    first_replica = Replica(plan.service.id, slot=1)
     group = view.volumes.usage.group_of(replicas=[first_replica])
     return [view.state.services[id_].value for id_ in group.services]
 
 
 def _is_replacement_blocked_by_volumes(view: ClusterView, plan: ServicePlan, slot: ReplicaSlot) -> bool:
-    """Return whether the slot's old task must keep running, because its volumes leave the new task no node to run on.
+    """Return whether a replica's old task must keep running, because its volumes leave the new task no node to run on.
 
     The obstacle is also added to the plan's report.
     """
@@ -129,7 +136,8 @@ def _is_replacement_blocked_by_volumes(view: ClusterView, plan: ServicePlan, slo
     obstacle = waits.replacement_obstacle(view, plan.service, old_task)
     node_name = view.node_name(old_task.task.node)
     if obstacle.description:
-        subject = f"replica {old_task.task.slot}" if old_task.task.slot else f"the task on {node_name}"
+        index = old_task.task.slot  # 0 in a global service, whose replicas are identified by their node
+        subject = f"replica {index}" if index else f"the task on {node_name}"
         plan.blocked_reason = f"{subject} is not replaced yet, {obstacle.description}"
         plan.waits_for_data_node = True
         plan.report.add_message(plan.blocked_reason)

@@ -26,21 +26,26 @@ from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, TaskR
 
 
 class VacancyFinder(Struct, frozen=True):
-    """A finder of the slots that need a new task in one service, and of the revision that each new task gets."""
+    """A finder of a service's slots (replicas) that need a new task, and of the revision that each new task gets."""
 
     view: ClusterView
     plan: ServicePlan
     context: RolloutContext
 
     def find_vacancies(self) -> list[MissingTask]:
-        """Return the vacancies for empty slots, evicted tasks, fallback tasks and the rollout's next batch."""
+        """Return all tasks that should start now.
+
+        They fill empty slots, replace evicted tasks, restore the last healthy revision where a new task does not serve
+        (fallback tasks), or form the rollout's next batch.
+        """
         slots = self.plan.slots.values()
 
-        # Replacements for evicted tasks need no free surge, so that a stuck rollout cannot block a drain.
+        # The surge is the number of tasks that may run above the replica count. Replacements for evicted tasks do not
+        # need any, so that a stuck rollout cannot block a drain. The rollout's parallelism limits them instead.
         replacements_max = self.context.parallelism - rollout.count_eviction_replacements(slots, self.context)
         replacements = list(islice(self._eviction_replacements(), max(0, replacements_max)))
 
-        # Fallback tasks run in addition to the desired replicas, so they count against the rollout's surge limit.
+        # Fallback tasks run beside the new tasks, so they count against the surge.
         remaining_surge = rollout.remaining_surge(slots, self.context)
         fallbacks = list(islice(self._fallback_vacancies(), max(0, remaining_surge)))
 
@@ -50,7 +55,7 @@ class VacancyFinder(Struct, frozen=True):
         return refills + replacements + fallbacks + next_batch
 
     def _empty_slot_vacancies(self) -> Iterator[MissingTask]:
-        """Yield a vacancy for each empty slot.
+        """Yield a new task for each slot (replica) that has none.
 
         While the rollout is limited to some slots, as at a canary step, only that many slots get the new revision. The
         others get the fallback revision, which is the last healthy one.
@@ -59,6 +64,7 @@ class VacancyFinder(Struct, frozen=True):
         remaining_new_slots = rollout.remaining_new_slots(self.plan.slots.values(), self.context)
         # Start with the slots whose last task had the new revision, so that those do not go back to the old revision.
         for key in sorted(self._fillable_slots(), key=self._had_new_revision, reverse=True):
+            # A halted rollout updates no further slots, but it does not revert those that it has updated either.
             was_updated_before_halt = self.context.is_halted and self._had_new_revision(key)
             gets_new_revision = remaining_new_slots > 0 or was_updated_before_halt
             if fallback is None or gets_new_revision:
@@ -68,11 +74,12 @@ class VacancyFinder(Struct, frozen=True):
                 yield MissingTask(key, fallback, overlaps_old_task=False)
 
     def _fillable_slots(self) -> list[SlotKey]:
-        """Return the desired slots that have no task and may get one now."""
+        """Return the desired slots (replicas) that have no task and may get one now."""
         filled_slots = self.plan.slots
         stopping_keys = self._slots_with_stopping_task()
         empty_keys = [key for key in self.plan.desired_slots if key not in filled_slots and key not in stopping_keys]
         if self.plan.is_global:
+            # A global service has one slot per node, which can be filled only while that node is alive.
             return [(index, node) for index, node in empty_keys if self.view.nodes[node].is_alive]
         # A scale-down may have kept a slot with a high index, such as slots 1 and 3 for two replicas. Slot 2 then looks
         # empty but must not be filled, so limit the result to the number of replicas that are really missing.
@@ -80,7 +87,7 @@ class VacancyFinder(Struct, frozen=True):
         return empty_keys[: max(0, missing_count)]
 
     def _slots_with_stopping_task(self) -> set[SlotKey]:
-        """Return the empty slots of a stop-first service that cannot be refilled until their last task has stopped."""
+        """Return the empty slots whose last task is still shutting down, if the service's tasks must not overlap."""
         service = self.plan.service
         is_stop_first = self.context.is_stop_first or self.view.requires_stop_first(service)
         if not is_stop_first:
@@ -91,7 +98,8 @@ class VacancyFinder(Struct, frozen=True):
             has_stopped = record.is_gone or self.view.is_task_dead(record)
             if not has_stopped:
                 occupied_keys.add(slot_key(record.task, service.spec.mode))
-        return occupied_keys - self.plan.slots.keys()
+        slots_with_running_task = self.plan.slots.keys()
+        return occupied_keys - slots_with_running_task
 
     def _had_new_revision(self, key: SlotKey) -> bool:
         """Return whether the slot's most recent task, running or not, has the service's current revision."""
@@ -99,7 +107,7 @@ class VacancyFinder(Struct, frozen=True):
         return last_task is not None and last_task.task.revision == self.plan.service.revision
 
     def _eviction_replacements(self) -> Iterator[MissingTask]:
-        """Yield a vacancy for the replacement of each evicted task that keeps serving until it is replaced."""
+        """Yield the replacement for each evicted task that keeps serving until it is replaced."""
         slots = self.plan.slots.values()
         for slot, evicted in eviction.slots_needing_replacement(self.view, self.plan.service, slots, self.context):
             service = self._service_for_replacement(slot, evicted)
@@ -107,29 +115,34 @@ class VacancyFinder(Struct, frozen=True):
                 yield MissingTask(slot.key, service, overlaps_old_task=True, evicted_task=evicted)
 
     def _service_for_replacement(self, slot: ReplicaSlot, evicted: TaskRecord) -> Service | None:
-        """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
+        """Choose the revision for an evicted task's replacement, and return the service at that revision.
+
+        `slot` holds the tasks of the evicted task's replica. None means that no replacement can start now.
+        """
         current = self.plan.service
-        # `slot.updated` holds the slot's tasks of the new revision that are not being evicted. If there is one, it has
-        # failed or awaits a blue-green switch: otherwise it would take over, and `slots_needing_replacement` would have
-        # skipped the slot. So use the evicted task's revision. If that is the new revision too, the result is None.
-        if slot.updated:
+
+        # If the replica already has a task of the new revision, that task has failed or awaits a blue-green switch, or
+        # no replacement would be needed. A second such task would not help, so use the evicted task's revision.
+        # `service_at_revision` returns None if that is the new revision too.
+        has_task_of_new_revision = bool(slot.updated)
+        if has_task_of_new_revision:
             return revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
 
-        # If new tasks have failed in other slots, prefer the evicted task's own revision.
+        # If the new revision has failed in other replicas, prefer the evicted task's own revision.
         if self.context.failed_task_ids:
             same_revision = revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
             if same_revision is not None:
                 return same_revision
 
-        # While the rollout is limited to some slots, an eviction must not spread the new revision any further. So the
-        # replacement gets the new revision only if the evicted task already had it.
+        # While the rollout is limited to some replicas, as at a canary step, `fallback` is the last healthy revision.
+        # An eviction must not spread the new revision, so the replacement gets that only if the evicted task had it.
         fallback = self.context.fallback_service
         if fallback is None or evicted.task.revision == current.revision:
             return current
         return fallback
 
     def _fallback_vacancies(self) -> Iterator[MissingTask]:
-        """Yield a vacancy with the last healthy revision for each slot whose only task is new and serves no traffic.
+        """Yield a task of the last healthy revision for each slot (replica) whose only task is new and not serving.
 
         This restores capacity when a slot has lost its old task before a blue-green switch or in a halted rollout.
         """
@@ -139,16 +152,18 @@ class VacancyFinder(Struct, frozen=True):
             return
         for slot in self.plan.slots.values():
             new_task = slot.new_task
-            if slot.outdated or new_task is None:
+            has_old_task = bool(slot.outdated)
+            if has_old_task or new_task is None:
                 continue
             # Before a blue-green switch, even a healthy new task gets no traffic.
             if context.is_blue_green or is_failing(new_task.status):
                 yield MissingTask(slot.key, fallback, overlaps_old_task=True)
 
     def _next_batch(self, used_surge: int) -> Iterator[MissingTask]:
-        """Yield a vacancy for each slot that a start-first rollout updates next.
+        """Yield the new tasks that the rollout starts next, each beside the old task of its slot (replica).
 
-        `used_surge` is the number of extra tasks that other vacancies of this pass already start.
+        The surge is the number of tasks that may run above the replica count. `used_surge` is the part of it that the
+        other new tasks of this plan already take.
         """
         if self.context.is_halted or self.context.is_stop_first:
             return

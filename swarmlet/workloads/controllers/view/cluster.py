@@ -54,7 +54,9 @@ class ClusterView(Struct):
     state: ClusterState
     nodes: Mapping[NodeId, NodeRecord]
     voters: Container[NodeId]
+    """The nodes that vote in Raft, for `node.role` constraints."""
     eligibility: NodeEligibility
+    """Which nodes may run which services, ignoring capacity."""
     volumes: VolumeRelations
     quarantined: frozenset[ServiceId] = frozenset()
     """The services that this pass leaves unchanged because reconciling them failed (see `isolation`)."""
@@ -76,7 +78,7 @@ class ClusterView(Struct):
     services_in_pods: set[ServiceId] = field(default_factory=set)
     """Services with tasks that share pods."""
     services_with_leases: set[ServiceId] = field(default_factory=set)
-    """Services with tasks that need a lease."""
+    """Services with tasks that must never run twice, and so run under a lease: a time-limited permission to run."""
     services_with_new_successes: set[ServiceId] = field(default_factory=set)
     """Services with tasks whose successful exit is not stored yet."""
     _current_service: ServiceId | None = None
@@ -114,9 +116,9 @@ class ClusterView(Struct):
         return view
 
     def _schedule_node_timers(self, listening_since: float | None) -> None:
-        """Request a pass for each time at which the state of a node or its tasks changes without an event."""
-        # If a node's agent has stopped, nothing renews the leases of its tasks. Such a task counts as lost when its
-        # lease ends.
+        """Request a reconcile pass for each time at which a node or its tasks change state without an event."""
+        # Some tasks may run only while their node renews a lease. If the node's agent has stopped, nothing renews it,
+        # and the task counts as lost when the lease ends.
         for records in self.tasks.values():
             for task in records:
                 has_agent_stopped = task.node is not None and task.node.node.status is NodeStatus.LEFT
@@ -151,7 +153,9 @@ class ClusterView(Struct):
 
     def requires_stop_first(self, service: Service) -> bool:
         """Return whether a replica's old task must have stopped before its replacement starts."""
-        return is_stop_first(service.spec) or service.id in self.volumes.writers or service.id in self.volumes.pinned
+        writes_to_volume = service.id in self.volumes.writers
+        is_tied_to_local_volume = service.id in self.volumes.pinned
+        return is_stop_first(service.spec) or writes_to_volume or is_tied_to_local_volume
 
     def _is_pinned_by_volumes(self, service: Service, task: Task, node: NodeRecord | None) -> bool:
         """Return whether the task's volumes would force its replacement onto the same node."""
@@ -161,14 +165,16 @@ class ClusterView(Struct):
             return True
 
         # The replica has no volume with data yet. It is still tied to the node if it shares volumes or a pod with other
-        # replicas, or if it mounts a host path that has content on this node.
+        # replicas.
         replica = Replica(service.id, task.slot)
-        group = self.volumes.usage.group_of(replicas=[replica])
-        if len(group.replicas) > 1:
+        colocated_replicas = self.volumes.usage.group_of(replicas=[replica]).replicas  # includes this replica
+        if len(colocated_replicas) > 1:
             return True
+
+        # It is also tied to the node if it mounts a host path that has content there.
         has_content_by_path = node.observed.host_paths if node and node.observed else {}
-        claims = self.volumes.usage.claims.get(replica, ())
-        return any(has_content_by_path.get(claim.host_path) for claim in claims)
+        mounts = self.volumes.usage.claims.get(replica, ())
+        return any(has_content_by_path.get(mount.host_path) for mount in mounts)
 
     def refresh_tasks(
         self, services: Iterable[ServiceId], observed: ObservedState, leases: ExclusiveTaskLeases
@@ -176,6 +182,8 @@ class ClusterView(Struct):
         """Rebuild the task records of the given services. The caller must then recompute `pods`."""
         for service in sorted(services):
             self._forget_tasks(service)
+
+            # Group the tasks by the run (one execution of a job or one-off command) that they belong to, oldest first.
             records_by_run: dict[RunId, list[TaskRecord]] = defaultdict(list)
             for stored in self.state.all_tasks_of(service):
                 record = self._build_task_record(stored, observed, leases)
@@ -184,7 +192,7 @@ class ClusterView(Struct):
             for records in records_by_run.values():
                 records.sort(key=lambda record: (record.task.created_at, record.id))
 
-            # Tasks that belong to no job run or one-off command are the service's replicas.
+            # Tasks that belong to no run are the service's replicas.
             if NO_RUN in records_by_run:
                 self.tasks[service] = records_by_run.pop(NO_RUN)
             if records_by_run:
@@ -205,7 +213,7 @@ class ClusterView(Struct):
             index.discard(service)
 
     def _index_task(self, service: ServiceId, record: TaskRecord) -> None:
-        """Add the task's service to each index that applies, so that incremental passes need not scan all tasks."""
+        """Add the task's service to each index that applies, so that such services are found without a scan."""
         task = record.task
         if record.status and record.status.missing_image:
             self.services_lacking_images.add(service)
@@ -213,8 +221,8 @@ class ClusterView(Struct):
             self.services_in_pods.add(service)
         if task.template.needs_lease:
             self.services_with_leases.add(service)
-        # A replica's success is new if its node reports it, while the stored task still says that it may start. A job's
-        # task is left out, since its run records its outcome.
+        # A successful exit must be stored, so that the work is not repeated if the node fails. Until that has happened,
+        # the stored task says that it `may_start`. A job's task is left out, since its run records its outcome.
         is_replica = task.run == NO_RUN
         if is_replica and record.succeeded and task.may_start:
             self.services_with_new_successes.add(service)
@@ -231,7 +239,8 @@ class ClusterView(Struct):
         has_lease_ended = lease_end <= self.now
         readiness = classify_readiness(task, node, status, has_lease_ended)
 
-        # A task that has exited is not evicted, because its replacement would repeat the finished work.
+        # A task that has exited is not evicted, because its replacement would repeat the finished work. Nor is the task
+        # of a quarantined service, which is left unchanged because reconciling it has failed.
         eviction_reason = ""
         if readiness is not TaskReadiness.ENDED and task.service not in self.quarantined:
             try:
@@ -262,6 +271,8 @@ class ClusterView(Struct):
         """Replace the observed state of the given nodes, whose hardware and labels must be unchanged."""
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
+
+        # Update the scheduler's copy of the nodes too, in which only the list of cached images can have changed.
         scheduler_nodes = _build_scheduler_nodes(records, self.voters, self.now, self.state.active_feature_level)
         self.eligibility.update_cached_images(scheduler_nodes)
 
@@ -279,6 +290,7 @@ class ClusterView(Struct):
             for record in records:
                 if record.task.node not in draining_nodes or not occupies_node(record.task, record.status):
                     continue
+                # A node's last report may be out of date, for example if the node has been lost since.
                 if not record.is_gone and not self.is_task_dead(record):
                     yield record.task.node
 
@@ -294,7 +306,10 @@ class ClusterView(Struct):
             self._current_service = outer_service
 
     def schedule_reconcile(self, moment: float) -> None:
-        """Request another pass at `moment`, unless that is in the past or an earlier pass is already requested."""
+        """Ask to reconcile the current service again at `moment`, unless that is past or an earlier time is set.
+
+        Outside of `service_scope`, the request applies to all services.
+        """
         if moment > self.now and moment < self.wake_times.get(self._current_service, math.inf):
             self.wake_times[self._current_service] = moment
 
@@ -317,8 +332,9 @@ class ClusterView(Struct):
             return True
         if not record.is_lost:
             return False
-        if record.node.status is NodeStatus.LEFT and service.spec.replace_after_s is None:
-            # A node whose agent has stopped counts as lost only after `agent_grace_s`, so it has had its wait already.
+        has_agent_stopped = record.node.status is NodeStatus.LEFT
+        if has_agent_stopped and service.spec.replace_after_s is None:
+            # Such a node counts as lost only after `agent_grace_s`, so the default wait is not added to that.
             return True
         # The wait counts from the node's last sign of life, which was shortly before it was declared down.
         silent_since = record.node.status_since - FAILURE_DETECTION_S
@@ -340,10 +356,11 @@ class ClusterView(Struct):
         if task.node is None or task.node.liveness is not Liveness.ALIVE:
             return False
         if task.task.template.needs_lease:
-            # A task with a lease counts as stopped only when its node says so or the lease has expired.
+            # Such a task must never run twice, so it counts as stopped only with proof: its node says so, or its lease
+            # (a time-limited permission to run) has expired.
             return False
-        facts = task.node.observed.facts if task.node.observed else None
-        if facts is None or facts.is_new:
+        node_report = task.node.observed.facts if task.node.observed else None
+        if node_report is None or node_report.is_new:
             return False  # an agent that has just started may not have reported all its tasks yet
         unknown_at = task.task.stopped_at + self.settings.unknown_after_s
         self.schedule_reconcile(unknown_at)
@@ -374,6 +391,8 @@ class ClusterView(Struct):
         """Return the nodes on which a global service should have a task."""
         if service.is_skipped and service.spec.job is None:
             return []  # this revision has already run to completion on the current data
+
+        # A node may keep a task that it already has, even where it would not accept a new one.
         nodes_with_task = {record.task.node for record in self.tasks_of(service.id) if record.should_run}
         nodes = []
         for record in self.up_nodes():

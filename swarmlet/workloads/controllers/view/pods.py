@@ -80,7 +80,7 @@ def group_pod_tasks(
     """Group tasks into pod instances, and find the instances that must leave their node.
 
     This modifies `tasks`: a member that must move with its instance gets an eviction reason. Pods of `quarantined`
-    services are skipped.
+    services, which must be left unchanged because reconciling them has failed, are skipped.
     """
     members_by_pod = {}
     member_ids: set[ServiceId] = set()
@@ -100,7 +100,7 @@ def group_pod_tasks(
             if key is not None and _ties_pod_to_node(record):
                 tasks_by_instance[key].append(record)
 
-    # An instance's node is that of its oldest task. If any member on that node is evicted, the whole instance is.
+    # An instance's node is that of its oldest task, the anchor. If a member there is evicted, the whole instance is.
     anchors: dict[PodKey, TaskRecord] = {}
     eviction_reasons: dict[PodKey, str] = {}
     for key, records in tasks_by_instance.items():
@@ -127,7 +127,10 @@ def _ties_pod_to_node(record: TaskRecord) -> bool:
 def _with_pod_eviction(
     record: TaskRecord, anchors: Mapping[PodKey, TaskRecord], eviction_reasons: Mapping[PodKey, str]
 ) -> TaskRecord:
-    """Mark a task as evicted if it is not on the node of its pod instance, or if that instance is being evicted."""
+    """Mark a task as evicted if it is not on the node of its pod instance, or if that instance is being evicted.
+
+    `anchors` has the task that determines each instance's node, and `eviction_reasons` the instances being evicted.
+    """
     key = pod_key_of(record.task)
     if key is None or not _ties_pod_to_node(record) or record.eviction_reason:
         return record

@@ -73,9 +73,9 @@ class TaskRecord(Struct, frozen=True):
     @property
     def node_unchanged_precondition(self) -> RevisionPrecondition:
         """The transaction precondition that the task's node is unchanged, or still absent."""
-        return (
-            self.node.unchanged_precondition if self.node else RevisionPrecondition(NODES + self.task.node, revision=0)
-        )
+        if self.node is None:
+            return RevisionPrecondition(NODES + self.task.node, revision=0)  # revision 0 means that the key is absent
+        return self.node.unchanged_precondition
 
     @property
     def on_lost_node(self) -> bool:
@@ -90,10 +90,11 @@ class TaskRecord(Struct, frozen=True):
     @property
     def is_gone(self) -> bool:
         """Whether the task can be regarded as no longer running."""
-        # A task with a lease must never run twice. Losing its node is no proof, since it may keep running behind a
-        # network partition.
+        # A task with a lease (a time-limited permission to run) must never run twice. Losing its node is no proof that
+        # it has stopped, since it may keep running behind a network partition.
         if self.task.template.needs_lease:
-            return self.is_stopped_by_lease or (self.phase is Phase.STOPPED and not self.should_run)
+            has_node_confirmed_stop = self.phase is Phase.STOPPED and not self.should_run
+            return self.is_stopped_by_lease or has_node_confirmed_stop
         return self.on_lost_node or self.phase is Phase.STOPPED
 
     @property
@@ -124,13 +125,21 @@ def classify_readiness(
     task: Task, node: NodeRecord | None, status: TaskStatus | None, has_lease_ended: bool
 ) -> TaskReadiness:
     """Classify a task as lost, unready, unknown, ended or ready from its status and its node."""
-    if task.final_exit_code is not None or (status is not None and status.phase is Phase.EXITED):
+    # An exit is final, so it counts even if the node is lost afterwards.
+    is_exit_reported = status is not None and status.phase is Phase.EXITED
+    if task.final_exit_code is not None or is_exit_reported:
         return TaskReadiness.ENDED
     if node is None or node.is_lost:
         return TaskReadiness.LOST
-    if task.template.needs_lease and has_lease_ended and node.node.status is NodeStatus.LEFT:
-        # The agent has stopped and the lease has expired, so the watchdog on that node has killed the task.
+
+    # A task that must never run twice runs under a time-limited lease. If the node's agent has shut down, nothing
+    # renews the lease, and a watchdog on the node kills the task when it expires.
+    has_agent_stopped = node.node.status is NodeStatus.LEFT
+    if task.template.needs_lease and has_lease_ended and has_agent_stopped:
         return TaskReadiness.LOST
+
+    # A status is not current if its node is unresponsive, or if the agent has restarted and the container engine has
+    # not confirmed the status since (`is_unobserved`).
     if status is None or not node.is_alive or status.is_unobserved:
         return TaskReadiness.UNKNOWN
     return TaskReadiness.READY if status.ready else TaskReadiness.UNREADY
@@ -155,7 +164,8 @@ SlotKey = tuple[int, NodeId]
 
 def slot_key(task: Task, mode: ServiceMode) -> SlotKey:
     """Return the key of the replica to which the task belongs."""
-    # A task with index 0 was created while its service was global. It keeps its per-node key after a change of mode.
+    # `task.slot` is the replica index. A task with index 0 was created while its service was global, and keeps its
+    # per-node key after a change of mode.
     if mode is ServiceMode.GLOBAL or task.slot == 0:
         return 0, task.node
     return task.slot, NO_NODE
@@ -198,7 +208,7 @@ def task_rank(record: TaskRecord) -> tuple[TaskReadiness, float, str]:
 def group_into_slots(
     tasks: Iterable[TaskRecord], mode: ServiceMode, revision: RevisionHash
 ) -> dict[SlotKey, ReplicaSlot]:
-    """Group a service's tasks into slots, as updated or outdated."""
+    """Group a service's tasks by replica. A task is outdated unless it has `revision` and may stay on its node."""
     slots: dict[SlotKey, ReplicaSlot] = {}
     for record in tasks:
         key = slot_key(record.task, mode)

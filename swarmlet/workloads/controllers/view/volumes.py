@@ -14,6 +14,7 @@ class VolumeRelations(Struct, frozen=True):
     """The services that mount volumes, by the rules that apply to them."""
 
     usage: VolumeUsage
+    """Which replicas mount which volumes."""
     users: frozenset[ServiceId]
     """Services and jobs that mount a volume."""
     writers: frozenset[ServiceId]
@@ -34,6 +35,7 @@ class VolumeRelations(Struct, frozen=True):
         writers: set[ServiceId] = set()
         pinned: set[ServiceId] = set()
         stacks_by_node: dict[NodeId, frozenset[StackName]] = {}
+
         # A claim is one mount of one replica, with the name of the volume behind it.
         for replica, claims in usage.claims.items():
             service = replica.service
@@ -69,6 +71,7 @@ class VolumeRelations(Struct, frozen=True):
 def excludes_earlier_writers(state: ClusterState, claim: VolumeClaim) -> bool:
     """Return whether a task with this mount may start only after the volume's previous writer has stopped.
 
-    That applies to all writable mounts, except network shares without a lease, which are meant for concurrent writers.
+    That applies to writable mounts of node-local volumes, and of volumes whose single writer is enforced by a lease (a
+    time-limited permission to run). Other network shares are meant for concurrent writers.
     """
     return not claim.mount.read_only and (claim.mount.needs_lease or is_node_local(state, claim))
