@@ -121,12 +121,7 @@ def plan_run(
 ) -> JobRunPlan:
     """Record a run's task outcomes and decide its state.
 
-    Args:
-        view: The state of the cluster.
-        service: The job that the run belongs to.
-        stored: The run.
-        is_latest: Whether this is the job's newest run.
-        is_redeployed: Whether a later deploy has superseded the run.
+    `is_latest` means that it is the job's newest run, and `is_redeployed` that a later deploy has superseded it.
     """
     run = stored.value
     plan = JobRunPlan(

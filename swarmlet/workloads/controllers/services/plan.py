@@ -80,7 +80,7 @@ class Plan(Struct, kw_only=True):
     """When the service's rollout started. New tasks are dated no earlier, so that they count as part of it."""
     stops: dict[TaskId, StopDecision] = field(default_factory=dict)
     vacancies: list[MissingTask] = field(default_factory=list)
-    """The slots that need a new task. Placement turns them into `creations`."""
+    """The slots that need a new task. Each gets an entry in `creations` once a node is found for it."""
     creations: list[TaskCreation] = field(default_factory=list)
     """The new tasks that were placed."""
     cancelled_evictions: list[TaskRecord] = field(default_factory=list)
@@ -91,7 +91,7 @@ class Plan(Struct, kw_only=True):
     """Why a rollout or an eviction cannot proceed; empty if nothing is blocked."""
 
     def stopped_predecessor(self, vacancy: MissingTask) -> TaskRecord | None:
-        """Return the slot's previous task if a stop-first rollout stopped it to make way for the new task."""
+        """Return the replica's previous task if a rollout has stopped it to make way for the missing task."""
         if vacancy.overlaps_old_task:
             return None
         previous = self.newest_tasks.get(vacancy.key)

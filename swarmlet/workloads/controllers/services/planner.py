@@ -211,9 +211,8 @@ def _stop_lost_task(plan: ServicePlan, record: TaskRecord) -> None:
     reason = "node left" if has_node_left else "node lost"
     plan.stop_task(record, reason, plan.service_guard, record.node_unchanged_precondition)
 
-    # A global service has no replica on a lost node, so its task is deleted (`drop`) instead of being marked as
-    # stopped. The exception is a task with a lease, a time-limited permission to run: a successor must wait for that to
-    # expire.
+    # A global service has no replica on a lost node, so its task is deleted (`drop`) rather than marked as stopped. But
+    # a task with a lease (a time-limited permission to run) is kept, because a successor must wait for that to expire.
     plan.stops[record.id].drop = plan.is_global and not record.task.template.needs_lease
 
 
@@ -222,7 +221,8 @@ def _list_desired_slots(view: ClusterView, service: Service) -> list[SlotKey]:
     # A slot's key is (0, node) for a global service, and (replica index, no node) for a replicated one.
     if service.spec.mode is ServiceMode.GLOBAL:
         return [(0, record.node.id) for record in view.global_service_nodes(service)]
-    # A stopped service keeps its slots, and with them the logs of their last tasks.
+    # A stopped service needs no tasks. It still keeps its slots, because the last task of a desired slot is never
+    # deleted, so that its logs stay available.
     replicas = service.spec.replicas if service.is_stopped else view.state.desired_replicas_of(service)
     return [(index, NO_NODE) for index in range(1, replicas + 1)]
 

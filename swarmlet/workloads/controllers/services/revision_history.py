@@ -156,6 +156,7 @@ def record_rollout_start(
 
     `outcome` is recorded for the new revision. `previous_outcome` and `why` are recorded for the revision it replaces.
     """
+    # A healthy revision records its nodes and network policy (its baseline), which help to diagnose later failures.
     baseline = None
     if outcome is RevisionOutcome.HEALTHY:
         baseline = capture_healthy_baseline(state, service, rollout.started_at)

@@ -91,6 +91,7 @@ class ClusterView(Struct):
         """Build the view from a reconcile pass's inputs and set the node-related timers."""
         state = inputs.state
         nodes = node_records(inputs)
+        # A quarantined service is left unchanged, because reconciling it has failed. So is the rest of its pod.
         quarantined = include_pod_members(state, inputs.quarantined)
         scheduler_nodes = _build_scheduler_nodes(nodes, inputs.voters, inputs.now, state.active_feature_level)
         volumes = VolumeRelations.of(state)
