@@ -107,7 +107,9 @@ class _PassCache(Struct):
     inputs: ReconcileInput
     """The inputs of the previous pass, against which the new ones are compared."""
     view: ClusterView
+    """The indexed nodes and tasks, which each pass updates in place."""
     allocations: Allocations
+    """The resources that each task occupies on its node."""
     relations: _ServiceRelations
     revision: int
     """The store revision that the cache reflects."""
@@ -173,7 +175,7 @@ class IncrementalReconciler:
         if result.node_transactions:
             return result  # a changed node forces another full pass, so a cache would not be used
 
-        # Build the capacity ledger only for its side effect: `allocations` then caches each node's reserved resources,
+        # Compute the free capacity only for a side effect: `allocations` then caches each node's reserved resources,
         # so that the next incremental pass need not add them up for the whole cluster.
         allocations.build_cluster_capacity(view)
         cache = _PassCache(
@@ -191,7 +193,7 @@ class IncrementalReconciler:
 
     def try_incremental_pass(self, inputs: ReconcileInput) -> ReconcileResult | None:
         """Reconcile only the services affected by changes. Return None if a full reconcile pass is needed."""
-        inputs = quarantine_unreadable(inputs)
+        inputs = quarantine_unreadable(inputs)  # skips the services that only a newer version can decode
         changes = self._change_tracker.pop_changes(inputs.state, inputs.observed)
 
         # This pass modifies the cache in place. Detach it now and store it again only when it is consistent, so that an
@@ -200,7 +202,7 @@ class IncrementalReconciler:
         self._cache = None
         if cache is None or not _is_cache_valid(cache, inputs, changes):
             return None
-        due_services = _find_due_services(cache, inputs, changes)
+        due_services = _find_due_services(cache, inputs, changes)  # the services that this pass must reconcile
         if due_services is None:
             return None
 
@@ -215,7 +217,7 @@ class IncrementalReconciler:
                 inputs, cache.view, decisions, cache.problems, check_stored_objects=may_have_garbage
             )
         except NeedsFullPass:
-            return None
+            return None  # other services turned out to be affected, as by preemption
         except ServiceFault:
             # Reconciling one service raised an exception, and the caller will repeat the pass without that service. The
             # change tracker will not report the same changes again, so remember which services were due.
@@ -264,26 +266,27 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
         return None
     cache.inputs = inputs
 
-    # Find the services whose cached task records must be rebuilt. These are the services with reported changes
-    # (`changes.services`), the services that enter or leave quarantine (exclusion after an error), and all services
-    # whose tasks run under a time-limited lease, because leases are renewed and expire without any reported change.
+    # A quarantined service is skipped because reconciling it has failed, and so is the rest of its pod.
     quarantined = include_pod_members(state, inputs.quarantined)
     entering_or_leaving_quarantine = quarantined ^ view.quarantined
-    services_to_refresh = changes.services | view.services_with_leases | entering_or_leaving_quarantine
-
-    # Images matter too. A task that cannot pull its image may move once another node has cached it. And a pull that
-    # begins or ends on a node affects every service with a task there.
     updated_nodes = {id_: inputs.observed.nodes[id_] for id_ in changes.updated_nodes}
     have_images_changed = any(_images_changed(view, node) for node in updated_nodes.values())
+
+    # Find the services whose cached task records must be rebuilt, starting with those known to have changed.
+    services_to_refresh = changes.services | entering_or_leaving_quarantine
+    # A task that must never run twice holds a lease, which is renewed or expires without any reported change.
+    services_to_refresh |= view.services_with_leases
+    # A task that cannot pull its image may move once another node has that image.
     if have_images_changed:
         services_to_refresh |= view.services_lacking_images
+    # An image pull that begins or ends on a node affects every service with a task there.
     for node in updated_nodes.values():
         if _pulls_changed(view, node):
             services_to_refresh |= {task.service for task in state.tasks_on(node.id)}
     services_to_refresh = cache.add_pod_services(services_to_refresh)
 
     # Check whether a task that found no node earlier might fit now. These checks compare against the previous pass's
-    # view, so they must run before the view is updated.
+    # state in `view`, so they must run before `view` is updated.
     has_desired_state_changed = has_new_commits and bool(changes.services)
     may_fit_now = has_desired_state_changed or bool(entering_or_leaving_quarantine) or have_images_changed
     capacity_before = None
@@ -302,12 +305,7 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
 
     # A service is also due if the last pass wrote to it, if its timer has fired, or if it may be waiting for one of the
     # changed services.
-    services_with_fired_timer = set()
-    for id_, wake_at in view.wake_times.items():
-        # The key None holds the timer of the whole cluster.
-        if id_ is not None and wake_at <= inputs.now:
-            services_with_fired_timer.add(id_)
-    revisited_services = cache.services_to_revisit | services_with_fired_timer
+    revisited_services = cache.services_to_revisit | _find_services_with_fired_timer(view, inputs.now)
     due_services = services_to_refresh | revisited_services
     due_services |= _find_indirectly_affected(cache, changes, services_to_refresh)
 
@@ -319,6 +317,16 @@ def _find_due_services(cache: _PassCache, inputs: ReconcileInput, changes: State
             cache.capacity_retry_at = inputs.now + CAPACITY_RETRY_S
             due_services |= cache.awaiting_capacity
     return cache.add_pod_services(due_services)
+
+
+def _find_services_with_fired_timer(view: ClusterView, now: float) -> set[ServiceId]:
+    """Return the services that asked to be reconciled again by now, for example at the end of a rollout's delay."""
+    services = set()
+    for id_, wake_at in view.wake_times.items():
+        # The key None holds the timer of the whole cluster.
+        if id_ is not None and wake_at <= now:
+            services.add(id_)
+    return services
 
 
 def _try_update_relations(cache: _PassCache, inputs: ReconcileInput, changes: StateChanges) -> bool:
@@ -335,7 +343,9 @@ def _try_update_relations(cache: _PassCache, inputs: ReconcileInput, changes: St
         old_volumes = cache.view.volumes
         new_volumes = VolumeRelations.of(state)
         cache.view.volumes = new_volumes
-        if old_volumes.usage.claims != new_volumes.usage.claims or old_volumes.pinned != new_volumes.pinned:
+        have_mounts_changed = old_volumes.usage.claims != new_volumes.usage.claims
+        have_pinned_services_changed = old_volumes.pinned != new_volumes.pinned  # those that volumes tie to a node
+        if have_mounts_changed or have_pinned_services_changed:
             return False
 
     cache.relations = relations
@@ -348,13 +358,14 @@ def _find_indirectly_affected(
 ) -> set[ServiceId]:
     """Return the services that may be waiting for a changed service. Also updates `unfinished_drains`.
 
-    `changes.services` has the services with a reported change. `refreshed_services` has all whose task records were
-    rebuilt, which adds those that can change without a report, as when a lease expires.
+    `changes.services` has the services with a reported change. `refreshed_services` has these, plus the services whose
+    tasks may have changed without a report.
     """
     # A service waits for its dependencies before it starts, so a change to one of them may unblock it.
     affected = cache.relations.find_dependents(changes.services)
 
-    # A service that is being stopped waits until its dependents have stopped. These are always in its own stack.
+    # A service that is being stopped waits until its dependents have stopped. They are always in its own stack, so any
+    # change in that stack may end the wait.
     changed_stacks = set(map(stack_of, refreshed_services))
     affected |= {id_ for id_ in cache.relations.stopped_or_restarted if stack_of(id_) in changed_stacks}
 

@@ -91,7 +91,7 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
             reasons[unreadable.service] = f"a newer version wrote it: {unreadable.problem}"
         if key.startswith(NODES):
             unreadable_nodes.add(NodeId(key.removeprefix(NODES)))
-    unreadable_nodes -= state.nodes.keys()  # the pass still sees a partly decoded node, or its old value
+    unreadable_nodes -= state.nodes.keys()  # these remain usable, either partly decoded or with their old value
 
     if unreadable_nodes:
         for stored in state.tasks.values():
@@ -103,7 +103,8 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
     # to create them.
     readable_nodes = {id_: node for id_, node in inputs.observed.nodes.items() if id_ not in unreadable_nodes}
     observed = replace(inputs.observed, nodes=readable_nodes)
-    return replace(inputs, quarantined={**inputs.quarantined, **reasons}, observed=observed)
+    quarantined = {**inputs.quarantined, **reasons}  # the pass leaves these services unchanged
+    return replace(inputs, quarantined=quarantined, observed=observed)
 
 
 class ProblemCollector(Struct):
@@ -113,6 +114,7 @@ class ProblemCollector(Struct):
     per_node: dict[str, str] = field(default_factory=dict)
     """Why each node, by name, refuses the service's tasks."""
     unplaceable: list[UnplaceableTasks] = field(default_factory=list)
+    """The tasks that found no node, with their requirements."""
     awaited: set[str] = field(default_factory=set)
     """The names in the service's `depends_on` that it is waiting for."""
 
@@ -138,7 +140,10 @@ class ProblemCollector(Struct):
 
 
 class ServiceDecisions(Struct):
-    """The transactions and problems that a reconcile pass produced for services and jobs."""
+    """The transactions and problems that a reconcile pass produced for services and jobs.
+
+    A full pass reconciles all services, and an incremental pass only the services that a change may have affected.
+    """
 
     covered_services: frozenset[ServiceId]
     """The services that an incremental pass reconciled, whether or not it changed them; empty after a full pass."""

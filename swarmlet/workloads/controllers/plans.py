@@ -1,4 +1,4 @@
-"""The planning phase of a pass: determine what each service and job run needs before anything is placed.
+"""Plan which tasks each service and job run must start and stop, and stop evicted tasks within disruption budgets.
 
 Evicted tasks that must stop before their replacement starts are stopped in groups: a whole pod instance, or a single
 task.
@@ -70,6 +70,7 @@ class ReconcilePlans(Struct, frozen=True):
 
         Every active job run counts, because the tasks that it starts are decided only later in the pass.
         """
+        # A plan's `vacancies` are the replicas that need a new task.
         if any(plan.vacancies or plan.stops for plan in self.services.values()):
             return True
         return any(plan.run.state.is_active or plan.stops for plan in self.runs.values())
@@ -80,7 +81,10 @@ EvictionGroups = Mapping[PodKey, Sequence[TaskRecord]]
 
 
 def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
-    """Stop evicted task groups within the disruption budgets. Call it after the per-service plans are made."""
+    """Add stops for evicted tasks to the services' finished plans, as far as the disruption budgets allow.
+
+    Tasks stop in groups: either a whole pod instance, with one task from each of its services, or a single task.
+    """
     # Compute the disruption budget, the number of replicas that may be unavailable, of every affected service.
     groups = _group_evicted_tasks(view, plans)
     services_by_group: dict[PodKey, set[ServiceId]] = {}
@@ -97,6 +101,7 @@ def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan
     # Stop the groups that need the least budget first. For a group that cannot stop, record the reason by service:
     # either no node would accept it, or the budget of one of its services is used up.
     unplaceable_counts = Counter[ServiceId]()
+    # For each service, this has one entry per waiting task: the service whose budget is used up.
     blocking_services = defaultdict[ServiceId, list[ServiceId]](list)
     for key in sorted(groups, key=by_serving_task_count):
         tasks = groups[key]
@@ -110,6 +115,7 @@ def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan
             for record in tasks:
                 blocking_services[record.task.service].append(exhausted_service)
         else:
+            # The group stops, which takes one replica from each of its services.
             for service_id in services_by_group[key]:
                 budgets[service_id].unavailable += 1
             _stop_group(tasks, plans)
@@ -140,9 +146,8 @@ def _stop_group(tasks: Iterable[TaskRecord], plans: Mapping[ServiceId, ServicePl
     for record in tasks:
         plan = plans[record.task.service]
         # The budget assumed that the service's other tasks keep running, so the stop commits only if they still do.
-        plan.stop_task(
-            record, record.eviction_reason, plan.service_guard, record.node_unchanged_precondition, if_others_stay=True
-        )
+        preconditions = (plan.service_guard, record.node_unchanged_precondition)
+        plan.stop_task(record, record.eviction_reason, *preconditions, if_others_stay=True)
         plan.remove_stopping_tasks()
 
 
@@ -152,7 +157,7 @@ def _group_evicted_tasks(view: ClusterView, plans: Mapping[ServiceId, ServicePla
     for service_id, plan in plans.items():
         for record in plan.pending_evictions:
             pod = pod_key_of(record.task)
-            if pod is not None and pod in view.pods.leaving:
+            if pod is not None and pod in view.pods.leaving:  # the whole instance is being evicted
                 groups[pod].append(record)
             else:
                 groups[_single_task_key(service_id, record)].append(record)
@@ -186,13 +191,14 @@ def _compute_budget(plan: ServicePlan, groups: EvictionGroups) -> DisruptionBudg
     # Count the service's unavailable replicas that are in an evicted pod, and so cannot recover before it has moved.
     # If they used up the budget, two evicted pods could each block the other's move forever.
     stuck_count = 0
-    for key in groups:
-        is_own_pod = key.stack == plan.service.stack and key.pod == spec.template.pod
-        is_desired_replica = key.slot <= plan.desired_replicas
+    for pod in groups:
+        replica_index = pod.slot  # starts at 1
+        is_own_pod = pod.stack == plan.service.stack and pod.pod == spec.template.pod
+        is_desired_replica = replica_index <= plan.desired_replicas
         if not is_own_pod or not is_desired_replica:
             continue
-        slot = plan.slots.get((key.slot, NO_NODE))
-        task = None if slot is None else slot.best_task
+        replica = plan.slots.get((replica_index, NO_NODE))  # None if the replica has no task
+        task = None if replica is None else replica.best_task
         is_available = task is not None and (_may_be_serving(task) or task.id in plan.budget_exempt_task_ids)
         if not is_available:
             stuck_count += 1
@@ -201,4 +207,5 @@ def _compute_budget(plan: ServicePlan, groups: EvictionGroups) -> DisruptionBudg
 
 
 def _may_be_serving(task: TaskRecord) -> bool:
+    """Return whether the task must be assumed to serve requests, because it is not reported as unready."""
     return task.readiness is not TaskReadiness.UNREADY

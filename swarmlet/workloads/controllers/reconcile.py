@@ -111,6 +111,7 @@ def run_full_pass(inputs: ReconcileInput, allocations: Allocations) -> FullPass:
         result = ReconcileResult([], {}, independent_transactions=corrections, wake_at=inputs.now)
         return FullPass(result, view=None, decisions=None)
 
+    # Skip (quarantine) the services whose stored objects only a newer version can decode, and reconcile all others.
     inputs = quarantine_unreadable(inputs)
     view = ClusterView.from_input(inputs)
     decisions = plan_and_place_services(view, allocations)
@@ -118,7 +119,7 @@ def run_full_pass(inputs: ReconcileInput, allocations: Allocations) -> FullPass:
 
     if inputs.settings.rebalance and _is_cluster_settled(view, result):
         moves = auto_rebalance(view)
-        # `auto_rebalance` may have added a timer to the view, so compute the next wake-up time again.
+        # `auto_rebalance` may have requested an earlier pass (in `view.wake_times`), so compute the wake-up time again.
         wake_times = list(view.wake_times.values())
         if result.wake_at:
             wake_times.append(result.wake_at)
@@ -152,10 +153,12 @@ def plan_and_place_services(
         view: The cluster's desired and observed state.
         allocations: The cache of the resources that existing tasks occupy.
         scope: The services to reconcile, or None for all.
-        competing: Services to add to `scope` if it may start or stop tasks, such as those that wait for capacity.
+        competing: Further services to reconcile if those in `scope` may start or stop tasks, because they compete for
+            the same capacity.
 
     Raises `NeedsFullPass` if services outside the scope turn out to be affected.
     """
+    # Plan which tasks each service must start and stop. That also sets the service's wake-up timer anew.
     view.clear_reconcile_timers(scope or ())
     plans = ReconcilePlans.build(view, scope)
     if scope is not None and plans.changes_capacity:
@@ -172,6 +175,8 @@ def place_planned_tasks(
     view: ClusterView, plans: ReconcilePlans, allocations: Allocations, scope: Collection[ServiceId] | None
 ) -> ScheduledPlans:
     """Choose nodes for the new tasks of the services in `scope` (None for all), highest priority first."""
+    # The plans change which tasks count on each node, so the cached allocations of the planned services are dropped.
+    # Quarantined services, whose reconciliation has failed, get no new tasks.
     services = view.state.services
     if scope is None:
         allocations.invalidate(plans, view.services_with_tasks())
@@ -187,13 +192,14 @@ def place_planned_tasks(
         spec = services[service_id].value.spec
         # At equal priority, services are placed before jobs, because jobs can wait.
         is_job = spec.job is not None
-        return -spec.priority, is_job, _placement_rank(view, plans.services.get(service_id)), service_id
+        rank = _placement_rank(view, plans.services.get(service_id))
+        return -spec.priority, is_job, rank, service_id
 
     # First place the replicas that have no task at all, because the service lacks them right now.
     ordered_ids = sorted(service_ids, key=placement_order)
     for service_id in ordered_ids:
         stored = services[service_id]
-        with view.service_scope(service_id):
+        with view.service_scope(service_id):  # attributes timers and exceptions to this service
             if stored.value.spec.job is not None:
                 reconcile_job(view, stored, placer, decisions)
             else:
@@ -218,7 +224,7 @@ def _placement_rank(view: ClusterView, plan: ServicePlan | None) -> _PlacementRa
     """Return a service's position in the placement order among those of equal priority. `plan` is None for a job."""
     if plan is None:
         return _PlacementRank.NEW
-    is_pinned = plan.service.id in view.volumes.pinned
+    is_pinned = plan.service.id in view.volumes.pinned  # local volumes tie it to particular nodes
     # A vacancy is a replica that needs a new task. `plan.newest_tasks` has an entry for it if it has had a task before.
     replaces_a_task = any(vacancy.key in plan.newest_tasks for vacancy in plan.vacancies)
     if not replaces_a_task:
@@ -241,6 +247,7 @@ def _build_decisions(
     run_transactions = decisions.service_transactions
     decisions.service_transactions = {}
 
+    # Complete each service's plan, add the deletion of its old stopped tasks, and turn the plan into transactions.
     for service_id, plan in plans.services.items():
         with view.service_scope(service_id):
             finalize_plan(plan)
@@ -257,10 +264,13 @@ def _build_decisions(
         with view.service_scope(service_id):
             if stops := stop_orphaned_tasks(view, service_id):
                 add_removal_transactions(view, service_id, stops, decisions)
+
+    # Put the job runs' transactions back, now last in each service's list.
     for service_id, transactions in run_transactions.items():
         decisions.service_transactions.setdefault(service_id, []).extend(transactions)
 
-    # Record the services that need a node, so that incremental passes retry them when capacity may have become free.
+    # Record the services that need a node for a missing task (`vacancies`), or room on the node that has their volumes.
+    # They are reconciled again when capacity may have become free.
     waiting_services = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
     waiting_jobs = {plan.service.id for plan in plans.runs.values() if plan.vacancies}
     decisions.requesting_capacity = frozenset(waiting_services | waiting_jobs)
@@ -282,6 +292,7 @@ def build_reconcile_result(
     """
     # Keep the previous problem of each service that this pass did not reconcile.
     problems = {id_: problem for id_, problem in previous_problems.items() if id_ not in decisions.covered_services}
+    # A quarantined service is skipped because reconciling it has failed, and reports that error.
     for service_id in view.quarantined:
         problems[service_id] = _quarantine_problem(service_id, inputs.quarantined.get(service_id, ""))
     problems |= decisions.problems
@@ -296,6 +307,7 @@ def build_reconcile_result(
             service_transactions[service_id] = transactions
             written_keys |= _written_keys(transactions)
 
+    # Copy reported exit codes into the stored tasks, and changed volume settings into the stored volumes.
     exit_code_updates = record_exit_codes(view, written_keys)
     independent_transactions = batch_transactions(exit_code_updates, "record the exit status of tasks")
     if check_stored_objects:
@@ -313,6 +325,7 @@ def build_reconcile_result(
     scale_to_zero_transactions, idle_wake_times = scale_idle_to_zero(inputs, written_keys)
     independent_transactions += scale_to_zero_transactions
 
+    # Allocate addresses, and finally delete the objects whose owner is gone.
     independent_transactions += allocate_service_ips(inputs.state, inputs.settings.service_addresses)
     independent_transactions += allocate_node_subnets(inputs.state, inputs.settings.task_addresses)
     if check_stored_objects:
@@ -358,8 +371,9 @@ def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: Se
     summary = _summarize(
         plan.service.id, plan.stops.values(), created=len(plan.creations), spared=len(plan.cancelled_evictions)
     )
+    # `rollout_step` either stores the rollout's progress or, if the rollout has failed, rolls the service back.
     progress = plan.progress
-    rollout_step = progress.to_transaction()  # stores the rollout's progress, or else rolls the service back
+    rollout_step = progress.to_transaction()
     is_rollback = bool(progress.rollback_transaction)
 
     # Store the rollout's progress before the task changes that follow from it. A rollback is handled below.
@@ -369,12 +383,14 @@ def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: Se
     else:
         transactions = batch_transactions(steps.independent, summary)
 
+    # A scale-down commits only if the tasks that it keeps are unchanged, so that it cannot leave too few replicas.
     if steps.scale_down:
         transactions += batch_transactions(steps.scale_down, summary, _guard_remaining_tasks(view, plan))
 
     # Withdraw eviction requests (an empty reason clears one) only after the scale-down. The scale-down requires the
     # remaining tasks to be unchanged, and would fail if they were written first.
-    withdrawals = [request_eviction(task.stored, "") for task in plan.cancelled_evictions if task.id not in plan.stops]
+    staying_tasks = [task for task in plan.cancelled_evictions if task.id not in plan.stops]
+    withdrawals = [request_eviction(task.stored, reason="") for task in staying_tasks]
     transactions += batch_transactions(withdrawals, summary)
 
     # A rollback changes the stored service. It comes last, because the other transactions require the service to be
@@ -431,8 +447,12 @@ def build_node_transactions(view: ClusterView, decisions: ServiceDecisions) -> l
 
 
 def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
-    """Split the service's steps into those tied to a node update, independent ones and scale-down stops."""
-    # Find the new task, if any, that succeeds each replica's latest task.
+    """Group a service's task stops and creations by the transaction in which they must commit.
+
+    A change that relies on a node update in this pass, such as marking the node as down, commits with that update. A
+    scale-down commits only if the other replicas are unchanged. All other changes are independent.
+    """
+    # Map each replica's latest task to the new task, if any, that replaces it. `vacancy.key` identifies the replica.
     unpaired_creations = {creation.task.id: creation for creation in plan.creations}
     successor_of: dict[TaskId, TaskId] = {}
     for task_id, creation in unpaired_creations.items():

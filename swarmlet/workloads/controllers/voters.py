@@ -145,6 +145,7 @@ def next_membership_change(
         # Former voters become learners, except that those which have left for good are removed altogether.
         return ChangeVoters(new_voters, former_voters & snapshot.departed)
 
+    # The voters stay as they are, so remove a learner that has left for good, if there is one.
     departed_learners = consensus.learners & snapshot.departed
     if departed_learners:
         return RemoveMember(min(departed_learners))
@@ -203,6 +204,7 @@ class _MembershipSnapshot:
         self.promotable = consensus.learners & self.live & eligible & caught_up
         """The learners that could become voters now."""
         self.able_to_vote = (consensus.voters - members.workers) | self.promotable
+        """The voters that may keep their vote, dead or alive, and the learners that could get one."""
 
     def choose_promotion(self, candidates: Iterable[NodeId], voters: Iterable[NodeId]) -> NodeId:
         """Pick the candidate to add to `voters`: from the emptiest zone, then with the longest log."""
@@ -220,7 +222,9 @@ class _MembershipSnapshot:
 
         def rank(node: NodeId) -> tuple[bool, int, int, NodeId]:
             log_length = self.consensus.match_index.get(node, 0)
-            return node in self.live, -voters_per_zone[self.members.zone(node)], log_length, node
+            is_alive = node in self.live
+            voters_in_zone = voters_per_zone[self.members.zone(node)]
+            return is_alive, -voters_in_zone, log_length, node
 
         return min(candidates, key=rank)
 
@@ -236,6 +240,7 @@ def has_majority(voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
 
 def _select_voters(snapshot: _MembershipSnapshot) -> frozenset[NodeId]:
     """Return the voters that the cluster should have next."""
+    # Start with the current voters, except those that were demoted to workers or have been absent for too long.
     current_voters = snapshot.consensus.voters - snapshot.members.workers
     dead_voters = current_voters & snapshot.dead
     selected = set(current_voters - dead_voters)
@@ -255,8 +260,9 @@ def _select_voters(snapshot: _MembershipSnapshot) -> frozenset[NodeId]:
 
     # If the candidates ran out at an even count, undo the last addition. An even number of voters tolerates no more
     # failures than the odd number below it.
-    has_grown = len(selected) > surviving_count  # compared with the current voters that are not dead
-    if last_added is not None and has_grown and len(selected) % 2 == 0:
+    has_grown = len(selected) > surviving_count
+    is_count_even = len(selected) % 2 == 0
+    if last_added is not None and has_grown and is_count_even:
         selected.discard(last_added)
 
     # Spreading the voters across zones is the least urgent change, so it is made only when no other is needed.
@@ -309,6 +315,7 @@ def pin_voters(
     names_by_node = {resolve_node_id(name, members): name for name in names}
     _check_voter_list(state, observed, voters, names_by_node)
 
+    # Only the list is stored here. The leader then changes the Raft membership to match it.
     voter_list = VoterList(nodes=tuple(sorted(names_by_node)))
     stored = state.voter_list
     names_text = ", ".join(sorted(names))

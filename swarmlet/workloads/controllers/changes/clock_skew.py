@@ -54,8 +54,9 @@ def has_future_timestamps(state: ClusterState, services: Iterable[ServiceId], no
     # Copy these services' objects into an empty state and compute the reset for that, to avoid scanning all objects.
     partial_state = ClusterState()
     for prefix, table in state.tables.items():
+        # Each table stores one kind of object, and `table.by` has its indexes by field.
         if "service" not in table.by:
-            continue  # the table has no index by service, so its objects belong to none
+            continue  # objects of this kind do not belong to a service
         for service in services:
             for stored in table.by["service"].get(service, {}).values():
                 name = stored.value.key.removeprefix(prefix)
@@ -68,7 +69,7 @@ def reset_future_timestamps(state: ClusterState, now: float) -> list[Transaction
     steps: list[Transaction] = []
     furthest_timestamp = now
     for objects, fields in _timestamp_fields(state, now):
-        # The first field is passed twice, because `attrgetter` returns a tuple only for two or more fields.
+        # `attrgetter` returns a tuple only for two or more fields, so the first field is passed twice.
         read_timestamps = attrgetter(fields[0], *fields)
         for stored in objects:
             latest = max(read_timestamps(stored.value))
@@ -112,7 +113,8 @@ def _timestamp_fields(state: ClusterState, now: float) -> Iterator[tuple[Iterabl
 
 def _was_scheduled_by_fast_clock(job: Job, now: float) -> bool:
     """Return whether the job's schedule is in the future because its writer's clock was ahead."""
-    # A leader whose clock jumps forward records the runs that it jumps over as missed.
+    # A leader whose clock jumps forward records the runs that it jumps over as missed. `missed_last` is the scheduled
+    # time of the latest missed run.
     has_missed_future_run = job.missed_last > now
     is_implausibly_far_ahead = job.scheduled_until > now + BEHIND_MAX_S
     return has_missed_future_run or is_implausibly_far_ahead

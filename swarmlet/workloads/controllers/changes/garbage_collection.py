@@ -18,6 +18,7 @@ GARBAGE_COLLECTION_REASON = "garbage-collect orphaned records"
 def collect_garbage(state: ClusterState, written_keys: Collection[str]) -> list[Transaction]:
     """Return transactions that delete orphaned objects, skipping the keys in `written_keys`, which this pass writes."""
     steps: list[Transaction] = []
+    # Each table stores one kind of object, and each kind declares which of its fields name an owner.
     for table in state.tables.values():
         if table.kind.outlives_owners:
             continue
@@ -43,7 +44,8 @@ def _delete_orphans(
 
     `ownership` describes which field of these objects names their owner, and of which kind that owner is.
     """
-    for owner_name, owned_objects in table.by[ownership.field].items():
+    objects_by_owner = table.by[ownership.field]
+    for owner_name, owned_objects in objects_by_owner.items():
         owner_key = ownership.prefix + owner_name
         if owner_key in written_keys:
             continue  # this pass changes the owner, so the next pass decides

@@ -30,13 +30,13 @@ def batch_transactions(
     """
     transactions = []
     for chunk in _split_into_chunks(steps):
-        compares = list(shared_preconditions)
+        preconditions = list(shared_preconditions)
         operations: list[Operation] = []
         for step in chunk:
-            compares += step.compares
+            preconditions += step.compares
             operations += step.operations
-        distinct_compares = tuple(dict.fromkeys(compares))
-        transactions.append(Transaction(distinct_compares, tuple(operations), reason=reason))
+        distinct_preconditions = tuple(dict.fromkeys(preconditions))
+        transactions.append(Transaction(distinct_preconditions, tuple(operations), reason=reason))
     return transactions
 
 

@@ -56,7 +56,7 @@ def build_node_update(
         after = after.model_copy(update={"taints": _merge_taints(before, taints, untaint)})
     if ssh is not None:
         after = after.model_copy(update={"ssh": ssh})
-    return _write(state, stored, after, f"node {before.name}: {_describe_update(before, after)}")
+    return _build_node_write(state, stored, after, f"node {before.name}: {_describe_update(before, after)}")
 
 
 def build_node_drain(state: ClusterState, name: str, now: float, deadline_s: float | None) -> Transaction:
@@ -70,14 +70,14 @@ def build_node_drain(state: ClusterState, name: str, now: float, deadline_s: flo
         reason += f" within {deadline_s:g} s"
         deadline = now + deadline_s
     after = before.model_copy(update={"cordoned": True, "drain": Drain(since=since, deadline=deadline)})
-    return _write(state, stored, after, reason)
+    return _build_node_write(state, stored, after, reason)
 
 
 def build_node_deletion(state: ClusterState, name: str) -> Transaction:
     """Return the transaction that deletes a failed node without tasks. If it returns, it counts as a new member."""
     node = find_stored_node(state, name).value
-    compares = admit_change(state, DesiredChange(nodes={node.id: None})).compares
-    return Transaction(compares, (Delete(node.key),), reason=f"node {node.name}: forgotten")
+    preconditions = admit_change(state, DesiredChange(nodes={node.id: None})).compares
+    return Transaction(preconditions, (Delete(node.key),), reason=f"node {node.name}: forgotten")
 
 
 def find_stored_node(state: ClusterState, name: str) -> Versioned[Node]:
@@ -87,12 +87,12 @@ def find_stored_node(state: ClusterState, name: str) -> Versioned[Node]:
     return state.nodes[resolve_node_id(name, candidates)]
 
 
-def _write(state: ClusterState, stored: Versioned[Node], after: Node, reason: str) -> Transaction:
+def _build_node_write(state: ClusterState, stored: Versioned[Node], after: Node, reason: str) -> Transaction:
     """Return the transaction that stores the changed node after admission checks; empty if nothing changed."""
     if after == stored.value:
         return Transaction((), (), reason=f"{reason} (unchanged)")
-    compares = admit_change(state, DesiredChange(nodes={after.id: after})).compares
-    return Transaction(compares, (put(after.key, after),), reason=reason)
+    preconditions = admit_change(state, DesiredChange(nodes={after.id: after})).compares
+    return Transaction(preconditions, (put(after.key, after),), reason=reason)
 
 
 def _merge_taints(node: Node, additions: Iterable[Taint], removals: Collection[TaintSelector]) -> tuple[Taint, ...]:

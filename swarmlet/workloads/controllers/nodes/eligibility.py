@@ -41,9 +41,9 @@ class NodeEligibility:
         self._nodes = nodes
         self._pinned_services = pinned_services
         self._cache: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
-        """The rejection reason by (`id()` of the spec, node).
+        """Maps (Python `id()` of a spec, node) to (that spec, why the node does not match it).
 
-        The value holds the spec, so that its id is not reused.
+        Storing the spec keeps it alive, so that Python cannot reuse its id for another object.
         """
 
     def update_cached_images(self, nodes: Mapping[NodeId, SchedulerNode]) -> None:
@@ -123,11 +123,13 @@ class NodeEligibility:
             return ""
 
         if status is None:
-            # A node that does not receive the Raft log never learns of its task.
-            if node.lacks_log and node.liveness is Liveness.ALIVE and self._is_accepted_anywhere(spec):
+            # The node has not reported the task. If it does not receive the Raft log, it will never learn of it.
+            is_alive_but_uninformed = node.lacks_log and node.liveness is Liveness.ALIVE
+            if is_alive_but_uninformed and self._is_accepted_anywhere(spec):
                 return f"{node.name} {LACKS_LOG}"
             return ""
 
+        # A failed disk moves only the tasks that still wait for their container.
         if node.disk_failed and status.is_awaiting_container and self._is_accepted_anywhere(spec):
             return f"{node.name} {DISK_FAILED}"
 
@@ -162,7 +164,7 @@ def find_eviction_reason(
     # An eviction may have been requested explicitly, for example by rebalancing. Other causes take precedence.
     requested_reason = task.relocate  # the reason given with the request; empty without one
     if record is None:
-        return requested_reason
+        return requested_reason  # the node was removed from the cluster
     node = record.node
 
     # A drain evicts all tasks, except that a task with local volumes stays until these have moved to another node or
@@ -173,7 +175,7 @@ def find_eviction_reason(
     if taint is not None:
         return f"{node.name} has the taint {taint.key}"
     if service is None:
-        return requested_reason
+        return requested_reason  # the service was removed, so there are no constraints to check
 
     # A task of an older revision needs no eviction, because the rollout puts its replacement on a suitable node. But a
     # rollout cannot move a global task, nor a pod member without the rest of its pod.
@@ -191,8 +193,10 @@ def is_stop_first(spec: ServiceSpec) -> bool:
 
     `ClusterView.requires_stop_first` also considers the volumes that exist in the cluster.
     """
-    stop_first = spec.rollout.update.order is UpdateOrder.STOP_FIRST and not spec.rollout.blue_green
-    return stop_first or spec.template.exclusive or any(mount.has_node_local_data for mount in spec.template.mounts)
+    is_requested = spec.rollout.update.order is UpdateOrder.STOP_FIRST and not spec.rollout.blue_green
+    # Whatever the rollout's order, an exclusive task must never run twice, nor two tasks use a replica's local data.
+    has_local_data = any(mount.has_node_local_data for mount in spec.template.mounts)
+    return is_requested or spec.template.exclusive or has_local_data
 
 
 def must_leave_node(node: Node, spec: ServiceSpec | None) -> bool:

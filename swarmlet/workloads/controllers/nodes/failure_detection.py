@@ -146,9 +146,11 @@ class HostReachabilityTracker:
             host = self._hosts[node]
             if host.agent_returned_at is None:
                 host.agent_returned_at = now
-            if not host.is_up_without_agent or now - host.agent_returned_at >= FAILURE_REPORT_TTL_S:
+            have_reports_expired = now - host.agent_returned_at >= FAILURE_REPORT_TTL_S
+            if not host.is_up_without_agent or have_reports_expired:
                 del self._hosts[node]
 
+        # Track the hosts whose agent is silent, and select those that are due for a probe.
         due_nodes = []
         for node in silent_nodes:
             # An agent that falls silent again after its return starts a new history.
@@ -205,5 +207,5 @@ class HostReachabilityTracker:
         return host.probed_at is None or now - host.probed_at >= TCP_PROBE_INTERVAL_S
 
     def _is_in_grace_period(self, host: _Host, now: float) -> bool:
-        """Return whether the host's tasks may still run without their agent, allowing for one more probe."""
+        """Return whether the grace period for tasks without an agent still lasts, extended by one probe interval."""
         return now - host.silent_since < self.agent_grace_s + TCP_PROBE_INTERVAL_S

@@ -81,6 +81,7 @@ def node_records(inputs: ReconcileInput) -> dict[NodeId, NodeRecord]:
         stored_node = stored.value if stored else None
         observed = inputs.observed.nodes.get(node_id)
 
+        # Derive the node's status, then take its name and role from the identity that it got on joining.
         failure_status = _find_failure_status(inputs, node_id, stored_node)
         node = _next_node_state(stored_node, observed, inputs.now, failure_status)
         if node is not None:
@@ -165,6 +166,7 @@ def _next_node_state(
         # period.
         return node
 
+    # Apply a change of status or name to the stored node.
     update: dict[str, object] = {}
     if status is not None and status is not node.status:
         update = {"status": status, "status_since": now}
@@ -225,7 +227,7 @@ def build_scheduler_node(
         failed_pulls=failed_image_pulls(observed, now) if observed else frozenset(),
         distances_ms=observed.distances_ms if observed else {},
         disk_failed=observed is not None and observed.node_problems.disk_failed,
-        lacks_log=observed is not None and observed.connectivity.lacks_log,
+        lacks_log=observed is not None and observed.connectivity.lacks_log,  # it does not receive the Raft log
         recent_failures=recent_failure_count,
         host_ports=dict.fromkeys(taken_ports, 1),  # the value is the number of users of the port
     )
@@ -237,7 +239,8 @@ def failed_image_pulls(observed: ObservedNode, now: float) -> frozenset[tuple[st
     for status in observed.tasks.values():
         if not status.missing_image:
             continue
-        if status.phase is not Phase.STOPPED or now - status.changed_at < FAILED_PULL_PENALTY_S:
+        is_recent = now - status.changed_at < FAILED_PULL_PENALTY_S
+        if status.phase is not Phase.STOPPED or is_recent:
             failures.add((stack_of(status.service), status.missing_image))
     return frozenset(failures)
 
@@ -303,13 +306,15 @@ def _merge_placements(base: Placement, placements: Iterable[Placement]) -> Place
         architectures = tuple(sorted(set.intersection(*architecture_sets)))
     # "linux/arm64" is more specific than "linux".
     most_specific_platform = max(platforms, key=lambda platform: platform.count("/"), default="")
+    # A taint is tolerated only if every member tolerates it.
+    shared_tolerations = reduce(_intersect_tolerations, toleration_lists)
     preferred_affinities = [affinity for affinity in base.affinities if not affinity.required]
     return base.model_copy(
         update={
             "architectures": architectures,
             "constraints": tuple(dict.fromkeys(constraints)),
             "platform": most_specific_platform,
-            "tolerations": reduce(_intersect_tolerations, toleration_lists),
+            "tolerations": shared_tolerations,
             "affinities": tuple(dict.fromkeys(required_affinities + preferred_affinities)),
             "per_node_max": min(per_node_limits, default=0),
         }

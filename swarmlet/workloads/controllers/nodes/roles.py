@@ -35,6 +35,8 @@ def build_role_change(state: ClusterState, observed: ObservedState, name: str, r
     if stored.value.role is role:
         return Transaction((), (), reason=f"{reason} (unchanged)")
     node_id = stored.value.node
+
+    # The other nodes must be able to connect to a voter, since it may become the leader.
     peer = observed.nodes.get(node_id)
     if role is NodeRole.VOTER and peer is not None and peer.connectivity.is_outbound_only:
         ports = describe_peer_ports(peer.address.port)
@@ -47,6 +49,7 @@ def build_role_change(state: ClusterState, observed: ObservedState, name: str, r
     if is_demotion:
         _check_another_can_lead(state, observed, stored.value)
         steps += _remove_from_voter_list(state, node_id)
+    # The `Node` object has a copy of the role. It exists only once the leader has seen the node alive.
     if node_id in state.nodes:
         steps.append(state.nodes[node_id].build_update(is_worker=is_demotion))
     return _guarded_transaction(state, node_id, steps, reason)

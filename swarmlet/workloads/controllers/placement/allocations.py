@@ -7,7 +7,7 @@ resources.
 A node's account is rebuilt in a fixed order whenever it changes, so caching never alters floating-point results.
 
 Placement explanations use the same nodes, tasks and rules as the leader's next pass. An existing task is left out of
-the ledger, so its own node is judged like any other.
+the totals, so its own node is judged like any other.
 """
 
 from collections import defaultdict
@@ -46,7 +46,7 @@ class Allocation(Struct, frozen=True):
     Such a task occupies resources, but does not count when the service's tasks are spread across nodes.
     """
     is_planned: bool
-    """Whether this pass may stop the task: its service or job run still exists and is not quarantined."""
+    """Whether the leader may stop the task: its service or job run still exists and is not skipped after an error."""
 
     @property
     def node(self) -> NodeId:
@@ -79,7 +79,7 @@ class Allocations:
         return allocations
 
     def build_cluster_capacity(self, view: ClusterView, without: Iterable[Allocation] = ()) -> ClusterCapacity:
-        """Return a new ledger of all nodes' free capacity for the scheduler, ignoring the allocations in `without`."""
+        """Return a new record of all nodes' free capacity for the scheduler, ignoring the allocations in `without`."""
         self._rebuild_outdated(view)
         excluded_by_node: dict[NodeId, set[int]] = defaultdict(set)  # the `id()` of each allocation to leave out
         for allocation in without:
@@ -95,7 +95,7 @@ class Allocations:
         while self._outdated:
             # The entry is deleted only after the computation, so that the service stays outdated if that raises.
             service, plan = next(iter(self._outdated.items()))
-            with view.service_scope(service):
+            with view.service_scope(service):  # attributes an exception to this service
                 allocations = [*_allocate_replicas(view, service, plan), *_allocate_run_tasks(view, service)]
             del self._outdated[service]
 
@@ -134,7 +134,7 @@ class Allocations:
             return node.copy_reservations_from(self._node_totals[node_id])
 
         # Sum the reservations on a copy of the node. The order is fixed, because floating-point sums depend on it, and
-        # an incremental pass must get exactly the same result as a full one.
+        # the result must be exactly the same whether or not it comes from the cache.
         node_total = replace(node)
         node_total.copy_reservations_from(node)  # `replace` alone would share the reservation tables with `node`
         for _, allocations in sorted(self._by_node[node_id].items()):
@@ -144,7 +144,7 @@ class Allocations:
         if excluded_ids:
             return node_total  # a partial sum must not be cached
 
-        # Cache `node_total`, and return its sums in `node`, because the caller goes on to change the result.
+        # Return a copy of the sums, because the caller adds further reservations, which must not reach the cache.
         self._node_totals[node_id] = node_total
         return node.copy_reservations_from(node_total)
 
@@ -166,6 +166,7 @@ def _allocate_replicas(view: ClusterView, service_id: ServiceId, plan: ServicePl
     service = stored.value if stored and stored.value.spec.job is None else None
     spec = service.spec if service else None
     current_revision = service.revision if service else None
+    # A quarantined service is left unchanged because reconciling it has failed.
     is_planned = service is not None and service_id not in view.quarantined
     planned_stops = plan.stops if plan else {}
 
@@ -178,6 +179,7 @@ def _allocate_replicas(view: ClusterView, service_id: ServiceId, plan: ServicePl
             # An exited replica needs no resources, but still counts when the replicas are spread across nodes.
             request = PlacementRequest(service_id)
         else:
+            # All tasks of a revision have the same requirements, so their request is built once.
             if revision not in request_by_revision:
                 request_by_revision[revision] = build_placement_request(service_id, record.task.template, spec)
             request = _with_task_devices(record, request_by_revision[revision])
@@ -199,7 +201,8 @@ def _allocate_run_tasks(view: ClusterView, service_id: ServiceId) -> Iterator[Al
         if record.readiness is TaskReadiness.ENDED or record.is_gone or view.is_task_dead(record):
             continue
         request = build_placement_request(service_id, record.task.template, spec)
-        # `leaving` keeps a task from counting for spreading, and a one-off command is no replica to spread.
+        # A `leaving` task occupies resources, but is ignored when the service's tasks are spread across nodes. That
+        # also suits a one-off command (as in `docker compose run`), which is not a replica.
         yield Allocation(
             record,
             _with_task_devices(record, request),
@@ -235,7 +238,7 @@ class PlacementVerdicts(Struct, frozen=True):
     """Why the existing task must leave its node, if it must."""
 
 
-def _next_slot(view: ClusterView, service: Service) -> int:
+def _next_replica_index(view: ClusterView, service: Service) -> int:
     """Return the lowest replica index that has no task of the current revision."""
     filled_slots = set()
     for record in view.tasks_of(service.id):
@@ -255,23 +258,25 @@ def explain_task_placement(
     request = build_placement_request(service, template, stored.value.spec if stored else None)
 
     def allocate(quarantined: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
+        """Compute the allocations as the leader would, leaving the `quarantined` services unplanned."""
         view = ClusterView.from_input(replace(inputs, quarantined=quarantined))
         allocations = build_allocations(view, ReconcilePlans.build(view))
-        # Compute the lazy allocations now, under fault isolation, so that a service that raises is left out.
+        # `all` fills the lazy cache now, so that any exception is raised inside this function.
         return view, allocations.all(view), allocations
 
+    # If a service raises an exception, `allocate` is called again with that service quarantined.
     view, all_allocations, allocations = run_with_fault_isolation(allocate)
 
     # Ignore the task's own reservation. Otherwise its current node could be rejected for lacking the very resources
     # that the task occupies there.
     own_allocations = [allocation for allocation in all_allocations if allocation.task.id == task]
-    ledger = allocations.build_cluster_capacity(view, without=own_allocations)
+    capacity = allocations.build_cluster_capacity(view, without=own_allocations)
 
     # A replica with volumes can run only on their node.
     if stored is not None:
-        slot = inputs.state.tasks[task].value.slot if task else _next_slot(view, stored.value)
-        data_nodes = frozenset(volume.node for volume in view.data_of(stored.value, slot))
+        replica_index = inputs.state.tasks[task].value.slot if task else _next_replica_index(view, stored.value)
+        data_nodes = frozenset(volume.node for volume in view.data_of(stored.value, replica_index))
         request = replace(request, data_nodes=data_nodes)
 
     eviction_reason = own_allocations[0].task.eviction_reason if own_allocations else ""
-    return PlacementVerdicts(explain_node_verdicts(request, ledger.cluster), eviction_reason)
+    return PlacementVerdicts(explain_node_verdicts(request, capacity.cluster), eviction_reason)

@@ -39,7 +39,7 @@ def group_refusals(
     requests = _build_member_requests(state, group)
     filters = [ledger.prepare_filters(request) for request in requests]
 
-    # Work on copies of the nodes' reservations, so that the ledger stays unchanged.
+    # Work on copies of the nodes' reservations, so that the caller's stay unchanged.
     trial_nodes = {}
     for node, scheduler_node in ledger.cluster.nodes.items():
         trial_node = replace(scheduler_node)
@@ -52,12 +52,15 @@ def group_refusals(
     group_priority = min(request.priority for request in requests)
     for allocation in existing:
         task = allocation.task.task
-        # A replicated task is identified by its slot, and a global one by its node.
-        is_member = Replica(task.service, task.slot) in members or Replica(task.service, 0, task.node) in members
+        # A replicated service's task is identified by its replica index (`slot`), and a global service's by its node.
+        is_replicated_member = Replica(task.service, task.slot) in members
+        is_global_member = Replica(task.service, slot=0, node=task.node) in members
+        is_member = is_replicated_member or is_global_member
         # A pod member is never preempted, because the rest of its pod would be useless without it.
         is_victim = may_preempt and allocation.request.priority < group_priority and not task.template.pod
         is_stopping = not allocation.task.should_run
-        if (is_member or is_victim or is_stopping) and allocation.node in trial_nodes:
+        gives_way = is_member or is_victim or is_stopping
+        if gives_way and allocation.node in trial_nodes:
             scheduler_node = trial_nodes[allocation.node]
             scheduler_node.update_reservations(allocation.request, count=-1, leaving=allocation.leaving)
 

@@ -1,6 +1,6 @@
-"""Reconcile jobs within a pass: start runs, place their tasks, record outcomes and expire history.
+"""Reconcile jobs and one-off commands: start their runs, place the runs' tasks, and record the outcomes.
 
-Job tasks share the scheduler's ledger with services. A run starts tasks only when its dependencies are met and no
+Job tasks share the nodes' capacity with services. A run starts tasks only when its dependencies are met and no
 earlier run is still busy, unless its policy allows concurrency. A pass writes a run at most once, with at most
 `TASKS_PER_PASS_MAX` tasks; that write triggers the next pass.
 """
@@ -47,6 +47,7 @@ def reconcile_job(
     report = ProblemCollector()
     transactions: list[Transaction] = []
     decisions.service_transactions[job_id] = transactions
+    # A run is one execution of the job. Its plan collects the tasks that this reconcile pass starts and stops for it.
     run_plans = [placer.reservations.plans.runs[run.value.id] for run in view.state.job_runs_of(job_id)]
 
     # Create the run that a deploy or the schedule calls for. Its tasks start in the next pass.
@@ -58,19 +59,21 @@ def reconcile_job(
         if trigger_step:
             transactions += batch_transactions([trigger_step], f"{job_id}: a run is due or was missed")
         job = view.state.jobs.get(job_id)
+        # The schedule stalls if this leader's clock is behind that of the previous leader.
         if job is not None and (stall_message := schedule_stall_message(job.value, view.now)):
             report.add_message(stall_message)
 
     # Advance the existing runs. The oldest goes first, because later ones may have to wait for it.
     is_earlier_run_busy = False
     for plan in run_plans:
-        plan.report = report
+        plan.report = report  # all runs share the job's problem report
         if not _is_blocked(view, plan, is_earlier_run_busy):
             plan_missing_job_tasks(view, plan)
             _place_run_tasks(plan, placer)
         if plan.busy:
             is_earlier_run_busy = True
 
+        # Store the run's changes. Those that rely on a node update of this pass must commit together with that update.
         update = _build_run_update(view, plan)
         if update is None:
             continue
@@ -119,6 +122,7 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placer: TaskPlacer
             if view.now >= expires_at:
                 update = _RunUpdate(stored.build_delete())
 
+        # Store the run's changes. Those that rely on a node update of this pass must commit together with that update.
         if update is None:
             continue
         if update.depends_on_node_update:
@@ -148,8 +152,10 @@ def _is_blocked(view: ClusterView, plan: JobRunPlan, is_earlier_run_busy: bool) 
 
 def _place_run_tasks(plan: JobRunPlan, placer: TaskPlacer) -> None:
     """Place as many of the run's missing tasks as fit into its one transaction. The next pass continues."""
-    if not plan.vacancies:
+    missing_tasks = plan.vacancies
+    if not missing_tasks:
         return
+    # The same transaction also records the tasks that have finished or must stop, so these count against the limit.
     limit_by_count = max(TASKS_PER_PASS_MAX - len(plan.stops), 0)
     # Every stored task contains a copy of the template, so a large template limits how many tasks fit.
     template_bytes = len(encode(plan.service.spec.template))
@@ -159,17 +165,18 @@ def _place_run_tasks(plan: JobRunPlan, placer: TaskPlacer) -> None:
     # `total_text` completes messages such as "no node can run 2 of 5 tasks of run 7".
     is_one_off = plan.run.cause is RunTrigger.ONE_OFF
     total_text = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
-    placer.place(plan, plan.vacancies[:limit], total_text)
+    placer.place(plan, missing_tasks[:limit], total_text)
 
 
 def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
     """Bring `plan.run` up to date and return the transaction that stores it, or None if nothing has changed."""
     stored_run = plan.before.value
+    # `plan.stops` has the tasks that have finished or must stop, each with the outcome to record.
     stops = list(plan.stops.values())[:TASKS_PER_PASS_MAX]
     are_stops_deferred = len(stops) < len(plan.stops)
     if are_stops_deferred and plan.run.state is not stored_run.state:
-        # More tasks have finished than one transaction can record. Undo the run's change of state for now; a later pass
-        # makes it again, once all outcomes are recorded.
+        # More tasks have finished than one transaction can record. Keep the run in its stored state for now. A later
+        # reconcile pass changes the state, once all outcomes are recorded.
         plan.run = plan.run.model_copy(update={"state": stored_run.state, "ended_at": 0.0, "reason": ""})
     if plan.creations:
         # `started` counts the tasks that the run has started so far.

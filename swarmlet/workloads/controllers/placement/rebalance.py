@@ -84,18 +84,24 @@ def auto_rebalance(view: ClusterView) -> list[Transaction]:
 
 
 def _plan_moves(view: ClusterView, moves_max: int, batch_offset: int | None = None) -> RebalancePlan:
-    """Ask the scheduler which tasks would be better placed on other nodes, and request their eviction."""
-    plans = ReconcilePlans.build(view)
-    ledger = build_allocations(view, plans).build_cluster_capacity(view)
+    """Ask the scheduler which tasks would be better placed on other nodes, and request their eviction.
 
+    With a `batch_offset`, only `SERVICES_MAX` services are examined, starting at that position.
+    """
+    # The plans show which services are still starting or stopping tasks.
+    plans = ReconcilePlans.build(view)
+    capacity = build_allocations(view, plans).build_cluster_capacity(view)
+
+    # Pair each movable service's placement requirements with the tasks that could move.
     candidates = []
     for plan in _round_robin_batch(plans.services, batch_offset):
         if _may_move(view, plan):
             service = plan.service
             request = build_placement_request(service.id, service.spec.template, service.spec)
             candidates.append((request, _find_movable_tasks(view, plan)))
-    moves = find_rebalancing_moves(ledger, candidates, moves_max)
+    moves = find_rebalancing_moves(capacity, candidates, moves_max)
 
+    # A move is only a request. Later reconcile passes start the replacement and then stop the old task.
     evictions = [request_eviction(view.state.tasks[move.task], f"{REASON} ({move.why})", move.target) for move in moves]
     transactions = batch_transactions(evictions, f"rebalance: {len(moves)} tasks will move")
     if not transactions:

@@ -56,7 +56,7 @@ def lowest_priority(state: ClusterState, quarantined: Container[ServiceId] = ())
 class CapacityReservations(Struct):
     """The nodes' free capacity during one reconcile pass, both now and in the near future.
 
-    `ledger` holds the capacity that is free now. The projection holds the capacity that will be free once all stopping
+    `ledger` tracks the capacity that is free now. `_future` tracks the capacity that will be free once all stopping
     tasks are gone, and is built only when a task does not fit now. Every reservation is entered in both.
     """
 
@@ -66,12 +66,12 @@ class CapacityReservations(Struct):
     is_full_pass: bool = True
     """Whether `plans` covers all services, which preemption requires."""
     _ledger: ClusterCapacity | None = None
-    _projection: "_Projection | None" = None
+    _future: "_FutureState | None" = None
     _searched_node_count: int = 0
     """The number of nodes that successful preemptions have searched in this pass."""
     _placements: list[SuccessfulPlacement] = field(default_factory=list)
-    """The tasks placed in this pass, which must be entered in the projection if it is built later."""
-    _holds: dict[ServiceSlot, SuccessfulPlacement] = field(default_factory=dict)
+    """The tasks placed in this pass, which must be entered in `_future` if that is built later."""
+    _placeholders: dict[ServiceSlot, SuccessfulPlacement] = field(default_factory=dict)
     """Placeholder reservations for tasks that are not placed yet, but must join others on a particular node."""
 
     @property
@@ -89,25 +89,26 @@ class CapacityReservations(Struct):
     def record_placement(self, placed: SuccessfulPlacement) -> None:
         """Count a placed task against the nodes' projected future capacity as well."""
         self._placements.append(placed)
-        if self._projection is not None:
-            self._projection.ledger.assign(placed.node, placed.request)
+        if self._future is not None:
+            self._future.capacity.assign(placed.node, placed.request)
 
     def hold_capacity(self, slot: ServiceSlot, node: NodeId, resources: PlacementRequest) -> None:
         """Reserve resources on a node as a placeholder for a replica that must run there but is not placed yet."""
-        # `leaving` makes the placeholder occupy resources without counting as a task for spreading and affinities.
+        # Book it in both the current capacity (`ledger`) and the future capacity. With `leaving`, it occupies resources
+        # without counting as a task for spreading and affinities.
         booked_request = self.ledger.reserve(node, resources, leaving=True)
-        self._holds[slot] = SuccessfulPlacement(node, booked_request)
-        if self._projection is not None:
-            self._projection.ledger.assign(node, booked_request, leaving=True)
+        self._placeholders[slot] = SuccessfulPlacement(node, booked_request)
+        if self._future is not None:
+            self._future.capacity.assign(node, booked_request, leaving=True)
 
     def release_held_capacity(self, slot: ServiceSlot) -> None:
-        """Release the capacity that `hold_capacity` held for the replica slot."""
-        hold = self._holds.pop(slot, None)
-        if hold is None:
+        """Remove the placeholder that `hold_capacity` has reserved for the replica, if there is one."""
+        placeholder = self._placeholders.pop(slot, None)
+        if placeholder is None:
             return
-        self.ledger.release(hold.node, hold.request, leaving=True)
-        if self._projection is not None:
-            self._projection.ledger.release(hold.node, hold.request, leaving=True)
+        self.ledger.release(placeholder.node, placeholder.request, leaving=True)
+        if self._future is not None:
+            self._future.capacity.release(placeholder.node, placeholder.request, leaving=True)
 
     def reserve(self, plan: Plan, request: PlacementRequest, required_node: NodeId | None) -> bool:
         """Reserve future capacity for a task that does not fit now, preempting lower priorities if necessary.
@@ -117,24 +118,26 @@ class CapacityReservations(Struct):
         if request.priority <= lowest_priority(self.view.state, self.view.quarantined):
             return False  # no task has a lower priority, so none can be preempted
         if not self.is_full_pass:
-            raise NeedsFullPass  # the victim may belong to a service outside this incremental pass
+            # This reconcile pass covers only some services, and the task to preempt may belong to another.
+            raise NeedsFullPass
 
-        # Tasks that are already stopping, such as the victims of an earlier pass, may free enough. Preempt further
-        # tasks only if they do not.
-        projection = self._ensure_projection()
-        placement = projection.place(request, required_node)
+        # First try the future capacity: what will be free once the tasks that are already stopping are gone. Preempt
+        # further tasks only if that is not enough.
+        future = self._ensure_future_state()
+        placement = future.place(request, required_node)
         if placement is None:
-            searched_before = projection.preemption.searched_node_count
-            preemption = projection.preemption.find_victims(request, required_node)
+            searched_before = future.preemption.searched_node_count
+            preemption = future.preemption.find_victims(request, required_node)
             if preemption is None:
                 return False
-            self._searched_node_count += projection.preemption.searched_node_count - searched_before
-            self._stop_victims(projection, plan, preemption)
-            booked_request = projection.ledger.reserve(preemption.node, request)
+            # Searching blocks the agent, so the nodes searched count against a limit per pass.
+            self._searched_node_count += future.preemption.searched_node_count - searched_before
+            self._stop_victims(future, plan, preemption)
+            booked_request = future.capacity.reserve(preemption.node, request)
             placement = SuccessfulPlacement(preemption.node, booked_request)
 
-        # Reserve the waiting task's resources in the current ledger too, so that no task of lower priority takes the
-        # capacity as it becomes free.
+        # Reserve the waiting task's resources in the current capacity (`ledger`) too, so that no task of lower priority
+        # takes them as they become free.
         self.ledger.assign(placement.node, placement.request)
         return True
 
@@ -142,36 +145,38 @@ class CapacityReservations(Struct):
         """Return whether the task will fit once stopping tasks are gone, without reserving anything."""
         if all(allocation.task.should_run for allocation in self.allocations.all(self.view)):
             return False  # no task is stopping
-        projection = self._ensure_projection()
-        placement = projection.place(request, required_node)
+        future = self._ensure_future_state()
+        placement = future.place(request, required_node)
         if placement is None:
             return False
-        projection.ledger.release(placement.node, placement.request)  # it was only a trial
+        future.capacity.release(placement.node, placement.request)  # it was only a trial
         return True
 
-    def _stop_victims(self, projection: "_Projection", preemptor: Plan, preemption: PreemptionPlan) -> None:
+    def _stop_victims(self, future: "_FutureState", preemptor: Plan, preemption: PreemptionPlan) -> None:
         """Plan to stop the preempted tasks, and update the current and the projected capacity accordingly."""
         reason = f"preempted by {preemptor.service.id}, whose priority is {preemptor.service.spec.priority}"
         node = preemption.node
         for victim in preemption.victims:
-            projection.ledger.release(node, victim.request)
-            projection.candidates[node].remove(victim)
+            # The victim's resources will become free, and it must not be chosen a second time.
+            future.capacity.release(node, victim.request)
+            future.candidates[node].remove(victim)
 
-            record = projection.allocations[victim.task].task
+            # The stop commits only if the preempting service is unchanged (`service_guard`).
+            record = future.allocations[victim.task].task
             if record.task.run:  # the victim belongs to a job run rather than to a service
                 self.plans.runs[record.task.run].preempt(record, reason, preemptor.service_guard)
             else:
                 self.plans.services[record.task.service].stop_task(record, reason, preemptor.service_guard)
 
-            # Enter the victim again as `leaving`: it occupies its resources until it has stopped, but no longer counts
-            # when its service's tasks are spread across nodes.
+            # In the current capacity (`ledger`), book the victim again as `leaving`: it occupies its resources until it
+            # has stopped, but no longer counts when its service's tasks are spread across nodes.
             self.ledger.release(node, victim.request)
             self.ledger.assign(node, victim.request, leaving=True)
 
-    def _ensure_projection(self) -> "_Projection":
+    def _ensure_future_state(self) -> "_FutureState":
         """Return the capacity that will be free once all stopping tasks are gone, computing it on first use."""
-        if self._projection is not None:
-            return self._projection
+        if self._future is not None:
+            return self._future
 
         # Separate the tasks that stay from those that this pass or an earlier one has marked to stop.
         stopped_in_this_pass = self.plans.collect_stopped_tasks()
@@ -183,36 +188,41 @@ class CapacityReservations(Struct):
             else:
                 stopping.append(allocation)
 
+        # List the tasks that may be preempted. This excludes tasks whose service is removed or skipped after an error
+        # (not `is_planned`), tasks that are being replaced anyway (`leaving`), and pod members, since the rest of their
+        # pod would be useless without them.
         candidates: dict[NodeId, list[PreemptionCandidate]] = defaultdict(list)
         for task_id, allocation in remaining.items():
-            # A task cannot be preempted if its service is removed or quarantined (not `is_planned`), if it is being
-            # replaced anyway, or if it belongs to a pod, whose other members would be useless without it.
-            if allocation.is_planned and not allocation.leaving and not allocation.task.task.template.pod:
+            is_pod_member = bool(allocation.task.task.template.pod)
+            if allocation.is_planned and not allocation.leaving and not is_pod_member:
                 candidates[allocation.node].append(PreemptionCandidate(task_id, allocation.request))
 
         # The allocations cover only tasks that are already stored, so add the reservations made in this pass.
-        ledger = self.allocations.build_cluster_capacity(self.view, without=stopping)
+        capacity = self.allocations.build_cluster_capacity(self.view, without=stopping)
         for placement in self._placements:
-            ledger.assign(placement.node, placement.request)
-        for hold in self._holds.values():
-            ledger.assign(hold.node, hold.request, leaving=True)  # a placeholder does not count for spreading
+            capacity.assign(placement.node, placement.request)
+        for placeholder in self._placeholders.values():
+            # With `leaving`, a placeholder occupies resources but does not count for spreading.
+            capacity.assign(placeholder.node, placeholder.request, leaving=True)
 
-        self._projection = _Projection(ledger, candidates, remaining, Preemption(ledger, candidates))
-        return self._projection
+        self._future = _FutureState(capacity, candidates, remaining, Preemption(capacity, candidates))
+        return self._future
 
 
-class _Projection(Struct, frozen=True):
+class _FutureState(Struct, frozen=True):
     """The cluster's projected capacity once all stopping tasks are gone."""
 
-    ledger: ClusterCapacity
+    capacity: ClusterCapacity
     candidates: dict[NodeId, list[PreemptionCandidate]]
     """The tasks on each node that may still be preempted."""
     allocations: dict[TaskId, Allocation]
+    """The resources that each remaining task occupies."""
     preemption: Preemption
+    """The search for tasks to preempt."""
 
     def place(self, request: PlacementRequest, required_node: NodeId | None) -> SuccessfulPlacement | None:
         """Book the request on `required_node`, or on the best node if that is None. Return None if it does not fit."""
         if required_node is None:
-            return self.ledger.try_place(request)
-        placement = self.ledger.place_on(required_node, request)
+            return self.capacity.try_place(request)
+        placement = self.capacity.place_on(required_node, request)
         return placement if isinstance(placement, SuccessfulPlacement) else None

@@ -1,8 +1,8 @@
-"""Choose a node for each vacancy (a replica that needs a new task), and build the transaction that creates the task.
+"""Choose a node for each missing task of a reconcile pass, and build the transaction that creates the task.
 
-Empty slots are filled before any rollout, by priority. Tasks that do not fit may reserve capacity (see `reservations`).
-Each creation is guarded by its service, its node and the absence of its key. Volumes restrict the choice of node
-and are assigned in the same step (see `volumes`).
+Replicas without any task are placed before any rollout, by priority. Tasks that do not fit may reserve capacity (see
+`reservations`). Each creation is guarded by its service, its node and the absence of its key. Volumes restrict the
+choice of node and are assigned in the same step (see `volumes`).
 
 All members of a pod instance run on one node:
 
@@ -95,8 +95,9 @@ class TaskPlacer:
             # pass that places a task covers all pods.
             return
 
-        # Find the instance's tasks that stay on the node. The plans' slots already omit the tasks that this pass stops.
-        slot_key = (pod.slot, NO_NODE)  # only a global service's slots are tied to a node
+        # Find the instance's tasks that stay on the node. A plan's `slots` holds each replica's tasks, without those
+        # that this pass stops. Its keys are (replica index, node), where only a global service sets the node.
+        slot_key = (pod.slot, NO_NODE)
         remaining_tasks: list[TaskRecord] = []
         for member in members:
             for record in plans[member.id].slots.get(slot_key, ()):
@@ -112,95 +113,109 @@ class TaskPlacer:
         # A missing member can run nowhere else, so other services must not fill the node before it is placed.
         for member in members:
             has_task = slot_key in plans[member.id].slots
-            is_desired_replica = pod.slot <= member.spec.replicas
+            is_desired_replica = pod.slot <= member.spec.replicas  # replica indexes start at 1
             if is_desired_replica and not has_task:
-                self._hold_capacity(pod, member)
+                self._reserve_placeholder(pod, member)
 
     def place_missing_tasks(self, plan: ServicePlan, *, surge: bool) -> None:
         """Choose nodes for a service's new tasks, and report those that do not fit.
 
-        With `surge`, this places only the tasks that start alongside the old task that they replace. Without it, this
-        places only the other tasks.
+        A surge task starts alongside the old task that it replaces. `surge` selects whether this call places the surge
+        tasks or all the others.
         """
-        # Group the vacancies by revision, because tasks are placed in batches with identical requirements. A pod
+        # Group the missing tasks by revision, because tasks are placed in batches with identical requirements. A pod
         # instance that is being evicted gets no new members.
-        vacancies_by_revision: dict[RevisionHash, list[MissingTask]] = {}
-        for vacancy in plan.vacancies:
-            is_selected = vacancy.overlaps_old_task == surge
-            is_pod_evicted = vacancy.pod in self.view.pods.leaving
-            if is_selected and not is_pod_evicted:
-                vacancies_by_revision.setdefault(vacancy.service.revision, []).append(vacancy)
-        for vacancies in vacancies_by_revision.values():
-            self.place(plan, vacancies, f"{plan.desired_replicas} tasks")
+        missing_by_revision: dict[RevisionHash, list[MissingTask]] = {}
+        for missing_task in plan.vacancies:
+            is_surge_task = missing_task.overlaps_old_task
+            is_pod_evicted = missing_task.pod in self.view.pods.leaving
+            if is_surge_task == surge and not is_pod_evicted:
+                missing_by_revision.setdefault(missing_task.service.revision, []).append(missing_task)
+        for missing_tasks in missing_by_revision.values():
+            self.place(plan, missing_tasks, f"{plan.desired_replicas} tasks")
 
-    def place(self, plan: Plan, vacancies: Sequence[MissingTask], total_text: str) -> None:
+    def place(self, plan: Plan, missing_tasks: Sequence[MissingTask], total_text: str) -> None:
         """Place new tasks with identical requirements on nodes.
 
         `total_text` completes messages such as "2 of 5 tasks can't be placed", where it is "5 tasks".
         """
-        if not vacancies:
+        if not missing_tasks:
             return
-        service = vacancies[0].service
+        service = missing_tasks[0].service
         request = build_placement_request(service.id, service.spec.template, service.spec)
         may_use_volumes = bool(service.spec.template.mounts) or self.view.volumes.concerns(service.id)
         if not may_use_volumes:
-            self._place_anywhere(plan, vacancies, request, total_text)
+            self._place_anywhere(plan, missing_tasks, request, total_text)
             return
 
         # Each replica may have volumes of its own, and thus its own choice of nodes.
         unrestricted: list[MissingTask] = []
         failures = _PlacementResults()
-        for vacancy in map(self._bind_global_one_off, vacancies):
-            needs = self._volumes.needs_of(plan, vacancy)
-            if needs is None:
+        for unbound_task in missing_tasks:
+            missing_task = self._bind_global_one_off(unbound_task)
+            volume_needs = self._volumes.needs_of(plan, missing_task)
+            if volume_needs is None:
                 # The task's volumes are not available yet, so a later pass places it.
                 continue
-            has_volumes_on_a_node = bool(needs.assigned)
-            is_affected_by_new_volumes = bool(needs.claims or needs.refusals)  # its own, or those of related tasks
+            has_volumes_on_a_node = bool(volume_needs.assigned)
+            # New volumes matter if the task mounts them (`claims`), or if those of related tasks rule out nodes.
+            is_affected_by_new_volumes = bool(volume_needs.claims or volume_needs.refusals)
             if has_volumes_on_a_node:
-                self._place_with_existing_volumes(plan, vacancy, request, needs)
+                self._place_with_existing_volumes(plan, missing_task, request, volume_needs)
             elif is_affected_by_new_volumes:
-                results = self._place_with_new_volumes(plan, vacancy, request, needs)
+                results = self._place_with_new_volumes(plan, missing_task, request, volume_needs)
                 failures.add(results)
             else:
-                unrestricted.append(vacancy)
-        example_vacancy = vacancies[-1]  # the tasks are identical, so any one stands for all in the report
-        self._report_unplaced(plan, example_vacancy, request, failures, total_text)
+                unrestricted.append(missing_task)
+        example_task = missing_tasks[-1]  # the tasks are identical, so any one stands for all in the report
+        self._report_unplaced(plan, example_task, request, failures, total_text)
         if unrestricted:
             self._place_anywhere(plan, unrestricted, request, total_text)
 
-    def _bind_global_one_off(self, vacancy: MissingTask) -> MissingTask:
-        """Choose the node in advance for a one-off command of a global service. Other vacancies are unchanged.
+    def _bind_global_one_off(self, missing_task: MissingTask) -> MissingTask:
+        """Choose the node in advance for a one-off command of a global service. Other tasks are unchanged.
 
         A global service has separate volumes on each node, so the node determines which volumes the command mounts.
         """
-        service = self.view.state.services[vacancy.service.id].value
-        slot, bound_node = vacancy.key
+        service = self.view.state.services[missing_task.service.id].value
+        slot, bound_node = missing_task.key
         has_volumes_per_node = service.spec.mode is ServiceMode.GLOBAL and service.id in self.view.volumes.users
         is_replica = bool(bound_node)  # a global service's replicas are bound to a node, but its commands are not
         if is_replica or not has_volumes_per_node:
-            return vacancy
-        return replace(vacancy, key=(slot, node_for_one_off(self.view, service)))
+            return missing_task
+        return replace(missing_task, key=(slot, node_for_one_off(self.view, service)))
 
     def _place_with_existing_volumes(
-        self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, needs: VolumeNeeds
+        self, plan: Plan, missing_task: MissingTask, request: PlacementRequest, volume_needs: VolumeNeeds
     ) -> None:
         """Place a task on the node that stores its volumes, or report why that node cannot take it."""
-        data_nodes = frozenset(volume.node for volume in needs.assigned)
+        data_nodes = frozenset(volume.node for volume in volume_needs.assigned)
         request = replace(request, data_nodes=data_nodes)
-        results = self._schedule(plan, [vacancy], request)
-        self._add_creations(plan, results, needs)
-        if not results.waiting_count and not results.unplaced_count:
-            return
+        results = self._schedule(plan, [missing_task], request)
+        self._add_creations(plan, results, volume_needs)
+        if results.waiting_count or results.unplaced_count:
+            self._report_wait_for_data_node(plan, missing_task, request, volume_needs, results)
 
-        # The task does not fit. If tasks that are already stopping will make room, report the wait as temporary.
-        data_node = min(data_nodes)  # normally the only one; volumes on several nodes are reported below
+    def _report_wait_for_data_node(
+        self,
+        plan: Plan,
+        missing_task: MissingTask,
+        request: PlacementRequest,
+        volume_needs: VolumeNeeds,
+        results: _PlacementResults,
+    ) -> None:
+        """Explain in the plan's report why a task does not fit on the data node, which stores its volumes."""
+        # There is normally one data node. If there are several, `describe_wait_for_data_node` says so below.
+        data_node = min(volume.node for volume in volume_needs.assigned)
         node_name = self.view.node_name(data_node)
-        replica_name = describe_vacancy(self.view, vacancy)
-        is_bound_elsewhere = vacancy.node not in (None, data_node)
-        # Waiting for stops applies only to a task that may use the data's node and has no old task still serving.
-        may_await_stops = not vacancy.overlaps_old_task and not is_bound_elsewhere
-        if results.waiting_count or (may_await_stops and self.reservations.fits_after_stops(request, data_node)):
+        replica_name = describe_vacancy(self.view, missing_task)
+        is_bound_elsewhere = missing_task.node is not None and missing_task.node != data_node
+
+        # The wait is temporary if stopping tasks will make room. That is checked only for a task that may use the data
+        # node and does not start alongside the old task that it replaces.
+        has_reserved_capacity = results.waiting_count > 0
+        may_await_stops = not missing_task.overlaps_old_task and not is_bound_elsewhere
+        if has_reserved_capacity or (may_await_stops and self.reservations.fits_after_stops(request, data_node)):
             plan.report.add_message(f"{replica_name} waits until other tasks on {node_name} have stopped")
             return
 
@@ -211,12 +226,13 @@ class TaskPlacer:
             refusal = results.refusals[0].reasons.get(data_node, reason_if_untried)
         else:
             refusal = waits.REMOVED
-        explanation = waits.describe_wait_for_data_node(self.view, needs.assigned, refusal)
+        explanation = waits.describe_wait_for_data_node(self.view, volume_needs.assigned, refusal)
         plan.blocked_reason = f"{replica_name} waits, {explanation}"
         plan.report.add_message(plan.blocked_reason)
         plan.report.per_node.setdefault(node_name, refusal)
 
-        # If the report's last entry is also about replicas that wait for their volumes, merge this replica into it.
+        # The report also counts the unplaceable tasks, by the scheduler rule that rejects them. If its last entry is
+        # for the same rule, add this task to that entry's count.
         entries = plan.report.unplaceable
         rule = rule_display_name(data_locality)
         count = 1
@@ -225,18 +241,19 @@ class TaskPlacer:
         entries.append(UnplaceableTasks(count=count, reason=rule, reservations=request.reservations))
 
     def _place_with_new_volumes(
-        self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, needs: VolumeNeeds
+        self, plan: Plan, missing_task: MissingTask, request: PlacementRequest, volume_needs: VolumeNeeds
     ) -> _PlacementResults:
         """Place a task whose volumes do not exist yet, on a node that also suits all tasks that will share them."""
-        results = self._schedule(plan, [vacancy], replace(request, group_refusals=needs.refusals))
-        self._add_creations(plan, results, needs)
+        results = self._schedule(plan, [missing_task], replace(request, group_refusals=volume_needs.refusals))
+        self._add_creations(plan, results, volume_needs)
 
         # If every node is ruled out for the group of tasks that share the volumes, say so. The failure would otherwise
         # be puzzling, because this task alone might fit.
-        group = needs.group
-        is_every_node_refused = bool(needs.refusals) and self.view.nodes.keys() <= needs.refusals.keys()
+        group = volume_needs.group
+        refusals = volume_needs.refusals
+        is_every_node_refused = bool(refusals) and self.view.nodes.keys() <= refusals.keys()
         if len(group.replicas) > 1 and is_every_node_refused:
-            reasons = [f"{self.view.node_name(node)} {reason}" for node, reason in sorted(needs.refusals.items())]
+            reasons = [f"{self.view.node_name(node)} {reason}" for node, reason in sorted(refusals.items())]
             plan.report.add_message(
                 f"no node can run all {len(group.replicas)} tasks of {waits.list_names(group.services)}, "
                 f"which must share one because of volume {waits.list_names(group.volumes)}: {waits.list_names(reasons)}"
@@ -244,65 +261,68 @@ class TaskPlacer:
         return results
 
     def _place_anywhere(
-        self, plan: Plan, vacancies: Sequence[MissingTask], request: PlacementRequest, total_text: str
+        self, plan: Plan, missing_tasks: Sequence[MissingTask], request: PlacementRequest, total_text: str
     ) -> None:
         """Place tasks that no volume restricts, and report those that do not fit."""
-        results = self._schedule(plan, vacancies, request)
-        self._report_unplaced(plan, vacancies[-1], request, results, total_text)
+        results = self._schedule(plan, missing_tasks, request)
+        self._report_unplaced(plan, missing_tasks[-1], request, results, total_text)
         self._add_creations(plan, results)
 
-    def _schedule(self, plan: Plan, vacancies: Sequence[MissingTask], request: PlacementRequest) -> _PlacementResults:
+    def _schedule(
+        self, plan: Plan, missing_tasks: Sequence[MissingTask], request: PlacementRequest
+    ) -> _PlacementResults:
         """Reserve a node for each of the identical tasks.
 
         For a task that does not fit now, try to reserve capacity that stopping or preempted tasks will free.
         """
         results = _PlacementResults()
-        ledger = self.reservations.ledger
-        # Once all nodes have refused one task, they will refuse the identical ones after it, so the refusal is reused.
-        # Preemption does not change that, because its victims release their resources only after this pass.
+        capacity = self.reservations.ledger
+        # Once all nodes have refused one task, they will refuse the identical tasks after it, so the refusal is reused.
+        # That holds even after a preemption, because the preempted tasks take longer than this pass to stop.
         earlier_refusal: Unplaceable | None = None
-        for index, vacancy in enumerate(vacancies):
+        for index, missing_task in enumerate(missing_tasks):
             if self.reservations.is_preemption_exhausted:
-                break  # the next pass places the remaining tasks
+                break  # preemption per reconcile pass is limited, so the next pass places the remaining tasks
 
-            # The node may be dictated by the vacancy, its pod or its volumes. Otherwise the scheduler chooses.
-            if vacancy.node:
-                placement = ledger.place_on(vacancy.node, request)
-            elif vacancy.pod:
-                placement = self._place_in_pod(vacancy.pod, vacancy.service, request)
+            # The node may be dictated by the task itself, its pod or its volumes. Otherwise the scheduler chooses.
+            if missing_task.node:
+                placement = capacity.place_on(missing_task.node, request)
+            elif missing_task.pod:
+                placement = self._place_in_pod(missing_task.pod, missing_task.service, request)
             elif request.data_nodes:
                 # The volumes are normally on one node. If they are on several, none fits, so it is enough to try one.
-                placement = ledger.place_on(min(request.data_nodes), request)
+                placement = capacity.place_on(min(request.data_nodes), request)
             else:
-                placement = earlier_refusal or ledger.place(request)
+                placement = earlier_refusal or capacity.place(request)
 
             if isinstance(placement, SuccessfulPlacement):
                 self.reservations.record_placement(placement)
-                results.placed.append((vacancy, placement))
+                results.placed.append((missing_task, placement))
                 continue
 
-            # The task does not fit now.
-            if vacancy.evicted_task is not None and vacancy.evicted_task.task.relocate_to:
-                # The new task was to replace one that rebalancing moves to a specific node. That node no longer accepts
-                # it, so cancel the move and keep the old task.
-                plan.cancelled_evictions.append(vacancy.evicted_task)
+            # The task does not fit now. If it was to replace an old task that rebalancing moves to a specific node
+            # (`relocate_to`), cancel that move and keep the old task.
+            old_task = missing_task.evicted_task
+            if old_task is not None and old_task.task.relocate_to:
+                plan.cancelled_evictions.append(old_task)
                 continue
 
-            # Two kinds of task never preempt others: one that starts alongside its old task, which still serves, and a
-            # pod member, which is useless without the rest of its pod.
-            may_preempt = not vacancy.overlaps_old_task and not vacancy.pod
-            if may_preempt and self.reservations.reserve(plan, request, vacancy.node):
+            # Try to make room by preemption. A task that starts alongside its old task does not preempt, because the
+            # old task still serves. Neither does a pod member, which is useless without the rest of its pod.
+            may_preempt = not missing_task.overlaps_old_task and not missing_task.pod
+            if may_preempt and self.reservations.reserve(plan, request, missing_task.node):
                 results.waiting_count += 1
-                if not vacancy.node:
+                if not missing_task.node:
                     earlier_refusal = placement  # all nodes have refused, so the next task need not ask them again
                 continue
 
+            # The task cannot be placed, and `placement` holds the nodes' reasons.
             results.refusals.append(placement)
             results.unplaced_count += 1
-            could_use_any_node = vacancy.node is None and not vacancy.pod
+            could_use_any_node = missing_task.node is None and not missing_task.pod
             if could_use_any_node:
                 # No node fits this task, so none fits the identical ones after it.
-                untried_count = len(vacancies) - index - 1
+                untried_count = len(missing_tasks) - index - 1
                 results.unplaced_count += untried_count
                 break
         return results
@@ -311,37 +331,43 @@ class TaskPlacer:
         self, pod: PodKey, service: Service, request: PlacementRequest
     ) -> SuccessfulPlacement | Unplaceable:
         """Place a member on the node of its pod instance. The first member chooses that node for all."""
-        ledger = self.reservations.ledger
+        capacity = self.reservations.ledger
         if pod not in self._pod_nodes:
+            # This is the first member, so look for a node that meets the combined requirements of all members.
             members = self.view.pods.members[pod.stack, pod.pod]
-            pod_placement = ledger.place(merge_pod_request(request, members))
+            pod_placement = capacity.place(merge_pod_request(request, members))
             if isinstance(pod_placement, Unplaceable):
                 return pod_placement
             # The node fits the whole pod. Replace that combined reservation with one placeholder per member, because
             # the members are placed one at a time.
-            ledger.release(pod_placement.node, pod_placement.request)
+            capacity.release(pod_placement.node, pod_placement.request)
             self._pod_nodes[pod] = pod_placement.node
             for member in members:
-                self._hold_capacity(pod, member)
+                self._reserve_placeholder(pod, member)
 
         # Replace this member's placeholder with its real reservation. A cordon must not keep a member from joining its
         # pod. The scheduler ignores cordons for global services, so the request is marked as global.
         self.reservations.release_held_capacity((service.id, pod.slot))
-        placement = ledger.place_on(self._pod_nodes[pod], replace(request, is_global=True))
+        placement = capacity.place_on(self._pod_nodes[pod], replace(request, is_global=True))
         if isinstance(placement, Unplaceable):
-            self._hold_capacity(pod, service)
+            self._reserve_placeholder(pod, service)  # restore the placeholder
         return placement
 
-    def _hold_capacity(self, pod: PodKey, service: Service) -> None:
+    def _reserve_placeholder(self, pod: PodKey, service: Service) -> None:
         """Reserve a pod member's resources and host ports on the pod's node, as a placeholder until it is placed."""
         request = build_placement_request(service.id, service.spec.template)
         resources = PlacementRequest(service.id, request.reservations, host_ports=request.host_ports)
         self.reservations.hold_capacity((service.id, pod.slot), self._pod_nodes[pod], resources)
 
     def _report_unplaced(
-        self, plan: Plan, vacancy: MissingTask, request: PlacementRequest, results: _PlacementResults, total_text: str
+        self,
+        plan: Plan,
+        missing_task: MissingTask,
+        request: PlacementRequest,
+        results: _PlacementResults,
+        total_text: str,
     ) -> None:
-        """Explain in the plan's report why tasks were not placed. `vacancy` is any one of these identical tasks."""
+        """Explain in the plan's report why tasks were not placed. `missing_task` is any of these identical tasks."""
         report = plan.report
         if results.waiting_count:
             report.add_message(f"{results.waiting_count} of {total_text} wait for preempted tasks to stop")
@@ -353,8 +379,8 @@ class TaskPlacer:
         subject = f"{results.unplaced_count} of {total_text}"
         refusing_rule = results.refusals[-1].rule
         is_group_refused = refusing_rule == rule_display_name(placement_group)
-        may_await_stops = not vacancy.overlaps_old_task and not is_group_refused
-        if may_await_stops and self.reservations.fits_after_stops(request, vacancy.node):
+        may_await_stops = not missing_task.overlaps_old_task and not is_group_refused
+        if may_await_stops and self.reservations.fits_after_stops(request, missing_task.node):
             report.add_message(f"{subject} wait for stopping tasks to release their resources")
             return
 
@@ -370,9 +396,9 @@ class TaskPlacer:
         )
         plan.blocked_reason = "there is no capacity for new tasks"
 
-        # Summarize the problem. `bound_node` is set only for a global service's task, which has no choice of node.
-        _, bound_node = vacancy.key
-        if vacancy.overlaps_old_task:
+        # Summarize the problem. `bound_node` is set only for a global service's task, which has a fixed node.
+        _, bound_node = missing_task.key
+        if missing_task.overlaps_old_task:
             assert isinstance(plan, ServicePlan)  # a job's tasks never overlap
             has_evictions = any(eviction.evicted_tasks(slot) for slot in plan.slots.values())
             change = "the relocation" if has_evictions else "the rollout"
@@ -391,50 +417,52 @@ class TaskPlacer:
         for node, reason in reason_by_node.items():
             report.per_node.setdefault(self.view.node_name(node), reason)
 
-    def _add_creations(self, plan: Plan, results: _PlacementResults, needs: VolumeNeeds | None = None) -> None:
-        """Add a task creation to the plan for each vacancy that was given a node."""
-        for vacancy, placement in results.placed:
-            creation = self._build_creation(plan, vacancy, placement, needs)
+    def _add_creations(self, plan: Plan, results: _PlacementResults, volume_needs: VolumeNeeds | None = None) -> None:
+        """Add a task creation to the plan for each missing task that was given a node."""
+        for missing_task, placement in results.placed:
+            creation = self._build_creation(plan, missing_task, placement, volume_needs)
             plan.creations.append(creation)
 
     def _build_creation(
-        self, plan: Plan, vacancy: MissingTask, placement: SuccessfulPlacement, needs: VolumeNeeds | None
+        self, plan: Plan, missing_task: MissingTask, placement: SuccessfulPlacement, volume_needs: VolumeNeeds | None
     ) -> TaskCreation:
-        """Build the task that fills a vacancy, and the transaction that creates it together with its volumes."""
-        service = vacancy.service
+        """Build a task for its chosen node, and the transaction that creates it together with its volumes."""
+        service = missing_task.service
         node = self.view.nodes[placement.node]
-        slot, _ = vacancy.key
+        replica_index, _ = missing_task.key
 
         # A new task must be dated no earlier than its rollout's start, and after the replica's previous task. Either
         # time may be in the future, if an earlier leader's clock was ahead.
         created_at = max(self.view.now, plan.started_at)
         predecessor_id = None
-        generation = 0
-        if predecessor := plan.newest_tasks.get(vacancy.key):
+        generation = 0  # counts the replica's successive tasks
+        if predecessor := plan.newest_tasks.get(missing_task.key):
             created_at = max(created_at, predecessor.task.created_at + TIMESTAMP_STEP_S)
             predecessor_id = predecessor.id
             generation = predecessor.task.generation + 1
 
+        # New volumes are created in the same transaction as the task, on its node.
         volumes: dict[str, VolumeRef] = {}
         volume_step = Transaction((), ())
-        if needs:
-            volumes, volume_step = self._volumes.assign(needs, placement.node)
+        if volume_needs:
+            volumes, volume_step = self._volumes.assign(volume_needs, placement.node)
 
-        slot_name = self._name_slot(plan, vacancy)
+        # The id is deterministic, so that the store rejects a duplicate of this task from another leader.
+        store_revision = plan.service_guard.revision
+        slot_name = self._name_slot(plan, missing_task)
+        task_id = derive_task_id(service.id, store_revision, slot_name, predecessor_id, self.view.state.tasks)
         task = Task(
-            id=derive_task_id(
-                service.id, plan.service_guard.revision, slot_name, predecessor_id, self.view.state.tasks
-            ),
+            id=task_id,
             service=service.id,
-            slot=slot,
+            slot=replica_index,
             node=placement.node,
             revision=service.revision,
             template=service.spec.template,
             image_digest=_image_digest(self.view, service, node),
             created_at=created_at,
             generation=generation,
-            incarnation=service.incarnation,
-            run=plan.run_id,
+            incarnation=service.incarnation,  # a counter that each stop or restart of the service increments
+            run=plan.run_id,  # empty unless the task belongs to a job run or a one-off command
             is_one_off=plan.run_id in self.view.state.one_off_runs,
             devices=dict(placement.request.allocated),
             volumes=volumes,
@@ -442,14 +470,14 @@ class TaskPlacer:
 
         # The store rejects the task if the service, the node or the pod has changed since this pass read them.
         guards = [plan.service_guard, node.unchanged_precondition]
-        if vacancy.pod and vacancy.pod in self._pod_guards:
-            guards.append(self._pod_guards[vacancy.pod])
+        if missing_task.pod and missing_task.pod in self._pod_guards:
+            guards.append(self._pod_guards[missing_task.pod])
         step = build_write(task, None).with_preconditions(*guards)
-        return TaskCreation(vacancy, task, step.merge(volume_step), node)
+        return TaskCreation(missing_task, task, step.merge(volume_step), node)
 
-    def _name_slot(self, plan: Plan, vacancy: MissingTask) -> str:
+    def _name_slot(self, plan: Plan, missing_task: MissingTask) -> str:
         """Return a text that identifies the replica or job completion, from which the task's id is hashed."""
-        slot, node = vacancy.key
+        slot, node = missing_task.key
         if plan.run_id:
             return f"run {plan.run_id} completion {slot}"
         if node:
@@ -474,7 +502,7 @@ def derive_task_id(
 ) -> TaskId:
     """Derive an unused task id by hashing the service, the replica (`slot`) and the replica's previous task.
 
-    Two leaders that fill the same vacancy derive the same id, so the store accepts only one of the two tasks.
+    Two leaders that create the same missing task derive the same id, so the store accepts only one of the two tasks.
     """
     for attempt in range(COLLISIONS_MAX):
         hash_input = "\n".join((service, str(service_revision), slot, predecessor or "", str(attempt)))

@@ -70,26 +70,29 @@ class VolumeAssigner:
         self._group_of = cache(view.volumes.usage.group_of)
         self._host_paths = cache(self._find_host_paths)
 
-    def needs_of(self, plan: Plan, vacancy: MissingTask) -> VolumeNeeds | None:
+    def needs_of(self, plan: Plan, missing_task: MissingTask) -> VolumeNeeds | None:
         """Return the volume requirements of a new task, or None if it cannot be created in this pass.
 
         If the task has to wait for longer than one pass, the reason is added to the plan's report.
         """
         view = self._view
         state = view.state
-        # The vacancy may be for an older revision, of which only the task template applies. All other settings come
+        # The missing task may be of an older revision, of which only the task template applies. All other settings come
         # from the current service.
-        service = state.services[vacancy.service.id].value
-        slot, node = vacancy.key
-        is_global = service.spec.mode is ServiceMode.GLOBAL  # its replicas are identified by node instead of by slot
-        replica = Replica(service.id, slot=0, node=node) if is_global else Replica(service.id, slot)
+        service = state.services[missing_task.service.id].value
+        replica_index, node = missing_task.key
+        is_global = service.spec.mode is ServiceMode.GLOBAL  # its replicas are identified by node instead of by index
+        replica = Replica(service.id, slot=0, node=node) if is_global else Replica(service.id, replica_index)
+        is_job_or_one_off = bool(plan.run_id)
 
-        # Find the volumes that the task mounts, and its placement group: all the replicas and volumes that must be on
-        # the same node because they are connected through node-local volumes.
-        claims = claims_of(state, service, slot, node, vacancy.service.spec.template)
-        if plan.run_id:
-            # Job runs and one-off commands get their anonymous volumes from the container engine.
+        # Find the task's claims: its mounts, each with the name of the volume behind it.
+        claims = claims_of(state, service, replica_index, node, missing_task.service.spec.template)
+        if is_job_or_one_off:
+            # These tasks get their anonymous volumes from the container engine.
             claims = [claim for claim in claims if not claim.is_anonymous]
+
+        # Find the task's placement group: all the replicas and volumes that must be on the same node because they are
+        # connected through node-local volumes.
         local_names = tuple(claim.name for claim in claims if is_node_local(state, claim))
         group = self._group_of(local_names)
         if replica not in group.replicas:
@@ -99,36 +102,46 @@ class VolumeAssigner:
         volume_names = [*group.volumes, *(claim.name for claim in claims)]
 
         if self._is_any_assigned_in_this_pass(volume_names):
-            # This pass has just chosen a node for one of the volumes. Committing that choice triggers another pass,
-            # which places this task on the same node.
+            # This reconcile pass has just chosen a node for one of the volumes. Committing that choice triggers another
+            # pass, which places this task on the same node.
             return None
         if obstacle := waits.describe_unusable_claim(state, claims):
-            plan.blocked_reason = f"{describe_vacancy(view, vacancy)} waits, {obstacle}"
+            plan.blocked_reason = f"{describe_vacancy(view, missing_task)} waits, {obstacle}"
             plan.report.add_message(plan.blocked_reason)
             return None
 
-        # A pod runs on one node, so the volumes of its other members tie this task as well.
-        needs.assigned = self._find_assigned([*local_names, *self._volumes_of_pod_partners(vacancy)])
+        # Find the volumes that already have a node. Those of the pod's other members count, as a pod runs on one node.
+        needs.assigned = self._find_assigned([*local_names, *self._volumes_of_pod_partners(missing_task)])
 
         # The task waits while an operation such as a move is using a volume, or while an old task may still write to
-        # one.
+        # a volume.
         wait_reason = blocking_operation(state, volume_names)
         if not wait_reason:
-            refilled_replica = None if plan.run_id else replica  # a job's task or one-off command replaces no task
-            wait_reason = self._describe_earlier_writer(claims, refilled_replica)
-        if not wait_reason:
-            if replica.node:
-                # The replica belongs to a global service, so there is no node to choose, only volume names.
-                needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
-            elif not needs.assigned and group.volumes:
-                # None of the task's own volumes has a node yet, so the rest of its group restricts the choice.
-                if self._assigned_in_this_pass & self._host_paths(group):
-                    return None  # this pass has just chosen a node for a host path, so the next pass continues
-                wait_reason = self._restrict_to_group(needs)
+            replaced_replica = None if is_job_or_one_off else replica  # a job's task or a command replaces no task
+            wait_reason = self._describe_earlier_writer(claims, replaced_replica)
         if wait_reason:
-            plan.report.add_message(f"{describe_vacancy(view, vacancy)} waits: {wait_reason}")
+            self._report_wait(plan, missing_task, wait_reason)
+            return None
+
+        # A global service's task has a fixed node, so only the names of its volumes remain to be chosen.
+        if replica.node:
+            needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
+            return needs
+        # Nothing more is needed if the task's volumes have decided its node, or if no local volume is involved.
+        if needs.assigned or not group.volumes:
+            return needs
+
+        # None of the task's own volumes has a node yet, so the rest of its group restricts the choice.
+        if self._assigned_in_this_pass & self._host_paths(group):
+            return None  # this pass has just chosen a node for one of the group's host paths; the next pass continues
+        if wait_reason := self._restrict_to_group(needs):
+            self._report_wait(plan, missing_task, wait_reason)
             return None
         return needs
+
+    def _report_wait(self, plan: Plan, missing_task: MissingTask, reason: str) -> None:
+        """Add the reason why a task cannot be created yet to its service's problem report."""
+        plan.report.add_message(f"{describe_vacancy(self._view, missing_task)} waits: {reason}")
 
     def assign(self, needs: VolumeNeeds, node: NodeId) -> tuple[dict[str, VolumeRef], Transaction]:
         """Assign volumes to a new task on `node`.
@@ -139,13 +152,13 @@ class VolumeAssigner:
         state = self._view.state
         step = Transaction((), ())
         volumes: dict[str, Volume] = {}
-        # A task may mount one volume at several targets.
+        # Each claim is one mount. A task may mount a volume several times, but the volume is handled only once.
         claims_by_name = {claim.name: claim for claim in needs.claims}
         for name, claim in claims_by_name.items():
             stored = state.volumes.get(name)
             if stored and (stored.value.is_provisioned or self._find_assigned([name])):
-                # The volume exists, or its node is about to create it. Require it to be unchanged, so that a leader
-                # with outdated state cannot start the task on a node from which the volume has since moved.
+                # The volume exists (is provisioned), or its node is about to create it. Require it to be unchanged, so
+                # that a leader with outdated state cannot start the task on a node from which it has since moved.
                 volumes[name] = stored.value
                 guards = [stored.unchanged_precondition]
                 # The progress of an operation on the volume is stored separately, so it needs its own guard.
@@ -160,19 +173,19 @@ class VolumeAssigner:
                 if claim.host_path:
                     self._assigned_in_this_pass.add(claim.host_path)
 
-        # If this task has decided the node for a whole placement group, keep room there for the other members.
+        # If other replicas must share these new volumes' node (the placement group), keep room for them there.
         is_first_of_group = not needs.assigned and len(needs.group.replicas) > 1
         creates_volumes = bool(step.operations)
         if is_first_of_group and creates_volumes:
-            self._hold_capacity(needs, node)
+            self._reserve_for_other_members(needs, node)
         volumes_by_target = {claim.mount.target: volumes[claim.name].ref for claim in needs.claims}
         return volumes_by_target, step
 
     def _is_any_assigned_in_this_pass(self, volume_names: Iterable[str]) -> bool:
         """Return whether this pass has already chosen a node for one of the named volumes."""
         for name in volume_names:
-            # A global service's volume on one node is called NAME~node-ID, except that its first copy may be called
-            # just NAME (see `_first_copy_if_suitable`). So both names are checked.
+            # A global service has a copy of its volume on each node, called NAME~node-ID. One of the copies may be
+            # called just NAME instead (see `_first_copy_if_suitable`), so both names are checked.
             plain_name = name.partition("~node-")[0]
             if name in self._assigned_in_this_pass or plain_name in self._assigned_in_this_pass:
                 return True
@@ -181,7 +194,8 @@ class VolumeAssigner:
     def _restrict_to_group(self, needs: VolumeNeeds) -> str:
         """Restrict `needs` to the nodes that suit the task's placement group, when its own volumes have no node yet.
 
-        Returns why the task must wait, or an empty string if it can be placed.
+        The group consists of the replicas that must share a node because they share volumes or a pod. Returns why the
+        task must wait, or an empty string if it can be placed.
         """
         group = needs.group
         # The group's node is decided as soon as one of its volumes or pods has a node.
@@ -196,7 +210,8 @@ class VolumeAssigner:
             needs.refusals = dict.fromkeys(other_nodes, "does not run the pod that needs its volumes")
             return ""
 
-        # No member of the group has a node yet, so this task's node will be the node of all members.
+        # No member of the group has a node yet, so this task's node will be the node of all members. Rule out the nodes
+        # that lack the content of the group's host paths, and the nodes without room for the whole group.
         refusals, wait_reason = self._host_path_refusals(group)
         if not wait_reason:
             refusals = self._capacity_refusals(group, refusals)
@@ -211,13 +226,13 @@ class VolumeAssigner:
         if len(group.replicas) == 1:
             return refusals  # the scheduler checks a single task itself
         state = self._view.state
-        ledger = self._reservations.ledger
-        allocations = self._reservations.allocations.all(self._view)
-        refusals_without_preemption = group_refusals(state, group, ledger, allocations, may_preempt=False) | refusals
+        capacity = self._reservations.ledger
+        allocations = self._reservations.allocations.all(self._view)  # the resources that existing tasks occupy
+        refusals_without_preemption = group_refusals(state, group, capacity, allocations, may_preempt=False) | refusals
         some_node_accepts = len(refusals_without_preemption) < len(self._view.nodes)
         if some_node_accepts:
             return refusals_without_preemption
-        return group_refusals(state, group, ledger, allocations, may_preempt=True) | refusals
+        return group_refusals(state, group, capacity, allocations, may_preempt=True) | refusals
 
     def _host_path_refusals(self, group: PlacementGroup) -> tuple[dict[NodeId, str], str]:
         """Rule out nodes for a group that mounts host paths, so that it runs where those paths have their content.
@@ -233,11 +248,12 @@ class VolumeAssigner:
 
         # Each node reports whether the host paths have content on it. Collect the reports of all eligible nodes.
         specs = [view.state.services[service].value.spec for service in group.services]
-        reports: dict[NodeId, Mapping[str, bool]] = {}
+        reports: dict[NodeId, Mapping[str, bool]] = {}  # for each node, whether each path has content
         for node, record in view.nodes.items():
             if not record.is_up or node in refusals:
                 continue
-            if not any(view.eligibility.ineligibility_reason(spec, node) for spec in specs):
+            violates_constraints = any(view.eligibility.ineligibility_reason(spec, node) for spec in specs)
+            if not violates_constraints:
                 reports[node] = record.observed.host_paths if record.observed else {}
 
         # With several eligible nodes, wait until each has reported on all paths, since the content may be on any of
@@ -272,13 +288,15 @@ class VolumeAssigner:
             prefix, _, suffix = name.rpartition("~")
             plain_names.add(prefix if suffix.isdigit() else name)
 
+        # Look for such a copy that is outside this group and uses one of the paths.
         refusals = {}
         for name, stored in self._view.state.volumes.items():
             volume = stored.value
             if volume.path not in paths or name in group.volumes:
                 continue
             is_first_copy = name in plain_names
-            is_later_copy = volume.slot > 1 and name.rpartition("~")[0] in plain_names
+            name_without_index, _, _ = name.rpartition("~")
+            is_later_copy = volume.slot > 1 and name_without_index in plain_names  # `slot` is the replica index
             if is_first_copy or is_later_copy:
                 refusals[volume.node] = f"has {volume.path} as the copy of another replica"
         return refusals
@@ -295,20 +313,22 @@ class VolumeAssigner:
     def _first_copy_if_suitable(self, claim: VolumeClaim, node: NodeId) -> VolumeClaim:
         """Choose the name of a global service's volume on one node: NAME if possible, otherwise the per-node name.
 
-        Other services mount the volume as NAME, and would have to run on the same node. So this node's copy gets that
-        name only if it is still free and the node accepts all those services.
+        A global service has a separate copy of the volume on each node, and only one copy can be called NAME. Other
+        services that mount NAME must run on that copy's node. So this node's copy gets the name only if it is still
+        free and the node accepts all those services.
         """
         view = self._view
         free_plain_name = claim.first_copy
         if not free_plain_name:
             return claim  # there is no choice of name, for example because another node already has NAME
-        for service in view.volumes.usage.group_of([free_plain_name]).services:
+        dependent_services = view.volumes.usage.group_of([free_plain_name]).services
+        for service in dependent_services:
             spec = view.state.services[service].value.spec
             if not view.eligibility.accepts_new_tasks(node, spec):
                 return claim
         return claim.as_first_copy()
 
-    def _hold_capacity(self, needs: VolumeNeeds, node: NodeId) -> None:
+    def _reserve_for_other_members(self, needs: VolumeNeeds, node: NodeId) -> None:
         """Reserve capacity on the node for the group's other members, so that no other service takes it first."""
         for replica in needs.group.replicas:
             template = self._view.state.services[replica.service].value.spec.template
@@ -319,14 +339,14 @@ class VolumeAssigner:
                 resources = PlacementRequest(replica.service, request.reservations, host_ports=request.host_ports)
                 self._reservations.hold_capacity((replica.service, replica.slot), node, resources)
 
-    def _volumes_of_pod_partners(self, vacancy: MissingTask) -> list[str]:
-        """Return the names of the volumes that the other members of the vacancy's pod instance mount."""
-        pod = vacancy.pod
+    def _volumes_of_pod_partners(self, missing_task: MissingTask) -> list[str]:
+        """Return the names of the volumes that the other members of the missing task's pod instance mount."""
+        pod = missing_task.pod
         if pod is None:
             return []
         names: list[str] = []
         for member in self._view.pods.members.get((pod.stack, pod.pod), ()):
-            if member.id != vacancy.service.id:
+            if member.id != missing_task.service.id:
                 claims = self._view.volumes.usage.claims.get(Replica(member.id, pod.slot), ())
                 names += [claim.name for claim in claims]
         return names
@@ -337,8 +357,8 @@ class VolumeAssigner:
             service = self._view.state.services[replica.service].value
             pod = PodKey(service.stack, service.spec.template.pod, replica.slot)
             if pod in self._view.pods.leaving:
-                continue
-            # An instance without stored tasks may have been placed earlier in this pass.
+                continue  # the instance is being evicted from its node
+            # An instance is on the node of its oldest task. Without any, it may have been placed earlier in this pass.
             oldest_task = self._view.pods.anchors.get(pod)
             node = oldest_task.task.node if oldest_task else self._pod_nodes.get(pod)
             if node:
@@ -364,16 +384,20 @@ class VolumeAssigner:
         return assigned
 
     def _describe_earlier_writer(self, claims: Iterable[VolumeClaim], replica: Replica | None) -> str:
-        """Describe a task that may still write to one of the claimed volumes; empty if there is none."""
+        """Describe an old task that may still write to a volume of the new task; empty if there is none.
+
+        `claims` are the new task's mounts. `replica` is its replica, or None for a job's task or a one-off command.
+        """
         view = self._view
         for claim in claims:
             if not excludes_earlier_writers(view.state, claim):
-                continue
+                continue  # the mount is read-only, or a network share that allows concurrent writers
             # A task can reach the same files by the volume's name or by its host path. The index has both as keys.
             tasks = self._tasks_by_volume[claim.name] + self._tasks_by_volume[claim.host_path]
-            if replica is not None and replica.node and is_node_local(view.state, claim):
-                # A global service has a separate copy on each node.
-                tasks = [record for record in tasks if record.task.node == replica.node]
+            fixed_node = replica.node if replica is not None else NO_NODE  # set only for a global service
+            if fixed_node and is_node_local(view.state, claim):
+                # A global service has a separate copy of the volume on each node, so other nodes' tasks do not matter.
+                tasks = [record for record in tasks if record.task.node == fixed_node]
             if writer := find_earlier_writer(view, claim, replica, tasks, self._tasks_stopped_in_this_pass):
                 location = f"{writer.task.service} on {view.node_name(writer.task.node)}"
                 return f"task {writer.id} of {location} may still write to volume {claim.name}"
@@ -382,6 +406,7 @@ class VolumeAssigner:
     @cached_property
     def _tasks_by_volume(self) -> Mapping[str, list[TaskRecord]]:
         """The tasks that mount each volume, by its name and by its host path."""
+        # Collect the tasks of both services and job runs.
         tasks_with_volumes: list[TaskRecord] = []
         for records in (*self._view.tasks.values(), *self._view.run_tasks.values()):
             tasks_with_volumes += [record for record in records if record.task.volumes]
@@ -392,7 +417,7 @@ class VolumeAssigner:
             task = record.task
             names = {ref.name for ref in task.volumes.values()}
             host_paths = {host_path_of(mount, task.slot) for mount in task.template.mounts}
-            host_paths.discard("")
+            host_paths.discard("")  # stands for a mount without a host path
             for name_or_path in host_paths | names:
                 tasks_by_volume[name_or_path].append(record)
         return tasks_by_volume
@@ -427,7 +452,7 @@ def _is_needed_by_starting_task(volume: Volume, tasks: Iterable[TaskRecord]) -> 
     return False
 
 
-def describe_vacancy(view: ClusterView, vacancy: MissingTask) -> str:
+def describe_vacancy(view: ClusterView, missing_task: MissingTask) -> str:
     """Name a missing task for a message: by its node in a global service, otherwise by its replica index."""
-    slot, node = vacancy.key
+    slot, node = missing_task.key
     return f"the task on {view.node_name(node)}" if node else f"replica {slot}"

@@ -130,7 +130,7 @@ def diff_service_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange,
 
     changes += _diff_values("", _to_dict(old), _to_dict(new))
 
-    # Of an encrypted field, only the fact that it has changed is known.
+    # An encrypted field's values cannot be shown, so report only that its ciphertext has changed.
     old_ciphertexts = get_field_ciphertexts(old.template)
     for field, ciphertext in get_field_ciphertexts(new.template).items():
         if field in old_ciphertexts and old_ciphertexts[field] != ciphertext:
@@ -185,7 +185,7 @@ def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
             "written_image": True,
         },
     )
-    # Routes are compared by host and path, not by their position in the list.
+    # Ingress routes are added separately, so that they are compared by host and path instead of by position.
     values["ingress"] = dict(map(_describe_route, spec.ingress))
     return values
 
@@ -216,7 +216,7 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
         return
 
     # A file from the same source path can differ in its contents, and so can a volume's initial files (`seed_value`).
-    # Contents are never shown, so report only that they have changed.
+    # Contents may be secret and are never shown, so report only that they have changed.
     is_same_project_file = _is_file(path) and _have_same_source(before, after)
     is_initial_volume_content = path.endswith(".seed_value")
     if is_same_project_file or is_initial_volume_content:

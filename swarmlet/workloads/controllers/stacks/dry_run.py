@@ -41,7 +41,9 @@ class DryRun(Struct):
     """The state and result of a simulated deploy."""
 
     before: ClusterState
+    """The real state, which is never modified."""
     after: ClusterState
+    """The simulated state."""
     created: dict[TaskId, Task] = field(default_factory=dict)
     """New tasks, in order of creation."""
     stopped: dict[TaskId, Task] = field(default_factory=dict)
@@ -55,7 +57,7 @@ class DryRun(Struct):
     passes: int = 0
 
     def apply(self, transaction: Transaction) -> None:
-        """Apply a transaction to the simulated state. Guards are not checked, as there is no other writer."""
+        """Apply a transaction to the simulated state, ignoring its preconditions since there is no other writer."""
         revision = self.after.revision + 1
         for operation in transaction.operations:
             is_task = operation.key.startswith(TASKS)
@@ -118,7 +120,7 @@ def simulate_deploy(
     dry_run = DryRun(before=state, after=state.copy())
     if transaction is not None:
         dry_run.apply(transaction)
-        # Services may be on hold until a snapshot or restore has finished. Assume that it has, and let them start.
+        # Services may be held back until a snapshot or restore has finished. Assume that it has, and let them start.
         stacks = {stack_of(service) for service in watched}
         for stack in stacks:
             dry_run.apply(build_hold_release(dry_run.after, stack, now))
@@ -142,7 +144,8 @@ def simulate_deploy(
 
         # Simulate the nodes, which start and stop the tasks as they were told.
         job_ids = {id_ for id_, stored in dry_run.after.services.items() if stored.value.spec.job is not None}
-        next_observed = simulate_node_convergence(dry_run.after, observed, job_ids | init_services(dry_run.after), now)
+        run_once_services = job_ids | init_services(dry_run.after)  # their tasks exit instead of staying up
+        next_observed = simulate_node_convergence(dry_run.after, observed, run_once_services, now)
         is_unchanged = not result.transactions and not volume_steps and next_observed == observed
         observed = next_observed
         if not is_unchanged:
@@ -173,7 +176,7 @@ def _rollback_problems(
     dry_run: DryRun, transactions: Iterable[Transaction], watched: Collection[ServiceId]
 ) -> dict[ServiceId, ServiceProblem]:
     """Return a problem for each watched service that the transactions would roll back."""
-    written_values = {}
+    written_values = {}  # the encoded objects that the transactions would store, by key
     for transaction in transactions:
         for operation in transaction.operations:
             if isinstance(operation, Put):
@@ -189,6 +192,7 @@ def _rollback_problems(
         if decode(Service, written_service).revision == stored.value.revision:
             continue
 
+        # The same pass stores the reason for the rollback in the rollout. Append it to the service's last problem.
         written_rollout = written_values.get(ROLLOUTS + service)
         reason = "" if written_rollout is None else decode(Rollout, written_rollout).reason
         problem = dry_run.problems.get(service) or ServiceProblem(service=service, message="")
@@ -203,7 +207,7 @@ def _has_converged(dry_run: DryRun, service: ServiceId) -> bool:
     state = dry_run.after
     running_tasks = [task.value for task in state.tasks_of(service) if task.value.desired is DesiredTaskState.RUN]
     if service not in state.services:
-        return not running_tasks
+        return not running_tasks  # the service was removed
     service_record = state.services[service].value
     if service_record.is_stopped:
         return True
@@ -248,7 +252,8 @@ def _converged_node(
     statuses = {}
     for task in tasks:
         statuses[task.id] = _converged_status(task, node.tasks.get(task.id), task.service in run_once_services, now)
-    # Without a report of advance image pulls, a stop-first rollout does not wait for them.
+    # A stop-first rollout waits while a node reports that it is pulling the new image in advance (`prepulls`). Remove
+    # that report, because the simulation never finishes a pull.
     if node.facts is not None and node.facts.prepulls is not None:
         node = replace(node, facts=node.facts.model_copy(update={"prepulls": None}))
     return node if statuses == node.tasks else replace(node, tasks=statuses)

@@ -44,7 +44,8 @@ def build_action(
         for service in affected:
             if service.is_stopped:
                 continue
-            # Raising `incarnation` makes the leader stop all tasks that were created before.
+            # `incarnation` is a counter that each task copies from its service. Raising it makes the leader stop the
+            # tasks with an older value.
             stored = state.services[service.id]
             steps.append(stored.build_update(is_stopped=True, incarnation=service.incarnation + 1))
     else:
@@ -53,6 +54,7 @@ def build_action(
         steps += _start_services(state, affected, now, restarted)
         steps += _rerun_exited_tasks(state, observed, affected, service_names, now)
 
+    # Merge all steps into one transaction, which commits only if the stack is unchanged.
     subject = ", ".join(service.id for service in affected) if service_names else stack
     stack_guard = Transaction((state.stacks[stack].unchanged_precondition,), (), reason=f"{action} {subject}")
     return reduce(Transaction.merge, steps, stack_guard)
@@ -118,8 +120,8 @@ def _start_services(
         is_restarted = service.id in restarted_ids
         if not service.is_stopped and not is_restarted:
             continue
-        # A restart raises `incarnation`, which makes the leader stop the existing tasks. A plain start need not,
-        # because the preceding stop has already raised it.
+        # A restart raises the counter `incarnation`, which makes the leader stop the tasks created at an older value. A
+        # plain start leaves it unchanged, because the preceding stop has already raised it.
         incarnation = service.incarnation + 1 if is_restarted else service.incarnation
         yield state.services[service.id].build_update(is_stopped=False, incarnation=incarnation)
         yield from restart_rollout_deadlines(state, service.id, now)
@@ -154,7 +156,8 @@ def _rerun_exited_tasks(
         if service.spec.job is not None:
             continue
         is_named = service.spec.name in service_names
-        # A skipped service has no task because it completed earlier. Naming it makes it run again.
+        # A service is skipped, and gets no task, if its revision has already run to completion on the current data.
+        # Naming it makes it run again.
         if service.is_skipped and is_named:
             yield state.services[service.id].build_update(is_skipped=False, is_stopped=False)
 
@@ -163,7 +166,7 @@ def _rerun_exited_tasks(
             status = observed.status(task.node, task.id)
             exit_code = status.exit_code if status and status.phase is Phase.EXITED else task.final_exit_code
             if exit_code is None or task.desired is not DesiredTaskState.RUN:
-                continue
+                continue  # the task has not exited, or is already marked to stop
             # A successful task, such as a migration, is repeated only if the user names its service. Once the task is
             # stopped, the next reconcile pass starts a new task in its place.
             if exit_code != 0 or is_named:

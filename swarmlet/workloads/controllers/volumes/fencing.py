@@ -42,7 +42,8 @@ def check_fencing(inputs: ReconcileInput, volumes: Collection[Volume]) -> Fencin
     therefore relies on a confirmation from the source node instead.
 
     Args:
-        inputs: Its `leases` must come from the current leader's lease table.
+        inputs: The cluster's state. Its `leases` must be those that the current leader has granted. A task that must
+            never run twice holds such a lease, and is killed on its node when the lease expires.
         volumes: The volumes as they are now. Tasks on a volume's former node are ignored, since they can
             only write to an outdated copy.
     """
@@ -53,7 +54,7 @@ def check_fencing(inputs: ReconcileInput, volumes: Collection[Volume]) -> Fencin
     for task in tasks_using(inputs.state, volume_names):
         if not _mounts_any(task, volumes):
             continue
-        stopped_at = _stopped_at(inputs, task)
+        stopped_at = _find_certain_stop_time(inputs, task)
         if stopped_at is not None:
             if stopped_at <= inputs.now:
                 continue  # the task has certainly stopped
@@ -75,14 +76,15 @@ def _mounts_any(task: Task, volumes: Collection[Volume]) -> bool:
     return any(volume.id in mounted_ids and volume.is_mountable_on(task.node) for volume in volumes)
 
 
-def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
+def _find_certain_stop_time(inputs: ReconcileInput, task: Task) -> float | None:
     """Return the time from which the task is certain not to run, or None if there is no such time yet.
 
     The result is 0.0 if the task is known to have stopped, and may be in the future, as when a lease has yet to expire.
     """
     status = inputs.observed.status(task.node, task.id)
-    has_exited = task.final_exit_code is not None or task.outcome in (TaskOutcome.SUCCEEDED, TaskOutcome.FAILED)
-    if has_exited or (status is not None and status.phase is Phase.EXITED):
+    is_exit_stored = task.final_exit_code is not None or task.outcome in (TaskOutcome.SUCCEEDED, TaskOutcome.FAILED)
+    is_reported_exited = status is not None and status.phase is Phase.EXITED
+    if is_exit_stored or is_reported_exited:
         return 0.0
     if task.desired is DesiredTaskState.RUN:
         # The task is not marked to stop, so its node may still start it or renew its lease.
@@ -90,7 +92,7 @@ def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
     if status is not None and status.phase is Phase.STOPPED:
         return 0.0
     if task.template.needs_lease:
-        return inputs.leases.expiry_of(task.id)
+        return inputs.leases.expiry_of(task.id)  # it is killed on its node then, even if that is unreachable
 
     # A task that its node does not report counts as stopped after a delay, but only if the node is alive and its agent
     # is not so new (`is_new`) that some of its reports may still be missing.

@@ -33,7 +33,10 @@ VOLUME_ID_CHARACTERS = 16
 
 
 def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float) -> Volume:
-    """Return the record of a new volume for a mount. It is assigned to `node`, which has yet to create it on disk."""
+    """Return the record of a new volume for a mount. It is assigned to `node`, which has yet to create it on disk.
+
+    `claim` is one mount of one of the service's replicas, with the name of the volume behind it.
+    """
     mount = claim.mount
     options = _declared_options(service, claim) or VolumeOptions()
     if mount.volume_class is VolumeClass.LOCAL:
@@ -54,7 +57,7 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
         created_at=now,
         is_provisioned=is_network,  # a network share exists already, so no node has to create it
         service=service.id if claim.is_anonymous else ServiceId(""),
-        slot=claim.slot,
+        slot=claim.slot,  # the replica index if each replica has its own volume, otherwise 0
         target=normpath(mount.target) if claim.is_anonymous else "",
         path=claim.host_path,
         driver_options=mount.driver_options,
@@ -72,7 +75,8 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
     if not claim.is_anonymous:
         return spec.volume_options.get(claim.mount.source)
 
-    # Among the btrfs volumes that the service writes to, inherit from the one with the most replicas.
+    # Only btrfs volumes can be replicated to other nodes. Among those that the service writes to, inherit from the
+    # volume with the most replicas.
     btrfs_options = []
     for mount in spec.template.mounts:
         options = spec.volume_options.get(mount.source)
@@ -82,8 +86,8 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
         return None
     most_replicated = max(btrfs_options, key=lambda options: options.replicas)
 
-    # The named volume's size and backup settings are not inherited. Its size limit may be all that made it a btrfs
-    # volume, so ask for btrfs explicitly.
+    # The named volume's size and backup settings are not inherited. A size limit implies btrfs, so without the limit,
+    # btrfs must be requested explicitly.
     overrides = {"backup": None, "is_left_out_of_backups": False, "size_bytes": 0, "btrfs": True}
     return most_replicated.model_copy(update=overrides)
 
@@ -97,6 +101,7 @@ def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -
     for service in services:
         if not service.spec.volume_options:
             continue
+        # Check the volume behind each mount (claim) of each replica. The class LOCAL is a plain volume.
         for replica in list_replicas(state, service):
             for claim in claims_of(state, service, replica.slot, replica.node):
                 stored = state.volumes.get(claim.name)
@@ -130,16 +135,18 @@ def sync_volume_options(state: ClusterState, usage: VolumeUsage, written_keys: C
             if stored is None:
                 continue
             claims_by_volume[claim.name].append(claim)
-            if _may_declare_options(service, claim, stored.value) and declared_options.get(claim.name) is None:
+            has_options_already = declared_options.get(claim.name) is not None
+            if not has_options_already and _may_declare_options(service, claim, stored.value):
                 declared_options[claim.name] = _declared_options(service, claim)
 
+    # Update each volume that differs from what its mounts declare.
     for name, volume_claims in claims_by_volume.items():
         stored = state.volumes[name]
         volume = stored.value
         # A volume keeps its stored options if none of its mounts may declare any, as when only other stacks mount it.
         options = declared_options.get(name, volume.options) or VolumeOptions()
         is_external = any(claim.mount.is_external for claim in volume_claims)
-        # A volume that an operator created by hand has no replica index yet, and takes that of its mounts.
+        # A volume that an operator created by hand has no replica index (`slot`) yet, and takes that of its mounts.
         slot = volume.slot or max(claim.slot for claim in volume_claims)
 
         is_changed = (options, is_external, slot) != (volume.options, volume.is_external, volume.slot)
@@ -170,9 +177,12 @@ def build_provisioning(
 ) -> Transaction:
     """Return the transaction for a node's next step towards mounting a task's volumes; empty if none is left.
 
-    If `image_volumes` has targets without a volume, they are registered as unprovisioned anonymous volumes and added to
-    `Task.volumes`. The node must then create them on its disk and call again. Otherwise all the task's volumes are
-    marked as provisioned, so the node must have created them before the call.
+    A volume is provisioned once its node has created it on disk. `image_volumes` are the paths that the task's image
+    declares as VOLUME. There are two possible steps:
+
+    1. If some of these paths have no volume yet, they are registered as anonymous volumes and added to `Task.volumes`.
+       The node must then create them on its disk and call again.
+    2. Otherwise all the task's volumes are marked as provisioned, so the node must have created them before the call.
 
     Raises:
         AdmissionError: If the task is not the caller's or should not run, or if one of its volumes has changed.
@@ -234,6 +244,8 @@ def _register_image_volumes(
     for target in targets:
         if not target.startswith("/") or len(target) > TARGET_CHARACTERS_MAX:
             raise _refusal(task.id, "its image declares a VOLUME that is not an absolute path")
+
+        # Derive the volume's name, and check whether a volume of that name exists already.
         claim = anonymous_claim(state, service, target, task.slot, task.node)
         stored = state.volumes.get(claim.name)
         if stored and not stored.value.service and stored.value.stack == service.stack:
@@ -244,6 +256,8 @@ def _register_image_volumes(
             # Another task has registered the volume first. Once no other task writes to it, the leader replaces this
             # task with one that mounts it from the start.
             raise _refusal(task.id, f"another task has registered volume {claim.name}")
+
+        # A global service has a copy of the volume on each node. The first copy gets a name without the node's id.
         volume = build_volume(service, claim.as_first_copy(), task.node, now)
         step = step.merge(build_write(volume, None))
         refs_by_target[target] = volume.ref

@@ -45,6 +45,7 @@ def replacement_obstacle(view: ClusterView, service: Service, old_task: TaskReco
     A stop-first rollout checks this before it stops the old task, so that it does not stop a running database whose
     replacement could not start.
     """
+    # A claim is one of the replica's mounts, with the name of the volume behind it.
     claims = claims_of(view.state, service, old_task.task.slot, old_task.task.node)
     if claim_problem := describe_unusable_claim(view.state, claims):
         return ReplacementObstacle(claim_problem)
@@ -92,6 +93,7 @@ def describe_wait_for_data_node(view: ClusterView, volumes: Sequence[Volume], re
 def describe_held_drain(view: ClusterView, task: TaskRecord) -> str:
     """Describe why a task with local volumes keeps running on a draining node, and what will end the wait."""
     node_name = view.node_name(task.task.node)
+    # The task moves together with its volumes and with all other tasks that share them.
     group = view.volumes.usage.group_of(replicas=[Replica(task.task.service, task.task.slot)])
     can_move = not immovable_reason(view.state, group)
     if can_move:
@@ -113,7 +115,7 @@ def immovable_reason(state: ClusterState, group: PlacementGroup) -> str:
         if stored is not None and stored.value.volume_class is VolumeClass.HOST:
             return f"volume {stored.value.name} is a host path or device, which cannot be moved"
     for replica in group.replicas:
-        is_global = bool(replica.node)
+        is_global = bool(replica.node)  # only a global service's replicas name a node
         if is_global:
             return f"{replica.service} is a global service, whose volumes belong to their node"
     return ""
@@ -148,7 +150,8 @@ def _node_refusal(
             if keeps_running and other.task.node == scheduler_node.id:
                 reservation = build_placement_request(other_service_id, other.task.template)
                 reservation = replace(reservation, allocated=other.task.devices)
-                # The service's own tasks are about to be replaced. As `leaving` tasks, they only occupy resources.
+                # The service's own tasks are about to be replaced. Marked as `leaving`, they occupy resources but do
+                # not count as replicas on this node.
                 is_own_task = other_service_id == service.id
                 scheduler_node.update_reservations(reservation, leaving=is_own_task)
 
@@ -164,7 +167,7 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
     volume = volumes[0]
     node = view.nodes.get(volume.node)
     if node is None:
-        return _describe_last_resorts(volume)
+        return _describe_last_resorts(volume)  # the node was removed from the cluster
     if not node.is_alive:
         return f"bring the node back; only if its host is gone for good, {_describe_last_resorts(volume)}"
 

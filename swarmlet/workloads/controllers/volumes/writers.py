@@ -49,7 +49,7 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
         # A job's task or a one-off command ends by itself, and a task of the former mode is replaced anyway.
         return ""
 
-    # The task must also stop if one of its mounts now resolves to a different volume than when it was created.
+    # The task must also stop if one of its mounts (claims) now resolves to a different volume than when it was created.
     for claim in claims_of(state, service, task.slot, task.node, task.template):
         mounted = task.volumes.get(claim.mount.target)
         has_other_volume = mounted is not None and mounted.name != claim.name
@@ -65,8 +65,9 @@ def volume_stop_reason(view: ClusterView, service: Service, record: TaskRecord) 
 def _must_stop_for_operations(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether the task must stop when an operation blocks one of its volumes.
 
-    The one exception is a task without a lease during a failover. It keeps running until the failover has committed,
-    because the failover may still be abandoned.
+    The one exception is a failover, which promotes a volume's copy on another node. A task keeps running until the
+    failover has committed, because it may still be abandoned. A task with a lease, which must never run twice, stops
+    even then.
     """
     if record.task.template.needs_lease:
         return True
@@ -91,6 +92,8 @@ def _pod_volume_elsewhere(view: ClusterView, task: Task) -> str:
     pod = pod_key_of(task)
     if pod is None:
         return ""
+
+    # Collect the existing local volumes that the members of this pod instance mount.
     volumes = []
     for member in view.pods.members.get((pod.stack, pod.pod), ()):
         for claim in view.volumes.usage.claims.get(Replica(member.id, task.slot), ()):
@@ -115,7 +118,7 @@ def find_earlier_writer(
     """Return an old task that must have stopped before a new task may write to a volume, or None.
 
     Args:
-        view: The cluster's state at the start of the pass.
+        view: The cluster's state at the start of the reconcile pass.
         claim: A writable mount of the new task.
         replica: The replica that the new task fills; None for a job's task.
         tasks: The tasks that mount the claim's volume or its host path.
@@ -123,13 +126,14 @@ def find_earlier_writer(
     """
     for record in tasks:
         if record.readiness is TaskReadiness.ENDED or record.is_gone or view.is_task_dead(record):
-            continue
+            continue  # the task has exited, has stopped, or counts as lost
         if not _can_write_to(view, record.task, claim):
             continue
         # A task that was told to stop may write until it is gone, for example to flush a database.
-        is_leaving = not record.should_run or record.id in stops or record.task.service not in view.state.services
+        is_service_removed = record.task.service not in view.state.services
+        is_leaving = not record.should_run or record.id in stops or is_service_removed
         if is_leaving or _is_superseded(view, record.task, claim, replica):
-            # If the old task has a lease, its expiry ends the wait without any other event.
+            # A task with a lease is killed when the lease expires. No event announces that, so check again then.
             view.schedule_reconcile(record.lease_end)
             return record
     return None
@@ -142,6 +146,7 @@ def _can_write_to(view: ClusterView, task: Task, claim: VolumeClaim) -> bool:
     if stored and stored.value.is_provisioned and not stored.value.is_mountable_on(task.node):
         return False
 
+    # Look for a writable mount of the volume by its name.
     read_only_targets = {mount.target for mount in task.template.mounts if mount.read_only}
     for target, ref in task.volumes.items():
         if ref.name == claim.name and target not in read_only_targets:
@@ -166,9 +171,10 @@ def _is_superseded(view: ClusterView, task: Task, claim: VolumeClaim, replica: R
     if is_job_or_one_off or not mounts_volume_by_name:
         return False
 
+    # Identify the running task's replica: by its node in a global service, and otherwise by its index (`slot`).
     service = view.state.services[task.service].value
     is_global = service.spec.mode is ServiceMode.GLOBAL
-    task_replica = Replica(service.id, 0, task.node) if is_global else Replica(service.id, task.slot)
+    task_replica = Replica(service.id, slot=0, node=task.node) if is_global else Replica(service.id, task.slot)
     if task_replica == replica:
         return True  # the new task replaces this one
     if service.spec.job is not None:
