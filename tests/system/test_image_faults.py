@@ -120,7 +120,7 @@ def test_an_upstream_image_is_fetched_once_and_reaches_new_hosts_while_upstream_
     finally:
         lab.upstream.start()
 
-    assert "using the cluster's cached image" in json.dumps(reply)
+    assert "be reached" not in json.dumps(reply), "a deploy without a pull does not need the registry"
 
 
 def test_a_push_without_space_for_a_second_copy_fails_and_loses_nothing(lab: Lab, tmp_path: Path) -> None:

@@ -89,7 +89,10 @@ def build_pin_updates(
         previous = stored.value if stored else None
         has_moved = previous is None or previous.digest != image.digest
         if previous and previous.is_pending and has_moved and service.name in sources.fixed:
-            continue  # the digest was fixed before an `image pull`, which is left for the next deploy
+            # An `image pull` that came after this image was fetched is left for the next deploy.
+            fetched_at = state.image_manifests[image.repository][image.digest].value.created_at
+            if previous.pulled_at > fetched_at:
+                continue
 
         # Only an interval needs the time of every pull. Without one, a deploy that changes nothing writes nothing.
         has_interval = any(user.pull_refresh_s is not None for user, _ in users)

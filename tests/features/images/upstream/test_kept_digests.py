@@ -115,6 +115,18 @@ async def test_image_pull_moves_the_next_deploy_and_a_rollback_holds(
     assert (await deployer.deploy(name, NEWER)).image == old
 
 
+async def test_an_earlier_image_pull_does_not_undo_a_newer_fixed_digest(
+    deployer: Deployer, repository: Repository, name: str
+) -> None:
+    await deployer.deploy(name)
+    move(repository)
+    await deployer.change("POST /v1/images/pull", name=name)
+    newest = move(repository, "moved again")
+    await deploy_all(deployer, "shop", {"web": {"image": name}}, digests={"web": newest.partition("@")[2]})
+
+    assert (await deployer.deploy(name)).image == newest
+
+
 async def test_a_deploy_after_a_rollback_keeps_the_old_image(
     deployer: Deployer, repository: Repository, name: str
 ) -> None:
