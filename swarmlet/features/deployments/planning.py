@@ -70,6 +70,8 @@ class Planner:
         # A deploy that activates nothing need not wait for a snapshot, unless it has to be cloned.
         is_blocked = effects.is_blocked and (effects.activated is not None or deployment.rehearsal is not None)
         wait = gate.choose_wait(deployment, is_blocked=is_blocked)
+        # The plan was made on a later state than the one that the record, or its number, was taken from.
+        unchanged_record = RevisionPrecondition(deployment.key, stored.revision if stored else 0)
 
         if wait is not None:
             deployment = deployment.with_status(wait, now)
@@ -82,15 +84,13 @@ class Planner:
             deployment = deployment.with_status(DeploymentStatus.UNCHANGED, now, reserved_images=())
             transaction = changes.merge(build_write(deployment, stored))
         else:
-            return self._join_current(state, changes, deployment)
+            return self._join_current(state, changes, deployment).with_preconditions(unchanged_record)
 
         self.is_applied = wait is None
         self._describe(deployment)
         steps = [transaction, build_supersession(state, deployment, now)]
         if not deployment.status.is_waiting:
             steps.append(build_input_deletion(state, deployment))
-        # The plan was made on a later state than the one that the record was read from.
-        unchanged_record = RevisionPrecondition(deployment.key, stored.revision if stored else 0)
         reason = changes.reason if self.is_applied else f"deployment {deployment.number} of {deployment.stack}: {wait}"
         return merge_all(steps, reason).with_preconditions(unchanged_record)
 
