@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, SnapshotRef
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, Deployment, DeploymentStatus, SnapshotRef
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id, stack_of
@@ -372,7 +372,11 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     input_keys = [stored.key for stored in waiting_inputs.values()]
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
     operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
-    return Transaction(admission.compares, tuple(operations), reason=f"remove {stack}")
+
+    # A deployment that begins to wait meanwhile would outlive the stack, or leave its stored secrets behind.
+    guards = [stored.unchanged_precondition for stored in history.values() if stored.value.status.is_waiting]
+    guards.append(RevisionPrecondition(f"{DEPLOYMENTS}{stack}/{deployments.next_deployment_number(state, stack)}", 0))
+    return Transaction((*admission.compares, *guards), tuple(operations), reason=f"remove {stack}")
 
 
 def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
