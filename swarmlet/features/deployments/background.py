@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.authorization import withhold_unsanitized_clones
 from swarmlet.api.transactions import commit_change
 from swarmlet.cluster.duty import Term
 from swarmlet.features.deployments.core.gate import refuse
@@ -54,8 +55,10 @@ class Background:
 
     async def load_planner(self) -> Planner:
         """Parse the deployment's stored request. Raises `AdmissionError`."""
-        inputs = await asyncio.to_thread(load_inputs, self._term.state.copy(), self.agent.vault, self.deployment)
-        return await Planner.load(self.agent, self.deployment.stack, inputs)
+        state = self._term.state.copy()
+        inputs = await asyncio.to_thread(load_inputs, state, self.agent.vault, self.deployment, self._term.now())
+        principal = withhold_unsanitized_clones(self.agent, inputs.principal)
+        return await Planner.load(self.agent, self.deployment.stack, inputs._replace(principal=principal))
 
     async def plan(self) -> None:
         """Plan the deployment again, and activate it or let it wait. Raises `AdmissionError`."""

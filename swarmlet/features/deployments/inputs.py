@@ -14,7 +14,7 @@ from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.deployments.core.gate import refuse
-from swarmlet.model.access import AccessGrant, Principal
+from swarmlet.model.access import CREDENTIALS, AccessGrant, Principal
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentInput, Origin
 from swarmlet.model.frozen import FrozenModel, decode, encode
 from swarmlet.model.quantities import format_size
@@ -41,6 +41,7 @@ class _StoredInputs(FrozenModel):
     """The text and the key of each `SecretEnvelope`, in base64."""
     grants: tuple[AccessGrant, ...]
     credential: str
+    credential_digest: str = Field(repr=False)
 
 
 def build_input_writes(state: ClusterState, vault: Vault, deployment: Deployment, inputs: Inputs) -> Transaction:
@@ -50,7 +51,11 @@ def build_input_writes(state: ClusterState, vault: Vault, deployment: Deployment
     credential = "" if deployment.origin is Origin.GIT else inputs.principal.credential
     request_json = inputs.request.model_dump_json(exclude={"encrypted"})
     stored = _StoredInputs(
-        request_json=request_json, secrets=secrets, grants=inputs.principal.grants, credential=credential
+        request_json=request_json,
+        secrets=secrets,
+        grants=inputs.principal.grants,
+        credential=credential,
+        credential_digest=state.tables[CREDENTIALS].objects[credential].value.digest if credential else "",
     )
     packed = zlib.compress(encode(stored))
     if len(packed) > PARTS_MAX * PART_BYTES:
@@ -66,7 +71,7 @@ def build_input_writes(state: ClusterState, vault: Vault, deployment: Deployment
     return merge_all(steps)
 
 
-def load_inputs(state: ClusterState, vault: Vault, deployment: Deployment) -> Inputs:
+def load_inputs(state: ClusterState, vault: Vault, deployment: Deployment, now: float) -> Inputs:
     """Return the inputs of a waiting deployment. Raises `AdmissionError` or `SecretUndecryptable`."""
     stack_inputs = state.tables[DEPLOYMENT_INPUTS].by["stack"].get(deployment.stack, {})
     parts = [stored.value for stored in stack_inputs.values() if stored.value.number == deployment.number]
@@ -75,7 +80,19 @@ def load_inputs(state: ClusterState, vault: Vault, deployment: Deployment) -> In
     parts.sort(key=lambda record: record.part)
     packed = b"".join(vault.decrypt(state, record.content) for record in parts)
     stored_inputs = decode(_StoredInputs, zlib.decompress(packed))
+    if stored_inputs.credential:
+        _require_valid_credential(state, deployment, stored_inputs, now)
 
     secrets = {id_: SecretEnvelope(text, b64decode(key)) for id_, (text, key) in stored_inputs.secrets.items()}
     principal = Principal(deployment.author, stored_inputs.grants, credential=stored_inputs.credential)
     return Inputs(DeployRequest.model_validate_json(stored_inputs.request_json), secrets, principal)
+
+
+def _require_valid_credential(state: ClusterState, deployment: Deployment, inputs: _StoredInputs, now: float) -> None:
+    """Raise `AdmissionError` unless the credential whose grants were stored would still be accepted."""
+    stored = state.tables[CREDENTIALS].objects.get(inputs.credential)
+    # A revoked credential's name can be issued again, with fewer permissions.
+    if stored is None or stored.value.digest != inputs.credential_digest:
+        raise refuse(deployment, f"cannot continue, because the credential of {deployment.author} has been revoked")
+    if stored.value.expires_at <= now:
+        raise refuse(deployment, f"cannot continue, because the credential of {deployment.author} has expired")

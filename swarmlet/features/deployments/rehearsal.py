@@ -30,6 +30,7 @@ from swarmlet.features.deployments.probes import Probe, list_probes, send_probe
 from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import LogSearchQuery
+from swarmlet.features.stacks.deploy.release import require_credential
 from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.clones import Clone, CloneStep
@@ -272,7 +273,9 @@ class _Rehearsal:
             request = OneOffRequest(command=tuple(command))
             overrides = build_overrides(state, self._agent.vault, self._key, service, request)
             now = self._agent.clocks.now()
-            return start_one_off_run(state, service, run_name, overrides, CHECK_TIMEOUT_S, now, needs_dependencies=True)
+            run = start_one_off_run(state, service, run_name, overrides, CHECK_TIMEOUT_S, now, needs_dependencies=True)
+            # The command can read the data, and the rehearsal may have begun hours ago.
+            return run.merge(require_credential(state, self._principal, self._parent))
 
         def has_ended() -> bool:
             self._require_clone()
