@@ -28,6 +28,7 @@ from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks.deployments import build_end, create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import require_deployment
@@ -95,13 +96,16 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
 
     async def build(state: ClusterState) -> Transaction:
         if request.deployment is None:
-            return await planner.build(_create_deployment(call, state, request), None)
+            deployment = _create_deployment(call, state, request)
+            _check_rehearsal(call, deployment, request)
+            return await planner.build(deployment, None)
         stored = _require_own_deployment(call, state, request.deployment)
         deployment = stored.value
         if deployment.is_planned:
             planner.describe_repetition(deployment)  # the client has missed the reply to this same request
             return Transaction((), ())
         _require_building(deployment)
+        _check_rehearsal(call, deployment, request)
         return await planner.build(deployment, stored)
 
     call.revision, _ = await commit_change(call.agent, build, partial(note_for_audit, call.request))
@@ -194,6 +198,17 @@ def _create_deployment(call: Call, state: ClusterState, intent: DeploymentIntent
         "rehearsal": rehearsal,
     }
     return create_deployment(state, stack, author, call.now()).model_copy(update=fields)
+
+
+def _check_rehearsal(call: Call, deployment: Deployment, request: DeployRequest) -> None:
+    """Refuse a request that expects a rehearsal which its deployment lacks, since it would reach production."""
+    if request.check and deployment.rehearsal is None:
+        raise gate.refuse(deployment, "is not rehearsed, so its check would not run", RefusalKind.INVALID)
+    requested = Rehearsal(applies=request.rehearsal == "first")
+    if request.rehearsal is not None and deployment.rehearsal != requested:
+        raise gate.refuse(deployment, f"was not opened with the rehearsal '{request.rehearsal}'", RefusalKind.INVALID)
+    if deployment.rehearsal is not None:
+        check_permission(call.principal, Permission.EXEC, deployment.stack)  # the caller may have lost it since
 
 
 def _require_own_deployment(call: Call, state: ClusterState, number: int) -> Versioned[Deployment]:
