@@ -6,6 +6,7 @@ the last `ATTEMPTS_KEPT_MAX` attempts that have ended without an activation.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
+from math import inf
 
 from msgspec import Struct
 
@@ -371,17 +372,23 @@ def find_troubled_deployment(state: ClusterState, stack: StackName) -> Deploymen
 
     An attempt that is still in progress, was withdrawn or was only a rehearsal does not end that condition.
     """
-    conclusive = (DeploymentStatus.HEALTHY, DeploymentStatus.UNCHANGED, DeploymentStatus.NOT_STARTED)
+    unchanged_at = -inf
     for _, stored in sorted(state.deployments.get(stack, {}).items(), reverse=True):
         deployment = stored.value
         is_automatic_rollback = deployment.is_rollback and deployment.origin is Origin.CLUSTER
         if deployment.is_only_rehearsal or is_automatic_rollback:
             continue
+        # An unchanged deploy ends only the failures before it. The current deployment can still fail afterwards.
+        failure_times = [change.at for change in deployment.timeline if change.status.is_failure]
+        if deployment.status.is_failure and min(failure_times, default=inf) <= unchanged_at:
+            continue
         if deployment.status is DeploymentStatus.HELD or deployment.status.is_failure:
             # A user who has failed to create a stack has seen the error, and nothing is waiting for a fix.
             is_in_use = stack in state.stacks or stack in state.tables[GIT_SOURCES].objects
             return deployment if is_in_use or deployment.status is DeploymentStatus.HELD else None
-        if deployment.status in conclusive:
+        if deployment.status is DeploymentStatus.UNCHANGED:
+            unchanged_at = max(unchanged_at, deployment.ended_at)
+        if deployment.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
             return None
     return None
 
