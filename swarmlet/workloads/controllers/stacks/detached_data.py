@@ -5,6 +5,7 @@ The data stays in its volume, but the service starts without it, and users would
 
 import shlex
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from posixpath import normpath
 
 from swarmlet.model.deployments import Risk, RiskKind
@@ -35,10 +36,12 @@ def find_detached_data(before: ClusterState, after: ClusterState, stack: StackNa
         if stored and stored.value.spec == old.spec:
             continue
         successors = [stored.value] if stored else _find_renamed(old, added_services)
-        for successor in successors:
-            yield from _compare_mounts(before, after, old, successor)
         if not successors:
-            yield from _find_abandoned_volumes(before, after, old)
+            yield from _find_abandoned_volumes(before, after, old, may_be_replaced=bool(added_services))
+        risks_by_successor = [list(_compare_mounts(before, after, old, successor)) for successor in successors]
+        # Several new services may have the old one's image. It is enough that one of them keeps all its data.
+        if all(risks_by_successor):
+            yield from chain.from_iterable(risks_by_successor)
 
 
 def _find_unused_leftovers(
@@ -61,13 +64,22 @@ def _find_unused_leftovers(
             )
 
 
-def _find_abandoned_volumes(before: ClusterState, after: ClusterState, removed: Service) -> Iterator[Risk]:
-    """Yield a risk for each volume that only a removed service has mounted."""
+def _find_abandoned_volumes(
+    before: ClusterState, after: ClusterState, removed: Service, *, may_be_replaced: bool
+) -> Iterator[Risk]:
+    """Yield a risk for each volume that only a removed service has mounted.
+
+    Args:
+        may_be_replaced: Whether the deploy adds a service, which could take over the removed one's work.
+    """
     usage = VolumeUsage(after)
     # A global service has a volume on each of its nodes. Otherwise the first replica stands for all.
     nodes = {task.value.node for task in before.tasks_of(removed.id)}
     for node in sorted(nodes) if removed.spec.mode is ServiceMode.GLOBAL else [NO_NODE]:
         for claim in claims_of(before, removed, 1, node):
+            # Nobody has asked to keep this data, as with a cache. It is kept anyway, and no service starts without it.
+            if claim.is_anonymous and not may_be_replaced:
+                continue
             if _holds_service_data(before, removed, claim) and not usage.services_of(before.volumes[claim.name].value):
                 text = f"{removed.id} is removed, and no service mounts its data. The data is kept in {claim.name}"
                 yield _build_risk(claim.name, text)
