@@ -214,7 +214,7 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     ended_at: float = 0.0
     """When it got its outcome; 0 while it has none."""
     has_stalled: bool = False
-    """Whether it has failed for lack of progress, while its rollouts keep trying."""
+    """Whether it has failed for lack of progress, or could not be rolled back, while its rollouts keep trying."""
 
     # What its plan and its rehearsal have found.
     warnings: tuple[EncryptedText, ...] = ()

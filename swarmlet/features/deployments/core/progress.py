@@ -167,7 +167,9 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
                 return rollback.build_rollback(state, planned, inputs.now, deployment.reason)
         except AdmissionError as error:
             notes = (f"it cannot be rolled back to deployment {target.number}: {error}"[:REASON_CHARS_MAX],)
-    return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes))
+    # Its rollouts keep trying. Without `has_stalled`, the next observation would replace this outcome and its reason.
+    failed = deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes, has_stalled=True)
+    return _build_status(stored, failed)
 
 
 def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
