@@ -49,7 +49,8 @@ class _Watch(Struct):
     """What this leader remembers of one deployment. Times are monotonic."""
 
     first_seen_at: float
-    observer: Observer
+    observer: Observer | None = None
+    """Created when the rollout begins, so that the time of the build does not count."""
     next_observation_at: float = 0.0
     has_background_work: bool = False
 
@@ -78,7 +79,7 @@ class Driver:
         for stored in self._list_open_deployments(snapshot):
             deployment = stored.value
             name = name_log(deployment)
-            watch = self._watches.get(name) or _Watch(time.monotonic(), Observer(time.monotonic()))
+            watch = self._watches.get(name) or _Watch(time.monotonic())
             watches[name] = watch
             try:
                 if deployment.status is DeploymentStatus.BUILDING:
@@ -116,6 +117,8 @@ class Driver:
     def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> Verdict:
         """Measure the services of a stack's current deployment, and log their new steps."""
         now = time.monotonic()
+        if watch.observer is None:
+            watch.observer = Observer(now)
         is_active = deployment.status.is_rolling_out
         watch.next_observation_at = now + (OBSERVATION_INTERVAL_S if is_active else IDLE_OBSERVATION_INTERVAL_S)
         services = list_observed_services(snapshot.state, deployment)

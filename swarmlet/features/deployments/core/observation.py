@@ -58,6 +58,9 @@ class Observer:
 
         if not unfinished and not conversions:
             if stopped_names := [view.name for view in views if view.is_stopped]:
+                # The time for which they are stopped must not count against them once they are started.
+                self._progress_at = now
+                self._failing_since = inf
                 return Verdict(DeploymentStatus.NOT_STARTED, f"stopped: {', '.join(stopped_names)}")
             return Verdict(DeploymentStatus.HEALTHY)
         if self._has_stalled(state, unfinished, now):
