@@ -19,6 +19,7 @@ from swarmlet.api.service_views import service_view
 from swarmlet.api.transactions import TooManyConflicts
 from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
 from swarmlet.cluster.pki.vault import NoDataKey
+from swarmlet.cluster.raft.leader_calls import TooManyWrites
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import Background, DeploymentMoved
@@ -39,7 +40,7 @@ OBSERVATION_INTERVAL_S = 0.1
 IDLE_OBSERVATION_INTERVAL_S = 2.0
 """For a deployment that has failed or is not started, and that can still become healthy."""
 RETRY_PAUSE_S = 1.0
-TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts)
+TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts, TooManyWrites)
 SILENT_CLIENT = "its client has disconnected before it had sent the files"
 
 log = structlog.get_logger()
