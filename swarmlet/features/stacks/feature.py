@@ -45,6 +45,7 @@ STACKS = Feature(
         "commands.past_times",
         "commands.task_tables",
         "commands.variables",
+        "deploy.release",
         "deploy.risks",
         "deploy.workflow",
         "endpoints",
