@@ -1,0 +1,160 @@
+"""Deployments that meet another request, or whose circumstances change while they wait."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.features.deployments.inputs import Inputs, load_inputs
+from swarmlet.features.deployments.planning import Planner
+from swarmlet.model.access import AccessGrant, AccessRole, Credential, CredentialKind, Principal
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Rehearsal
+from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, build_write
+from swarmlet.model.volume_claims import anonymous_claim, claims_of
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
+from swarmlet.workloads.controllers.stacks.deployments import create_deployment, find_troubled_deployment
+from swarmlet.workloads.controllers.volumes.provisioning import build_volume
+from tests.api.api_builders import NODE, a_single_node_agent, an_api
+
+SHOP = StackName("shop")
+GRANT = AccessGrant(role=AccessRole.ADMIN)
+ADMIN = Principal("ada", (GRANT,))
+WEB = "services: {web: {image: 'web:1'}}"
+NEW_WEB = "services: {web: {image: 'web:2'}}"
+
+
+class Cluster:
+    """A single node without the leader's duty, so that a test decides the order of all steps."""
+
+    def __init__(self, agent: AgentContext) -> None:
+        self.agent = agent
+
+    @property
+    def state(self) -> ClusterState:
+        return self.agent.consensus.replica.state
+
+    def get(self, number: int) -> Versioned[Deployment]:
+        return self.state.deployments[SHOP][number]
+
+    def create_next(self, author: str = ADMIN.name) -> Deployment:
+        return create_deployment(self.state, SHOP, author, self.agent.clocks.now())
+
+    async def commit(self, transaction: Transaction) -> bool:
+        return (await self.agent.consensus.submit(transaction)).succeeded
+
+    async def load(self, compose: str, principal: Principal = ADMIN) -> Planner:
+        return await Planner.load(self.agent, SHOP, Inputs(DeployRequest(compose=compose), {}, principal))
+
+    async def deploy(self, compose: str) -> Planner:
+        planner = await self.load(compose)
+        assert await self.commit(await planner.build(self.create_next(), None))
+        return planner
+
+    async def plan_rehearsal(self, principal: Principal) -> Transaction:
+        """Return a transaction that stores a waiting deployment with its inputs."""
+        deployment = self.create_next(principal.name).model_copy(update={"rehearsal": Rehearsal(applies=True)})
+        planner = await self.load(NEW_WEB, principal)
+        return await planner.build(deployment, None)
+
+    async def provision(self, name: str, image_volume: str = "") -> None:
+        service = self.state.services[ServiceId(f"{SHOP}.{name}")].value
+        claims = claims_of(self.state, service, 1)
+        if image_volume:
+            claims.append(anonymous_claim(self.state, service, image_volume, 1, NODE))
+        for claim in claims:
+            volume = build_volume(service, claim, NODE, 0).model_copy(update={"is_provisioned": True})
+            assert await self.commit(build_write(volume, None))
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with a_single_node_agent(tmp_path) as agent:
+        yield Cluster(agent)
+
+
+async def test_request_whose_number_is_taken_during_its_plan_conflicts(cluster: Cluster) -> None:
+    await cluster.deploy(WEB)
+    outdated = cluster.create_next()
+    await cluster.deploy(NEW_WEB)
+
+    planner = await cluster.load("services: {web: {image: 'web:3'}}")
+
+    assert not await cluster.commit(await planner.build(outdated, None))
+
+
+async def test_removal_conflicts_with_a_deployment_that_has_begun_to_wait(cluster: Cluster) -> None:
+    await cluster.deploy(WEB)
+    removal = build_stack_removal(cluster.state, SHOP)
+
+    assert await cluster.commit(await cluster.plan_rehearsal(ADMIN))
+
+    assert not await cluster.commit(removal)
+
+
+@pytest.mark.parametrize("change", [{"digest": "b" * 64}, {"expires_at": 1.0}], ids=["issued again", "expired"])
+async def test_waiting_deployment_ends_with_its_credential(cluster: Cluster, change: dict[str, object]) -> None:
+    await cluster.deploy(WEB)
+    credential = Credential(
+        name="ci", kind=CredentialKind.TOKEN, digest="a" * 64, grant=GRANT, created_by="", created_at=0, expires_at=4e9
+    )
+    assert await cluster.commit(build_write(credential, None))
+    assert await cluster.commit(await cluster.plan_rehearsal(credential.principal))
+    now = cluster.agent.clocks.now()
+    load_inputs(cluster.state, cluster.agent.vault, cluster.get(2).value, now)
+
+    write = build_write(credential.model_copy(update=change), None)
+    state = cluster.state.after(Transaction((), write.operations))
+
+    with pytest.raises(AdmissionError, match="credential"):
+        load_inputs(state, cluster.agent.vault, cluster.get(2).value, now)
+
+
+@pytest.mark.parametrize("fields", [{"rehearsal": "only"}, {"check": ["web", "true"]}], ids=["rehearsal", "check"])
+async def test_request_to_rehearse_never_deploys_without_one(cluster: Cluster, fields: dict[str, object]) -> None:
+    await cluster.deploy(WEB)
+    async with an_api(cluster.agent) as api:
+        await api.post("/v1/stacks/shop/deployments", json={})
+        response = await api.put("/v1/stacks/shop", json={"compose": NEW_WEB, "deployment": 2, **fields})
+
+    assert response.status in (400, 422)
+    assert cluster.get(2).value.status is DeploymentStatus.BUILDING
+
+
+@pytest.mark.parametrize(("failed_at", "is_troubled"), [(10.0, False), (30.0, True)])
+async def test_unchanged_deploy_ends_only_an_earlier_failure(
+    cluster: Cluster, failed_at: float, is_troubled: bool
+) -> None:
+    await cluster.deploy(WEB)
+    unchanged = cluster.create_next().with_status(DeploymentStatus.UNCHANGED, 20.0)
+    failed = cluster.get(1).value.with_status(DeploymentStatus.FAILED, failed_at)
+
+    assert await cluster.commit(build_write(unchanged, None).merge(build_write(failed, cluster.get(1))))
+
+    assert (find_troubled_deployment(cluster.state, SHOP) is not None) == is_troubled
+
+
+@pytest.mark.parametrize(("added", "is_held"), [("", False), ("store: {image: valkey}", True)])
+async def test_removing_a_service_without_declared_storage_is_a_risk_only_with_a_successor(
+    cluster: Cluster, added: str, is_held: bool
+) -> None:
+    await cluster.deploy("services: {web: {image: web}, cache: {image: redis}}")
+    await cluster.provision("cache", image_volume="/data")
+
+    planner = await cluster.deploy(f"services: {{web: {{image: web}}, {added}}}")
+
+    assert (planner.reply.status is DeploymentStatus.HELD) == is_held
+
+
+async def test_renamed_service_that_keeps_its_volume_beside_another_of_its_image_is_no_risk(cluster: Cluster) -> None:
+    with_files = "{image: app, volumes: ['files:/files']}"
+    await cluster.deploy(f"services: {{app: {with_files}}}\nvolumes: {{files: null}}")
+    await cluster.provision("app")
+
+    planner = await cluster.deploy(f"services: {{web: {with_files}, worker: {{image: app}}}}\nvolumes: {{files: null}}")
+
+    assert planner.reply.risks == []
