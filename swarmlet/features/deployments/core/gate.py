@@ -45,7 +45,10 @@ def with_risks(
         accepted_ids: The risks that its author has accepted in the request. They count once they are found.
     """
     risks = [*planned_risks, *_list_rehearsal_risks(deployment)]
-    deployment = deployment.model_copy(update={"risks": tuple(risks)})
+    # An approval counts for the risk as it was described. One that has grown meanwhile needs a new approval.
+    unchanged_ids = {risk.id for risk in risks if risk in deployment.risks}
+    approvals = tuple(approval for approval in deployment.approvals if approval.risk in unchanged_ids)
+    deployment = deployment.model_copy(update={"risks": tuple(risks), "approvals": approvals})
     if deployment.origin is not Origin.USER:
         return deployment
     accepted = [risk.id for risk in deployment.unapproved_risks if risk.id in accepted_ids]

@@ -7,13 +7,18 @@ from swarmlet.features.stacks.saved_data import SavedVolume, find_data_at, find_
 from swarmlet.features.volumes.core.requests import build_restore
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.ids import NodeId, StackName, service_id
+from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, RestoreSource, RestoreSourceKind
 from swarmlet.workloads.admission.refusals import format_name_list, require_stack
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import deployments, rollback
+from swarmlet.workloads.controllers.stacks.commands import build_service_writes
+from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
+
+DETACHED_NOTES_MAX = 10
 
 
 class RollbackPlan(NamedTuple):
@@ -37,6 +42,9 @@ def plan_requested_rollback(
         data = find_data_of(inputs, target) if with_data else []
     restored = [part.volume.name for part in data]
     deployment = rollback.plan_rollback(state, inputs.observed, target, inputs.now, author, restored)
+    deployment = deployment.model_copy(
+        update={"notes": (*deployment.notes, *_describe_detached_data(state, deployment))}
+    )
     if not data:
         return RollbackPlan(deployment, data)
 
@@ -50,6 +58,18 @@ def plan_requested_rollback(
             notes.append(f"{name} gets only what it had saved to disk by then")
     fields = {"notes": tuple(notes), "data_at": min(part.taken_at for part in data)}
     return RollbackPlan(deployment.model_copy(update=fields), data)
+
+
+def _describe_detached_data(state: ClusterState, planned: Deployment) -> list[str]:
+    """Describe the volumes that the services would no longer mount after a rollback, as after a renamed volume."""
+    services = {}
+    for name, spec in planned.services.items():
+        id_ = service_id(planned.stack, name)
+        services[id_] = Service(id=id_, stack=planned.stack, spec=spec, revision=spec.template.revision())
+    activation = deployments.build_activation(state, planned, planned.created_at)
+    after = state.after(build_service_writes(state, planned.stack, services).merge(activation))
+    texts = dict.fromkeys(risk.text for risk in find_detached_data(state, after, planned.stack))
+    return list(texts)[:DETACHED_NOTES_MAX]
 
 
 def changes_services(state: ClusterState, planned: Deployment) -> bool:

@@ -61,8 +61,8 @@ def find_unsaved_databases(before: ClusterState, deployment: Deployment) -> Iter
     for database in find_endangered_databases(before, deployment.stack, deployment.services, deployment.data_writers):
         for name in sorted(database.volumes & unsaved_names):
             text = (
-                f"{database.writer} may convert the data of {database.name}, which is too large for a quick snapshot. "
-                "Pass --snapshot to copy it, or write 'x-swarmlet: {btrfs: true}' under its volumes"
+                f"{database.writer} may convert the data of {database.name}, whose volumes are too large for a quick "
+                "snapshot. Pass --snapshot to copy them, or write 'x-swarmlet: {btrfs: true}' under its volumes"
             )
             yield Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=name, text=text)
 

@@ -253,6 +253,12 @@ def _describe_deployment(
     # It also depends on the services that change without new tasks. If none changes at all, the deploy is a retry.
     differing_services = _list_changed_services(services_of_stack(state, stack), new_services)
     differing_names = {service.spec.name for service in differing_services} or set(release.unhealthy)
+    if current and current.value.status.is_rolling_out:
+        remaining_names = {service.spec.name for service in new_services.values()}
+        differing_names |= remaining_names.intersection(current.value.adjusted)
+        # A repeated deploy, as after Ctrl-C, answers for the same rollouts as the one that it replaces.
+        if changed.keys() == set(inherited):
+            inherited = [name for name in inherited if name in current.value.inherited]
     adjusted = tuple(sorted(differing_names - changed.keys()))
 
     # Choose the volumes to snapshot first. Data writers are the services that may migrate or upgrade the data.

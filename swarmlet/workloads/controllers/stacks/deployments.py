@@ -31,8 +31,8 @@ from swarmlet.workloads.controllers.volumes.provisioning import list_pending_con
 
 ACTIVATED_KEPT_MAX = 10
 ATTEMPTS_KEPT_MAX = 20
-SMALL_VOLUME_BYTES = 512 << 20
-"""The size up to which a volume counts as small: even without btrfs, copying it for a snapshot takes seconds."""
+SMALL_VOLUME_BYTES = 5 << 30
+"""The size up to which a volume counts as small: without btrfs, a slow disk copies it in about two minutes."""
 
 
 class SnapshotChoice(StrEnum):
