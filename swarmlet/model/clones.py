@@ -86,7 +86,7 @@ class OriginalRoute(FrozenModel):
 
 
 class PasswordRotation(FrozenModel):
-    """A password hash that the parent has replaced, and that the clone's files and revisions may still have."""
+    """A password hash that the parent has replaced, and that the clone's files and deployments may still have."""
 
     user: PublicName
     former_hash: EncryptedSpecText

@@ -13,8 +13,8 @@ from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema.services import ScaleRequest, ServiceState
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.client import ApiClient, ApiError
+from swarmlet.features.deployments.endpoints import DEPLOY_STACK
 from swarmlet.features.stacks.endpoints import (
-    DEPLOY_STACK,
     GET_STACK,
     REMOVE_STACK,
     SCALE_SERVICE,

@@ -24,7 +24,7 @@ class CloneRequest(CloneLifetime):
 
     name: str = Field(pattern=NAME_PATTERN)
     at: float | None = Field(default=None, ge=0, le=1e10)
-    """Clone the data and the revision of this Unix time."""
+    """Clone the data and the deployment of this Unix time."""
     from_backup: bool = False
     """Take the data from the latest backups, or with `at` from the last ones before it."""
     is_empty: bool = False

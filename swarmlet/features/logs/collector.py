@@ -177,9 +177,9 @@ class LogCollector:
                     await wait_until(condition, self.changed)
 
     def _refresh_metadata(self, reader: LogReader) -> None:
-        """Give a reader the current stack revisions and secrets of its task, for labeling and redacting lines."""
+        """Give a reader the current deployments and secrets of its task, for labeling and redacting lines."""
         if reader.task is not None:
-            # If the history no longer has any revision with this task's version, keep the ones that were found earlier.
+            # If the history no longer has a deployment with this task's version, keep the ones that were found earlier.
             reader.revisions = list_revisions(self._state(), reader.task) or reader.revisions
             reader.add_secrets(self.read_secrets(reader.task))
 

@@ -34,7 +34,7 @@ class ArchivedLine(LogLineView):
     service: str
     slot: int
     revision: int
-    """The stack revision at that time, or the last one that had the task's version of its service."""
+    """The stack's deployment at that time, or the last one that had the task's version of its service."""
 
 
 class LogSearchReply(ApiModel):

@@ -71,12 +71,12 @@ class Batch(Struct, frozen=True):
     cursor: Cursor
     """The position in the log after this batch."""
     revisions: list[tuple[float, int]]
-    """The creation time and number of each stack revision that the lines may belong to, oldest first."""
+    """The activation time and number of each deployment that the lines may belong to, oldest first."""
     environment: dict[str, str]
     secrets: list[bytes] | None
 
     def encode(self) -> Iterator[Block]:
-        """Yield a redacted block for each stack revision, and one for each gap."""
+        """Yield a redacted block for each deployment, and one for each gap."""
         redactor = TaskOutputFilter(self.environment if self.lines else {}, self.secrets)
         previous_at = self.previous_at
         for (revision, gap_reason), group in groupby(self.lines, self._classify):
@@ -93,8 +93,8 @@ class Batch(Struct, frozen=True):
             previous_at = times[-1]
 
     def _classify(self, line: LogLine) -> tuple[int, str]:
-        """Return the key that groups lines into blocks: the stack revision, and the gap's text or ""."""
-        # Find the newest revision that began before the line. If there is none, the loop ends at the oldest.
+        """Return the key that groups lines into blocks: the deployment, and the gap's text or ""."""
+        # Find the newest deployment that began before the line. If there is none, the loop ends at the oldest.
         for start, number in reversed(self.revisions):  # noqa: B007 - `number` is used after the loop
             if start <= line.at:
                 break
@@ -121,7 +121,7 @@ class LogReader:
         self._changed = changed
         self.task: Task | None = None
         self.revisions = [(0.0, archived_cursor.source.revision)]
-        """The creation time and number of each stack revision that the lines may belong to, oldest first."""
+        """The activation time and number of each deployment that the lines may belong to, oldest first."""
         self.lines: list[LogLine] = []
         self.read_until = 0.0
         """All lines written before this time have been read. Infinite while the reader has nothing to read."""

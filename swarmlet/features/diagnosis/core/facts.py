@@ -173,7 +173,7 @@ class ServiceFacts(FrozenModel):
     tasks: tuple[TaskFacts, ...] = ()
     is_in_last_deploy: bool = False
     healthy_lines: tuple[str, ...] = ()
-    """Sample log lines from the last earlier stack revision that was healthy, which show the normal output."""
+    """Sample log lines from the last earlier deployment that was healthy, which show the normal output."""
     archived_lines: tuple[OutputLine, ...] = ()
     """The service's latest lines in the log archive, including the lines of replaced tasks."""
 

@@ -49,7 +49,7 @@ Service = Annotated[
     str, Field(pattern=r"^([a-zA-Z0-9][a-zA-Z0-9_.-]{0,126})?$", description="A service's name. Default: all.")
 ]
 Time = Annotated[str, Field(max_length=40, description="A duration ago, such as 2h, or an ISO 8601 time.")]
-Revision = Annotated[int, Field(ge=0, description="A number from history. 0 is the default.")]
+DeploymentNumber = Annotated[int, Field(ge=0, description="A deployment from history. 0 is the default.")]
 File = Annotated[str, Field(max_length=500, description="A Compose file in the project. Default: compose.yaml.")]
 
 
@@ -79,7 +79,7 @@ class Tools:
         since: Annotated[Time, Field(min_length=1)] = "1h",
         until: Time = "",
         grep: Annotated[str, Field(max_length=1000, description="A regular expression.")] = "",
-        revision: Revision = 0,
+        revision: DeploymentNumber = 0,
         tail: Annotated[int, Field(ge=1, le=500)] = 100,
     ) -> str:
         """Search the last seven days of a stack's logs, including those of replaced tasks."""
@@ -90,13 +90,15 @@ class Tools:
         """List what has happened to a stack: deploys, crashes, alerts and backups."""
         return await self._run(context, stack, "events", stack, *_format_options(since=since))
 
-    async def history(self, context: Context, stack: Stack, log_of: Revision = 0, changes_of: Revision = 0) -> str:
+    async def history(
+        self, context: Context, stack: Stack, log_of: DeploymentNumber = 0, changes_of: DeploymentNumber = 0
+    ) -> str:
         """List a stack's deployments, or show the log and the risks of one, or how one differs from the one before."""
         if changes_of:
             return await self._run(context, stack, "stack", "diff", stack, str(changes_of))
         return await self._run(context, stack, "history", stack, *([str(log_of)] if log_of else []))
 
-    async def source(self, context: Context, stack: Stack, revision: Revision = 0) -> str:
+    async def source(self, context: Context, stack: Stack, revision: DeploymentNumber = 0) -> str:
         """Show the Compose files that the current or an earlier deployment was deployed from."""
         return await self._run(context, stack, "stack", "source", stack, *([str(revision)] if revision else []))
 
@@ -127,7 +129,7 @@ class Tools:
         await self._check_target(stack)
         return await self._run_exclusively(context, stack, "deploy", stack, *_select_file(file))
 
-    async def rollback(self, context: Context, stack: Stack, to: Revision = 0) -> str:
+    async def rollback(self, context: Context, stack: Stack, to: DeploymentNumber = 0) -> str:
         """Return a stack's services to the previous healthy deployment, or to another. Its data stays as it is."""
         await self._check_target(stack)
         return await self._run_exclusively(context, stack, "stack", "rollback", stack, *_format_options(to=to))

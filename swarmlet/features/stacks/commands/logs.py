@@ -62,7 +62,7 @@ def logs(
         str | None, typer.Option(metavar="REGEX", help="Show only matching lines; '(?i)error' ignores case.")
     ] = None,
     revision: Annotated[
-        int | None, typer.Option(min=1, help="Show only this revision from 'swarmlet history'.")
+        int | None, typer.Option(min=1, help="Show only this deployment from 'swarmlet history'.")
     ] = None,
     previous: Annotated[bool, typer.Option("--previous", "-p", help="Show each replica's previous run.")] = False,
     timestamps: Annotated[bool, typer.Option("--timestamps", "-t", help="Show timestamps.")] = False,
