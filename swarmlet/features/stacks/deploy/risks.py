@@ -15,6 +15,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
+from swarmlet.model.volumes import MANAGED_CLASSES
 from swarmlet.workloads.controllers.stacks.deployments import (
     find_endangered_databases,
     list_services,
@@ -53,10 +54,14 @@ def find_file_deletions(sent_paths: Iterable[SentPathView]) -> Iterator[Risk]:
 
 
 def find_unsaved_databases(before: ClusterState, deployment: Deployment) -> Iterator[Risk]:
-    """Yield a risk for each database volume that a deployment may convert, and that is too large for a snapshot."""
+    """Yield a risk for each database volume that a deployment may convert, and that gets no snapshot."""
     managed_names: set[str] = set()
     for group in list_volume_groups(before, deployment.stack):
         managed_names.update(volume.name for volume in group)
+    written_names: set[str] = set()
+    for service in list_services(before, deployment.stack):
+        written_names |= list_written_volumes(before, service)
+
     unsaved_names = managed_names - deployment.snapshots.keys()
     for database in find_endangered_databases(before, deployment.stack, deployment.services, deployment.data_writers):
         for name in sorted(database.volumes & unsaved_names):
@@ -65,6 +70,19 @@ def find_unsaved_databases(before: ClusterState, deployment: Deployment) -> Iter
                 "snapshot. Pass --snapshot to copy them, or write 'x-swarmlet: {btrfs: true}' under its volumes"
             )
             yield Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=name, text=text)
+
+        # A host path or a share can never have a snapshot. Asking before each migration would teach users to approve
+        # without reading, so only a new image of the database itself counts.
+        if database.name not in deployment.data_writers:
+            continue
+        for name in sorted(database.volumes - managed_names):
+            stored = before.volumes.get(name)
+            if stored is not None and stored.value.volume_class not in MANAGED_CLASSES and name in written_names:
+                text = (
+                    f"the new image of {database.name} may convert its data in {stored.value.path or name}, which "
+                    "cannot have a snapshot. Copy that data first"
+                )
+                yield Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=name, text=text)
 
 
 def find_moved_databases(before: ClusterState, after: ClusterState, vault: Vault, stack: StackName) -> Iterator[Risk]:
