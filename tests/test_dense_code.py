@@ -5,17 +5,9 @@ import pytest
 from dense_code import Rule, Violation, describe_violations, find_violations
 from lab.cluster import ROOT
 
-EXEMPT_PACKAGES = ("features/clones", "features/git", "features/deployments", "features/stacks/deploy")
-"""Stored deployments will replace most of their code. Do not add to this list."""
-
 
 def test_the_product_has_no_dense_code() -> None:
-    package = ROOT / "swarmlet"
-    exempt_prefixes = tuple(f"{package / name}/" for name in EXEMPT_PACKAGES)
-
-    violations = describe_violations(package)
-
-    assert [line for line in violations if not line.startswith(exempt_prefixes)] == []
+    assert describe_violations(ROOT / "swarmlet") == []
 
 
 @pytest.mark.parametrize(

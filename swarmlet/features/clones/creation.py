@@ -12,6 +12,7 @@ from swarmlet.model.access import Principal
 from swarmlet.model.clones import Sanitizer
 from swarmlet.model.ids import StackName, is_rehearsal, service_id
 from swarmlet.model.secrets import StateKey
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import VOLUME_OPERATIONS
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
@@ -25,29 +26,45 @@ class CloneBuilder:
     def __init__(
         self, agent: AgentContext, key: StateKey | None, principal: Principal, parent: StackName, request: CloneRequest
     ) -> None:
-        self._vault, self._key, self._principal = agent.vault, key, principal
-        self._parent, self._request = parent, request
+        self._vault = agent.vault
+        self._key = key
+        self._principal = principal
+        self._parent = parent
+        self._request = request
         self._context = replace(agent.admission_context(), is_copy=True)
 
     def build(self, snapshot: ClusterSnapshot, preview_of: str = "", domain: str = "") -> Transaction:
         """Return the transaction. Its cost grows with the stack, so run it in a thread. Raises `AdmissionError`."""
-        state, inputs, request = snapshot.state, snapshot.reconcile_input, self._request
-        planned = plan_clone(inputs, self._parent, request, self._principal.name, preview_of, domain)
+        state = snapshot.state
+        inputs = snapshot.reconcile_input
+        planned = plan_clone(inputs, self._parent, self._request, self._principal.name, preview_of, domain)
         assert planned.clone is not None
         clone = reencrypt_restrictions(state, self._vault, self._key, planned.clone)
         planned = planned._replace(clone=clone)
+
+        # Copy the stack, with the machinery that also restores a backup under another name.
         copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))
         copy = copier.build_copy(SourceCluster(state, self._vault), planned)
         if not is_rehearsal(clone.name):  # its deploys are made for the parent, with the parent's variables
             copy = copy.merge(build_variables_copy(state, self._vault, self._parent, clone.name))
-        keys = (operation.key for operation in copy.operations if operation.key.startswith(VOLUME_OPERATIONS))
-        sanitizer = None
-        if request.sanitizer:
-            name, *command = request.sanitizer
-            service, run = service_id(planned.name, name), OneOffRequest(command=tuple(command))
-            sanitizer = Sanitizer(service=name, overrides=build_overrides(state, self._vault, self._key, service, run))
-        ids = tuple(key.removeprefix(VOLUME_OPERATIONS) for key in keys)
-        record = build_write(clone.model_copy(update={"operations": ids, "sanitizer": sanitizer}), None)
-        transaction = check_tenant_isolation(state, self._principal, copy).merge(record)
+
+        # The clone's record names the volume operations that fill it, so that the leader can wait for them.
+        operation_ids = []
+        for write in copy.operations:
+            if write.key.startswith(VOLUME_OPERATIONS):
+                operation_ids.append(write.key.removeprefix(VOLUME_OPERATIONS))
+        sanitizer = self._build_sanitizer(state, planned.name)
+        record = clone.model_copy(update={"operations": tuple(operation_ids), "sanitizer": sanitizer})
+
+        transaction = check_tenant_isolation(state, self._principal, copy).merge(build_write(record, None))
         transaction = transaction.with_preconditions(state.stacks[self._parent].unchanged_precondition)
-        return replace(transaction, reason=f"clone {self._parent} as {request.name}")
+        return replace(transaction, reason=f"clone {self._parent} as {self._request.name}")
+
+    def _build_sanitizer(self, state: ClusterState, clone_name: StackName) -> Sanitizer | None:
+        """Return the one-off command that removes personal data from the clone, if the request has one."""
+        if not self._request.sanitizer:
+            return None
+        service_name, *command = self._request.sanitizer
+        run = OneOffRequest(command=tuple(command))
+        overrides = build_overrides(state, self._vault, self._key, service_id(clone_name, service_name), run)
+        return Sanitizer(service=service_name, overrides=overrides)

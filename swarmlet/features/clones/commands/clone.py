@@ -70,6 +70,7 @@ def clone(
     client = connect()
     progress = ProgressPrinter()
     started = client.call(CLONE_STACK, stack, body=request)
+
     warnings = list(started.warnings)
     if CloneAllowance.OUTBOUND in request.allowances:
         warnings.append(f"{name} has the credentials of {stack}, and can use them: it may send real mail or payments")
@@ -78,6 +79,8 @@ def clone(
     if detach:
         print_result(started, f"{name}: being cloned from {stack}; see 'swarmlet stack clones'")
         return
+
+    # A clone first gets its data, and then its services start like those of any deploy.
     wait_until_created(client, name, timeout, progress)
     with diagnose_on_failure(client, name):
         view = wait_converged(partial(client.latest.call, GET_STACK, name), timeout, progress)
@@ -118,6 +121,7 @@ def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, pr
     This needs no check for stalls, because the leader fails a clone whose step stalls.
     """
     for views in poll_until_timeout(partial(client.latest.call, LIST_CLONES), timeout_s, progress):
+        # A clone that is being removed is still listed, but will never be complete.
         view = next((view for view in views if view.name == name and view.step != "removing"), None)
         if view is None:
             raise ActionFailed("NotCloned", f"the clone {name} was removed: see 'swarmlet events {name}'")

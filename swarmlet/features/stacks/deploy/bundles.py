@@ -1,5 +1,8 @@
 """Decides what a deploy does with the relative paths that it mounts, and stores their bundles (`model.bundles`).
 
+A path that services only read is mounted like a config. A path that they write to becomes a volume, and its bundle is
+the volume's *seed*: the files that the project puts into it. Each version of a bundle is stored as a value of a config.
+
 A request first only describes its bundles. If it passes admission but the cluster lacks some, nothing is committed,
 and the client is asked to upload them. So a refused or unchanged deploy sends no files.
 """
@@ -47,7 +50,10 @@ class BundleWrites:
     ) -> None:
         """`earlier` comes from `load_earlier_listings`."""
         self._earlier = earlier
-        self._state, self._vault, self._writes, self._stack = state, vault, writes, parsed.name
+        self._state = state
+        self._vault = vault
+        self._writes = writes
+        self._stack = parsed.name
         self.missing: dict[str, str] = {}
         """The salts of the bundles that the client must upload, by `BundleRequest.key`."""
         self.sent: list[SentPathView] = []
@@ -55,16 +61,16 @@ class BundleWrites:
         self.uploads: list[ImageManifest] = []
         self._removed: dict[str, RemovedFiles] = {}
         """What each new version of a directory removes, by the name of its bundle."""
-        paths = parsed.relative_paths
-        self._writers = {
-            mount.seed: (name, mount.target)
-            for name, spec in parsed.services.items()
-            for mount in spec.template.mounts
-            if mount.seed and not mount.read_only
-        }
-        if refusals := [refusal for name, path in paths.items() for refusal in self._check(name, path)]:
+        self._writers = _index_seed_writers(parsed)
+
+        # All paths are checked before any is stored, so that the user sees every refusal at once.
+        refusals: list[AdmissionRefusal] = []
+        for name, path in parsed.relative_paths.items():
+            refusals += self._check(name, path)
+        if refusals:
             raise AdmissionError(*refusals)
-        self._values = {name: self._choose_value(name, path) for name, path in paths.items()}
+        self._values = {name: self._choose_value(name, path) for name, path in parsed.relative_paths.items()}
+        """The id of the version that the services get, by the name of the bundle."""
 
     def add_saved(self, name: str, envelope: SecretEnvelope) -> None:
         """Store a bundle from a backup of the cluster state, whose chunks have been restored."""
@@ -76,19 +82,27 @@ class BundleWrites:
         return spec.model_copy(update={"services": services})
 
     def _add_references(self, spec: ServiceSpec) -> ServiceSpec:
-        values, template = self._values, spec.template
-        return spec.with_mounts(
-            mount.model_copy(update={"seed_value": values.get(mount.seed, "")}) for mount in template.mounts
-        ).with_files(
-            file.with_secret_reference(file.source, values[file.source]) if file.source in values else file
-            for file in template.files
-        )
+        mounts = []
+        for mount in spec.template.mounts:
+            version_id = self._values.get(mount.seed, "")
+            mounts.append(mount.model_copy(update={"seed_value": version_id}))
+
+        files = []
+        for file in spec.template.files:
+            if file.source in self._values:
+                files.append(file.with_secret_reference(file.source, self._values[file.source]))
+            else:
+                files.append(file)  # an ordinary secret or config
+        return spec.with_mounts(mounts).with_files(files)
 
     def _check(self, name: str, path: "RelativePath") -> Iterator[AdmissionRefusal]:
         """Refuse a path that cannot be sent, or that would change its kind because of what this checkout has there."""
-        relative, has_volume = path.request.path, self._has_volume(path)
+        relative = path.request.path
         problem = ""
-        if not path.request.is_seed and has_volume:
+        # A change of kind hides the files that the services use now. That earns a warning if the Compose file asks for
+        # it with `:ro` or `:rw`, and can be refused if it was only guessed from the path's content.
+        if not path.request.is_seed and self._has_volume(path):
+            # A volume becomes a read-only mount.
             kept = f"the volume {path.volume}, which has the services' files"
             if path.is_guessed:
                 problem = (
@@ -97,6 +111,7 @@ class BundleWrites:
             else:
                 self.warnings.append(f"{relative} is sent read-only, in place of {kept} until you remove it")
         elif path.request.is_seed and self._is_mounted_read_only(name):
+            # A read-only mount becomes a volume.
             if path.is_guessed and path.kind is not PathKind.DIRECTORY:
                 problem = f"{relative} is {path.kind.replace('-', ' ')} here, but its files are mounted now: restore "
                 problem += "them, or write ':rw' to replace them with an empty volume"
@@ -109,6 +124,7 @@ class BundleWrites:
             yield AdmissionRefusal("relative-path", service, problem, key=f"volumes.{path.target}")
 
     def _check_unsendable(self, name: str, path: "RelativePath") -> str:
+        """Return why an unsendable path stops the deploy. Only warn, and return "", if no deploy fills its volume."""
         cause = f"{path.request.path} {path.bundle.problem}, so a deploy cannot send it"
         if not self._has_volume(path):
             return f"{cause}: first run '{path.format_import_command(self._stack)}'"
@@ -119,20 +135,30 @@ class BundleWrites:
 
     def _choose_value(self, name: str, path: "RelativePath") -> str:
         """Return the id of the version that the services get, and record what is sent."""
-        bundle, secret = path.bundle, Secret(kind=SecretKind.CONFIG, name=name)
-        before = find_desired_seed(self._state, name)
-        is_update = path.request.is_seed and self._has_volume(path)
-        # A checkout without the files has not deleted them.
-        is_skipped = not bundle.fingerprint or (is_update and not bundle.file_count and self._count_files(before) > 0)
-        if is_skipped:
-            value = self._writes.select(secret, before.id) if before and is_update else ""
-        else:
-            value = self._store(secret, path, before, needs_database=bool(bundle.database) and not is_update)
-        is_changed = not is_skipped and (before is None or before.id != value or not self._is_mounted(path, name))
+        bundle = path.bundle
+        secret = Secret(kind=SecretKind.CONFIG, name=name)
+        previous = find_desired_seed(self._state, name)
+        updates_volume = path.request.is_seed and self._has_volume(path)
+
+        # A checkout without the files has not deleted them, so the volume keeps the version that it has.
+        lacks_files = updates_volume and not bundle.file_count and self._count_files(previous) > 0
+        if not bundle.fingerprint or lacks_files:
+            version_id = self._writes.select(secret, previous.id) if previous and updates_volume else ""
+            self._record_sent(name, path, is_changed=False)
+            return version_id
+
+        needs_database = bool(bundle.database) and not updates_volume
+        version_id = self._store(secret, path, previous, needs_database=needs_database)
+        is_new_version = previous is None or previous.id != version_id
+        self._record_sent(name, path, is_changed=is_new_version or not self._is_mounted(path, name))
+        return version_id
+
+    def _record_sent(self, name: str, path: "RelativePath", *, is_changed: bool) -> None:
+        """Add a path to `sent`, which the reply to the deploy lists."""
         service, target = self._writers.get(name, (path.service, path.target))
         removed = self._removed.get(name, RemovedFiles())
         view = SentPathView.from_sources(
-            bundle,
+            path.bundle,
             kind=path.kind,
             is_changed=is_changed,
             path=path.request.path,
@@ -147,45 +173,62 @@ class BundleWrites:
             kept=list(removed.kept[:FILES_NAMED_MAX]),
         )
         self.sent.append(view)
-        return value
 
-    def _store(self, secret: Secret, path: "RelativePath", before: SecretValue | None, *, needs_database: bool) -> str:
-        bundle, stored = path.bundle, self._load_versions(secret.name)
-        # A volume has one version for all services. Any other is a new release, even for a service that had it before.
-        reusable = [id_ for id_ in stored if not path.request.is_seed or (before and id_ == before.id)]
-        same = next((id_ for id_ in reusable if read_fingerprint(stored[id_]) == bundle.fingerprint), "")
+    def _store(
+        self, secret: Secret, path: "RelativePath", previous: SecretValue | None, *, needs_database: bool
+    ) -> str:
+        """Return the id of the version with a path's content: a stored one, a new one, or `NOT_UPLOADED`."""
+        bundle = path.bundle
+        versions = self._load_versions(secret.name)
+
+        # Look for a stored version with the same content.
+        reusable_ids = list(versions)
+        if path.request.is_seed:
+            # A volume has one version for all services. Any other is a new release, even for a service that had it.
+            reusable_ids = [id_ for id_ in versions if previous and id_ == previous.id]
+        matching_id = next((id_ for id_ in reusable_ids if read_fingerprint(versions[id_]) == bundle.fingerprint), "")
         # The fingerprint does not cover databases, so a stored version may have an older one.
-        if same and not needs_database and not is_bundle_lost(self._state, read_index(stored[same]).reference):
-            return self._writes.select(secret, same)
+        if matching_id and not needs_database:
+            stored_bundle = read_index(versions[matching_id]).reference
+            if not is_bundle_lost(self._state, stored_bundle):
+                return self._writes.select(secret, matching_id)
+
         if path.request.is_seed:
             removed = find_removed_files(self._state, self._vault, self._earlier, self._stack, secret.name, path)
             self._removed[secret.name] = removed
+
+        # Ask for the content if the client has not uploaded it. With an earlier salt, unchanged chunks are not resent.
         if bundle.index is None:
-            salts = (read_index(envelope).salt for envelope in stored.values())
+            salts = (read_index(envelope).salt for envelope in versions.values())
             self.missing[path.request.key] = next(salts, secrets.token_hex(KEY_BYTES))
-            return same or NOT_UPLOADED
-        id_ = same or secrets.token_hex(ID_BYTES)
-        self._writes.write_version(secret, id_, self._encrypt_index(bundle, bundle.index))
-        return self._writes.select(secret, id_)
+            return matching_id or NOT_UPLOADED
+        version_id = matching_id or secrets.token_hex(ID_BYTES)
+        self._writes.write_version(secret, version_id, self._encrypt_index(bundle, bundle.index))
+        return self._writes.select(secret, version_id)
 
     def _encrypt_index(self, bundle: Bundle, index: BundleIndex) -> SecretEnvelope:
+        """Return the value to store for an uploaded bundle, and add its manifest to `uploads`."""
         manifest = require_manifest(self._state, bundle_repository(self._stack), index.manifest)
-        if not {chunk.digest for chunk in (*index.listing, *index.contents)} <= digests_of(manifest).keys():
+        chunk_digests = {chunk.digest for chunk in (*index.listing, *index.contents)}
+        if not chunk_digests.issubset(digests_of(manifest)):
             message = f"the manifest {index.manifest} lacks a chunk of its bundle: use 'swarmlet deploy'"
             raise AdmissionError(AdmissionRefusal("relative-path", manifest.key, message))
         self.uploads.append(manifest)
+
         declared = {"repository": manifest.repository, "disk_bytes": bundle.disk_bytes, "file_count": bundle.file_count}
-        envelope = SecretEnvelope.encrypt(index.model_copy(update=declared).model_dump_json().encode())
-        return SecretEnvelope(envelope.text, envelope.value_key[:KEY_BYTES] + bytes.fromhex(bundle.fingerprint or ""))
+        index_json = index.model_copy(update=declared).model_dump_json()
+        envelope = SecretEnvelope.encrypt(index_json.encode())
+        # The fingerprint is stored behind the key, where `read_fingerprint` expects it.
+        fingerprint = bytes.fromhex(bundle.fingerprint or "")
+        return SecretEnvelope(envelope.text, envelope.value_key[:KEY_BYTES] + fingerprint)
 
     def _load_versions(self, name: str) -> dict[str, SecretEnvelope]:
-        state, vault = self._state, self._vault
-        values = list_bundle_versions(state, name).values()
-        return {
-            value.id: vault.load_envelope(state, value)
-            for value in values
-            if not vault.is_data_key_missing(state, value.value_key)
-        }
+        """Return the stored versions of a bundle by id, except those whose data key is missing."""
+        envelopes = {}
+        for version in list_bundle_versions(self._state, name).values():
+            if not self._vault.is_data_key_missing(self._state, version.value_key):
+                envelopes[version.id] = self._vault.load_envelope(self._state, version)
+        return envelopes
 
     def _has_volume(self, path: "RelativePath") -> bool:
         stored = self._state.volumes.get(path.volume)
@@ -196,8 +239,20 @@ class BundleWrites:
         return self._has_volume(path) if path.request.is_seed else self._is_mounted_read_only(name)
 
     def _is_mounted_read_only(self, name: str) -> bool:
-        specs = (stored.value.spec for stored in self._state.services.values())
-        return any(file.source == name for spec in specs for file in spec.template.files)
+        for stored in self._state.services.values():
+            if any(file.source == name for file in stored.value.spec.template.files):
+                return True
+        return False
 
     def _count_files(self, value: SecretValue | None) -> int:
         return value.bundle.file_count if value and value.bundle else 0
+
+
+def _index_seed_writers(parsed: "ParsedStack") -> dict[str, tuple[str, str]]:
+    """Return the service and the target of the last writable mount of each seed, by the name of its bundle."""
+    writers = {}
+    for service_name, spec in parsed.services.items():
+        for mount in spec.template.mounts:
+            if mount.seed and not mount.read_only:
+                writers[mount.seed] = (service_name, mount.target)
+    return writers

@@ -27,11 +27,10 @@ async def collect_files(
     from swarmlet.compose import ComposeInputs, ComposeSource
     from swarmlet.features.stacks.deploy.parser_process import UntrustedFiles
 
-    given = ComposeInputs(
-        sources=(
-            ComposeSource(request.filename, request.compose),
-            *(ComposeSource(override.filename, override.compose) for override in request.overrides),
-        ),
+    main_file = ComposeSource(request.filename, request.compose)
+    override_files = [ComposeSource(override.filename, override.compose) for override in request.overrides]
+    inputs = ComposeInputs(
+        sources=(main_file, *override_files),
         variables=request.variables,
         files=request.files,
         contents=request.contents,
@@ -44,7 +43,7 @@ async def collect_files(
         proxy=proxy,
         encrypted_sizes={id_: envelope.size_bytes for id_, envelope in secrets.items()},
     )
-    return UntrustedFiles(caller, stack, given)
+    return UntrustedFiles(caller, stack, inputs)
 
 
 async def parse_files(files: "UntrustedFiles") -> tuple["ParsedStack", Sequence[ValidatedCertificate]]:
@@ -57,22 +56,29 @@ async def parse_files(files: "UntrustedFiles") -> tuple["ParsedStack", Sequence[
         message = f"reading the Compose files needs more than {limit}: shorten very long values, or split the stack"
         raise AdmissionError(AdmissionRefusal("compose-file", STACKS + files.stack, message)) from limit
     if result.stack is None:
-        raise AdmissionError(*(_file_refusal(files.stack, *error) for error in result.errors))
+        refusals = [_file_refusal(files.stack, place, key_path, text) for place, key_path, text in result.errors]
+        raise AdmissionError(*refusals)
     return result.stack, result.certificates
 
 
 async def add_source_locations(refused: AdmissionError, files: "UntrustedFiles") -> AdmissionError:
     """Add the Compose file location to each admission error, and sort the errors by location."""
-    keys = [(refusal.object.removeprefix(f"{SERVICES}{files.stack}."), refusal.key) for refusal in refused.refusals]
+    # A refusal names the store's key of a service, whereas the files know the service by its short name.
+    service_prefix = f"{SERVICES}{files.stack}."
+    keys = [(refusal.object.removeprefix(service_prefix), refusal.key) for refusal in refused.refusals]
     try:
         places = await files.locate(keys)
     except SwarmletError:
-        return refused
-    located = (
-        refusal.with_position(place.filename, place.line, place.column) if place else refusal
-        for refusal, place in zip(refused.refusals, places, strict=True)
-    )
-    return AdmissionError(*sorted(located, key=lambda refusal: (refusal.file, refusal.line)))
+        return refused  # the refusals matter more than a failure to locate them
+
+    refusals = []
+    for refusal, place in zip(refused.refusals, places, strict=True):
+        if place:
+            refusals.append(refusal.with_position(place.filename, place.line, place.column))
+        else:
+            refusals.append(refusal)
+    refusals.sort(key=lambda refusal: (refusal.file, refusal.line))
+    return AdmissionError(*refusals)
 
 
 def _file_refusal(stack: str, place: "SourceLocation", key_path: str, message: str) -> AdmissionRefusal:

@@ -41,19 +41,34 @@ def complete_edit(
     Also return, by id, the origins of the secrets and configs for which there is no new value. Their values are never
     added to the request, where they could be interpolated, or be stored in the source.
     """
-    source = decrypt_source(state, vault, stack, require_edited_deployment(state, stack, request.edits).source)
+    deployment = require_edited_deployment(state, stack, request.edits)
+    source = decrypt_source(state, vault, stack, deployment.source)
+    project = source.project
+
+    # An edit of the redacted source would deploy the placeholder as a credential.
     texts = request.collect_texts()
-    if masked := [name for name, text in texts.items() if HIDDEN in text and HIDDEN not in source.files.get(name, "")]:
-        message = f"{masked[0]} has {HIDDEN} in place of a credential: edit the revealed source, or use a variable"
-        raise AdmissionError(AdmissionRefusal("masked-source", STACKS + stack, message))
+    for filename, text in texts.items():
+        if HIDDEN in text and HIDDEN not in source.files.get(filename, ""):
+            message = f"{filename} has {HIDDEN} in place of a credential: edit the revealed source, or use a variable"
+            raise AdmissionError(AdmissionRefusal("masked-source", STACKS + stack, message))
+
     # Stored variables override those of the source, as they override `.env`.
-    project, stored = source.project, set(list_variable_names(state, stack))
-    variables = {name: value for name, value in source.variables.items() if name not in stored}
-    supplied = stored | request.variables.keys()
-    kept = {id_: (path, "") for id_, path in project.secret_files.items() if path not in request.contents}
-    kept |= {id_: ("", name) for id_, name in project.secret_variables.items() if name not in supplied}
+    stored_names = set(list_variable_names(state, stack))
+    source_variables = {name: value for name, value in source.variables.items() if name not in stored_names}
+
+    # A secret or config keeps its value unless a new one comes as a file, as a variable, or already encrypted.
+    supplied_names = stored_names | request.variables.keys()
+    kept_origins: dict[str, Origin] = {}
+    for id_, path in project.secret_files.items():
+        if path not in request.contents and id_ not in request.encrypted:
+            kept_origins[id_] = (path, "")
+    for id_, variable in project.secret_variables.items():
+        if variable not in supplied_names and id_ not in request.encrypted:
+            kept_origins[id_] = ("", variable)
+
+    # Where both have an input, the request wins over the deployed source.
     update = {
-        "variables": variables | request.variables,
+        "variables": source_variables | request.variables,
         "files": texts,  # a Compose file may extend another
         "executables": project.executables | request.executables,
         "paths": project.paths | request.paths,
@@ -62,20 +77,27 @@ def complete_edit(
         "profiles": request.profiles or list(source.profiles),
         "folder": request.folder or project.folder,
     }
-    return request.model_copy(update=update), {id_: kept[id_] for id_ in kept if id_ not in request.encrypted}
+    return request.model_copy(update=update), kept_origins
 
 
 def load_mounted_values(
     state: ClusterState, vault: Vault, stack: StackName, ids: Container[str]
 ) -> dict[str, SecretEnvelope]:
     """Return those of the given secrets and configs that the services mount, as they are after any rotation."""
-    values = state.tables[SECRET_VALUES].objects
-    files = (file for service in list_services(state, stack) for file in service.spec.template.files)
-    versions = {file.secret_id: file.value for file in files if file.secret_id in ids and file.value in values}
-    return {id_: vault.load_envelope(state, values[version].value) for id_, version in versions.items()}
+    stored_versions = state.tables[SECRET_VALUES].objects
+    mounted_versions = {}
+    for service in list_services(state, stack):
+        for file in service.spec.template.files:
+            if file.secret_id in ids and file.value in stored_versions:
+                mounted_versions[file.secret_id] = stored_versions[file.value].value
+    return {id_: vault.load_envelope(state, version) for id_, version in mounted_versions.items()}
 
 
 def find_redeclared(kept: Mapping[str, Origin], parsed: "ParsedStack") -> set[str]:
     """Return the ids of the kept secrets and configs that the edit takes from somewhere else."""
-    sources = parsed.content_sources.items()
-    return {id_ for id_, source in sources if id_ in kept and kept[id_] != (source.file, source.variable)}
+    redeclared = set()
+    for id_, source in parsed.content_sources.items():
+        new_origin = (source.file, source.variable)
+        if id_ in kept and kept[id_] != new_origin:
+            redeclared.add(id_)
+    return redeclared

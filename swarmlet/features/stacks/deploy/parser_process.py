@@ -52,8 +52,10 @@ def _parse(stack: str, given: ComposeInputs, now: float) -> ParseResult:
     try:
         parsed = parse_stack(stack, given)
         certificates = _validate_certificates(parsed, now) if parsed.certificates else ()
-    except ComposeError as first:
-        return ParseResult(errors=[(error.place, error.key_path, error.message) for error in (first, *first.others)])
+    except ComposeError as first_error:
+        errors = (first_error, *first_error.others)
+        return ParseResult(errors=[(error.place, error.key_path, error.message) for error in errors])
+    # The result is copied into the agent and has a size limit, so drop the parts that the agent does not need.
     trimmed = replace(parsed, parsed_services={}, encryptable_contents={}, builds={}, tree=None, substituted=())
     return ParseResult(trimmed, certificates)
 
@@ -75,7 +77,8 @@ def _validate_certificates(parsed: ParsedStack, now: float) -> list["ValidatedCe
             checked = ValidatedCertificate.from_pem(certificate.hosts, certificate.chain_pem, certificate.key_pem, now)
         except CertificateRefused as error:
             raise compose_error_at(certificate.node, str(error)) from error
-        if by_host.setdefault(checked.host, checked).chain != checked.chain:
+        first_for_host = by_host.setdefault(checked.host, checked)
+        if first_for_host.chain != checked.chain:
             message = f"another route has a different certificate for {checked.host}, use the same secrets in both"
             raise compose_error_at(certificate.node, message)
     return list(by_host.values())

@@ -45,28 +45,39 @@ def describe_release(
     if request is None:
         return Release(author)
     stack = StackName(parsed.name)
-    stored = ""
     current = state.current_deployment(stack)
-    if request.based_on not in (None, current.value.number if current else 0):
+
+    # A request that was prepared against an earlier deployment would undo the later one unnoticed.
+    current_number = current.value.number if current else 0
+    if request.based_on is not None and request.based_on != current_number:
         raise _refuse(stack, f"is no longer at deployment {request.based_on}, on which this deploy is based: try again")
     if request.edits:
         require_edited_deployment(state, stack, request.edits)
+
+    encrypted_source = ""
     if key is not None:
         source = describe_source(request.collect_texts(), request.variables, request.profiles, parsed.services.values())
         source = source.model_copy(update={"project": _describe_project(request, parsed)})
-        stored = encrypt_source(state, vault, key, stack, source)
-        with suppress(SecretUndecryptable):  # the same source must keep its form after the key has been rotated
-            if current and current.value.source and decrypt_source(state, vault, stack, current.value.source) == source:
-                stored = current.value.source
-    large = list_large_volumes(state, observed, stack)
+        encrypted_source = encrypt_source(state, vault, key, stack, source)
+        # An unchanged source must keep its ciphertext, even after the key has been rotated.
+        if current and current.value.source:
+            with suppress(SecretUndecryptable):
+                if decrypt_source(state, vault, stack, current.value.source) == source:
+                    encrypted_source = current.value.source
+
     # Saving the current files unchanged does not make them an edit.
-    differs_from_project = current is not None and (current.value.is_edit or stored != current.value.source)
-    is_edit = bool(request.edits) and differs_from_project
-    choice = SNAPSHOT_CHOICES[request.snapshot]
-    return Release(author, stored, choice, is_edit=is_edit, large_volumes=large)
+    differs_from_project = current is not None and (current.value.is_edit or encrypted_source != current.value.source)
+    return Release(
+        author=author,
+        source=encrypted_source,
+        snapshots=SNAPSHOT_CHOICES[request.snapshot],
+        is_edit=bool(request.edits) and differs_from_project,
+        large_volumes=list_large_volumes(state, observed, stack),
+    )
 
 
 def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
+    """Return what a later edit needs in place of the project's directory. See `edits.complete_edit`."""
     sources = parsed.content_sources.items()
     return ProjectInputs(
         compose_files=(request.filename, *(override.filename for override in request.overrides)),
@@ -124,17 +135,20 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
         external_files += [file for file in service.template.files if file.is_external]
     envelopes = {}
     for file in external_files:
-        own = file.model_copy(update={"source": isolation.names.rename_secret(file.source)})
-        if (secret := state.tables[SECRETS].objects.get(own.secret_id)) is None:
+        copied_file = file.model_copy(update={"source": isolation.names.rename_secret(file.source)})
+        secret = state.tables[SECRETS].objects.get(copied_file.secret_id)
+        if secret is None:
             raise _refuse(stack, f"is a clone, and cannot get the external {file.kind} {file.source} that it lacks")
         value = state.tables[SECRET_VALUES].objects[secret.value.current].value
-        envelopes[own.secret_id] = vault.load_envelope(state, value)
+        envelopes[copied_file.secret_id] = vault.load_envelope(state, value)
 
+    # The parent's restrictions apply on top of the files, so that a clone is never more open than its parent.
     declared = isolation.derive(spec.services)
     copies = isolation.restrict(declared)
     check_names_are_free(state, stack, copies)
+    restricted = [name for name in copies if copies[name] != declared[name]]
     warnings = []
-    if restricted := [name for name in copies if copies[name] != declared[name]]:
+    if restricted:
         warnings.append(
             f"The clone restricts {format_name_list(restricted)} more than these files do. It keeps the restrictions "
             f"of {stored.value.parent}. To lift one, deploy that change there first."

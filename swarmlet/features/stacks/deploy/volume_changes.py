@@ -34,7 +34,8 @@ def describe_volume_changes(
         snapshot: The cluster before the transaction.
         after: The state after the transaction, and possibly after the controllers' next steps.
     """
-    return sorted(_Comparison(snapshot, after, transaction, services).describe(), key=lambda view: view.name)
+    comparison = _Comparison(snapshot, after, transaction, services)
+    return sorted(comparison.describe(), key=lambda view: view.name)
 
 
 class _Comparison:
@@ -43,38 +44,56 @@ class _Comparison:
     def __init__(
         self, snapshot: ClusterSnapshot, after: ClusterState, transaction: Transaction, services: Collection[ServiceId]
     ) -> None:
-        self._snapshot, self._before, self._after = snapshot, snapshot.state, after
+        self._snapshot = snapshot
+        self._before = snapshot.state
+        self._after = after
         self._usage = VolumeUsage(after)
         self._claims = _index_claims(self._usage, services)
-        remaining = (after.services[id_].value for id_ in services if id_ in after.services)
-        self._conversions = list_pending_conversions(after, remaining)
-        keys = [operation.key for operation in transaction.operations]
-        self._nodes = {NodeId(key.removeprefix(NODES)) for key in keys if key.startswith(NODES)}
-        self._names = {
-            *self._claims,
-            *_index_claims(snapshot.volume_relations.usage, services),
-            *(key.removeprefix(VOLUMES) for key in keys if key.startswith(VOLUMES)),
-        }
-        new = (
-            stored.value for id_, stored in after.volume_operations.items() if id_ not in self._before.volume_operations
-        )
-        self._operations = {ref.name: operation for operation in new for ref in operation.volumes}
+        remaining_services = (after.services[id_].value for id_ in services if id_ in after.services)
+        self._conversions = list_pending_conversions(after, remaining_services)
+
+        written_keys = [operation.key for operation in transaction.operations]
+        self._changed_nodes = {NodeId(key.removeprefix(NODES)) for key in written_keys if key.startswith(NODES)}
+        written_volumes = [key.removeprefix(VOLUMES) for key in written_keys if key.startswith(VOLUMES)]
+        earlier_claims = _index_claims(snapshot.volume_relations.usage, services)
+        self._affected_names = {*self._claims, *earlier_claims, *written_volumes}
+        """The volumes that the services mount before or after the change, and those that the transaction writes."""
+
+        self._new_operations: dict[str, VolumeOperation] = {}
+        """The operations that the change starts, by the name of each of their volumes."""
+        for id_, stored in after.volume_operations.items():
+            if id_ not in self._before.volume_operations:
+                for reference in stored.value.volumes:
+                    self._new_operations[reference.name] = stored.value
 
     def describe(self) -> Iterator[VolumePlanView]:
-        on_nodes = {volume.name for node in self._nodes for volume in self._before.volumes_on(node)}
-        for name in self._names | on_nodes:
-            old, new = self._before.volumes.get(name), self._after.volumes.get(name)
+        """Yield a view of each volume that the change concerns, in no particular order."""
+        # Draining or removing a node concerns all volumes on it.
+        names = set(self._affected_names)
+        for node_id in self._changed_nodes:
+            names.update(volume.name for volume in self._before.volumes_on(node_id))
+
+        for name in names:
+            old = self._before.volumes.get(name)
+            new = self._after.volumes.get(name)
+            # A volume that is not provisioned yet counts as new, unless the change deletes its record.
             if old and (old.value.is_provisioned or new is None):
                 if fields := self._describe_existing(old.value):
                     node = self._snapshot.node_name(old.value.node)
                     used_bytes = find_used_bytes(self._snapshot.reconcile_input, old.value)
                     yield VolumePlanView(name=name, node=node, used_bytes=used_bytes, **fields)
-            elif name in self._names and (new or (name in self._claims and not self._claims[name].first_copy)):
+                continue
+
+            # The name of a global service's volume is not final until some node has taken the plain name.
+            has_final_claim = name in self._claims and not self._claims[name].first_copy
+            if name in self._affected_names and (new or has_final_claim):
                 node = self._snapshot.node_name(new.value.node) if new else ""
                 yield VolumePlanView(name=name, node=node, **self._describe_new(name))
 
     def _describe_new(self, name: str) -> dict[str, Any]:
-        claim, operation = self._claims.get(name), self._operations.get(name)
+        """Return the fields of the view that say where a new volume gets its data from."""
+        claim = self._claims.get(name)
+        operation = self._new_operations.get(name)
         if operation and operation.restore_from and operation.restore_from.kind != "empty":
             return {"action": "seed", "reason": f"the {operation.restore_from.kind}"}
         if claim and claim.mount.volume_class not in MANAGED_CLASSES:
@@ -82,43 +101,62 @@ class _Comparison:
         return {"action": "create"}
 
     def _describe_existing(self, volume: Volume) -> dict[str, Any]:
-        if operation := self._operations.get(volume.name):
+        """Return the fields of the view that say what happens to a volume, or none if it is not worth listing."""
+        if operation := self._new_operations.get(volume.name):
             return self._describe_operation(volume, operation)
         if volume.name not in self._after.volumes:
             return {"action": "forget"}
-        current, node = self._after.volumes[volume.name].value, self._after.nodes.get(volume.node)
+        current = self._after.volumes[volume.name].value
         if current.node != volume.node:  # by an operation that is already in progress
             return {"action": "move", "target": self._snapshot.node_name(current.node)}
-        if volume.node in self._nodes and node is None:
-            return {"action": "lose"}
-        if volume.node in self._nodes and node and node.value.drain:
-            inputs = replace(self._snapshot.reconcile_input, state=self._after)
-            why = find_drain_obstacle(inputs, self._usage, volume)
-            return {"action": "stay", "reason": why or f"see 'swarmlet volume inspect {volume.name}'"}
-        if volume.name not in self._names:
+
+        # The change may remove the volume's node, or drain it without moving the volume.
+        if volume.node in self._changed_nodes:
+            node = self._after.nodes.get(volume.node)
+            if node is None:
+                return {"action": "lose"}
+            if node.value.drain:
+                inputs = replace(self._snapshot.reconcile_input, state=self._after)
+                obstacle = find_drain_obstacle(inputs, self._usage, volume)
+                return {"action": "stay", "reason": obstacle or f"see 'swarmlet volume inspect {volume.name}'"}
+        if volume.name not in self._affected_names:
             return {}
+
+        # A volume outlives the last service that mounts it, except that a clone's volumes go with the clone.
         if not self._usage.services_of(volume):
             is_of_removed_clone = volume.stack in self._after.clones and volume.stack not in self._after.stacks
             return {"action": "remove" if is_of_removed_clone else "release"}
-        faults = (
-            fault for fault in find_faults(self._snapshot.reconcile_input, volume) if fault.kind in UNAVAILABLE_KINDS
-        )
-        action = "convert" if volume.name in self._conversions else "keep"
-        return next(({"action": "wait", "reason": fault.advice} for fault in faults), {"action": action})
+
+        for fault in find_faults(self._snapshot.reconcile_input, volume):
+            if fault.kind in UNAVAILABLE_KINDS:
+                return {"action": "wait", "reason": fault.advice}
+        return {"action": "convert" if volume.name in self._conversions else "keep"}
 
     def _describe_operation(self, volume: Volume, operation: VolumeOperation) -> dict[str, Any]:
+        """Return the fields of the view for a volume on which the change starts an operation."""
         is_conversion = operation.kind is OperationKind.MOVE and operation.source == operation.target
         fields: dict[str, Any] = {
             "action": "convert" if is_conversion else OPERATION_ACTIONS[operation.kind],
             "target": self._snapshot.node_name(operation.target),
         }
+
+        # A failover loses writes unless the target already has the data of the volume's current epoch. A replica lacks
+        # those since its last synchronization. For other data that time is unknown, so any write may be lost.
         adopted_epoch = operation.adopted.get(volume.name)
         if operation.kind is OperationKind.FAILOVER and (adopted_epoch or 0) < volume.epoch:
             report = self._snapshot.observed.copy_report(operation.target, volume.id)
-            fields["loses_writes_since"] = report.synced_at if report and adopted_epoch is None else volume.created_at
+            if report and adopted_epoch is None:
+                fields["loses_writes_since"] = report.synced_at
+            else:
+                fields["loses_writes_since"] = volume.created_at
         return fields
 
 
 def _index_claims(usage: VolumeUsage, services: Collection[ServiceId]) -> dict[str, VolumeClaim]:
-    claims = (claim for replica, own in usage.claims.items() if replica.service in services for claim in own)
-    return {claim.name: claim for claim in sorted(claims, key=lambda claim: not claim.mount.read_only)}
+    """Return one claim for each volume that the services mount, by name. A writable mount wins over a read-only one."""
+    claims: list[VolumeClaim] = []
+    for replica, replica_claims in usage.claims.items():
+        if replica.service in services:
+            claims += replica_claims
+    writable_last = sorted(claims, key=lambda claim: not claim.mount.read_only)
+    return {claim.name: claim for claim in writable_last}

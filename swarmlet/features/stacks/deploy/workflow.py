@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Self, TypeVar
 
 import structlog
@@ -167,7 +166,8 @@ class StackUpdate:
         stored = decrypt_variables(agent.consensus.replica.state, agent.vault, stack)
         filled = request.model_copy(update={"variables": stored | request.variables})
         # The deployment's source omits stored values, whether or not the client has sent them.
-        request = request.model_copy(update={"variables": dict(sorted(request.variables.items() - stored.items()))})
+        unstored_variables = request.variables.items() - stored.items()
+        request = request.model_copy(update={"variables": dict(sorted(unstored_variables))})
 
         proxy = find_http_port_owner(agent.consensus.replica.state, agent.admission_context(), ignored_stack=stack)
         files = await collect_files(principal.name, stack, filled, {**kept, **secrets}, proxy)
@@ -221,9 +221,8 @@ class StackUpdate:
         agent = self._agent
         images = self.images
         try:
-            spec = await images.pin_stack(
-                self.parsed.spec, is_dry_run=is_dry_run, digests=self._request.digests if self._request else {}
-            )
+            digests = self._request.digests if self._request else {}
+            spec = await images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run, digests=digests)
             self._earlier_listings = await load_earlier_listings(agent, self.parsed)
             context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
@@ -272,7 +271,8 @@ class StackUpdate:
         current = after.current_deployment(self._stack)
         assert current is not None, "the first deploy activates a deployment"
         previous = state.current_deployment(self._stack)
-        activated = None if previous and previous.value.number == current.value.number else current.value
+        is_unchanged = previous is not None and previous.value.number == current.value.number
+        activated = None if is_unchanged else current.value
         warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
         if self._request is not None and not self._request.edits:
             warnings += warn_about_replaced_edit(state, current.value)
@@ -339,13 +339,17 @@ class StackUpdate:
         for name, envelope in self.saved_bundles.items():
             self.bundles.add_saved(name, envelope)
         spec = self.bundles.add_references(spec)
-        return encrypt_templates(state, agent.vault, key, encrypt_stack_files(state, writes, spec, secrets)), writes
+        spec = encrypt_stack_files(state, writes, spec, secrets)
+        spec = encrypt_templates(state, agent.vault, key, spec)
+        return spec, writes
 
     def _admit(
         self, state: ClusterState, spec: StackSpec, context: AdmissionContext, release: stacks.Release
     ) -> Transaction:
         """Check the spec against the cluster's policies and the caller's permissions."""
-        hosts = [name for certificate in self._certificates for name in certificate.chain.names]
+        hosts: list[str] = []
+        for certificate in self._certificates:
+            hosts += certificate.chain.names
         starts = self._request is None or self._request.starts
         now = self._agent.clocks.now()
         transaction = stacks.build_deploy(state, spec, now, context, self._salt, starts, release)
@@ -362,9 +366,13 @@ class StackUpdate:
         """Retry tasks that wait after repeated failures. Users expect this even if the file has not changed."""
         snapshot = self._agent.take_snapshot()
         services = stacks.services_of_stack(snapshot.state, self._stack)
-        tasks = (task.value for service in services for task in snapshot.state.tasks_of(service))
-        parked = [task for task in tasks if (status := snapshot.task_status(task)) is not None and status.parked]
-        await asyncio.gather(*map(self._retry_task, parked))
+        parked_tasks = []
+        for service in services:
+            for stored in snapshot.state.tasks_of(service):
+                status = snapshot.task_status(stored.value)
+                if status is not None and status.parked:
+                    parked_tasks.append(stored.value)
+        await asyncio.gather(*map(self._retry_task, parked_tasks))
 
     async def _retry_task(self, task: Task) -> None:
         try:
@@ -375,7 +383,8 @@ class StackUpdate:
     def _describe_volumes(self, transaction: Transaction) -> list[VolumePlanView]:
         before = self.effects.before
         after = self.effects.after
-        if not before.state.volumes and not any(spec.template.mounts for spec in self.parsed.services.values()):
+        has_mounts = any(spec.template.mounts for spec in self.parsed.services.values())
+        if not before.state.volumes and not has_mounts:
             return []
         service_ids = {
             *stacks.services_of_stack(before.state, self._stack),
@@ -408,7 +417,11 @@ class StackUpdate:
 
 def _describe_middleware_conflicts(state: ClusterState, stack: StackName) -> list[str]:
     """Describe the stack's routes that deny all requests because of shared middlewares."""
-    shared = dict(chain.from_iterable(stored.value.spec.middlewares.items() for stored in state.services.values()))
-    own = stacks.services_of_stack(state, stack)
-    rules = ((id_, rule) for id_, stored in own.items() for rule in build_ingress_rules(id_, stored.value.spec))
-    return [str(conflict) for conflict in find_middleware_conflicts(rules, shared)]
+    # A route may use a middleware that a service of any stack defines.
+    shared_middlewares = {}
+    for stored in state.services.values():
+        shared_middlewares.update(stored.value.spec.middlewares)
+    rules = []
+    for id_, stored in stacks.services_of_stack(state, stack).items():
+        rules += [(id_, rule) for rule in build_ingress_rules(id_, stored.value.spec)]
+    return [str(conflict) for conflict in find_middleware_conflicts(rules, shared_middlewares)]
