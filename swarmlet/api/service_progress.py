@@ -28,10 +28,10 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     steps = Counter(_find_step(status, service.spec) for status in statuses)
 
     # Sum up the image pulls in progress on the tasks' nodes.
-    nodes = filter(None, map(snapshot.observed.nodes.get, {task.node for task in running}))
     pulls = []
-    for node in nodes:
-        pull = node.find_pull(service.spec.template.image)
+    for node_id in {task.node for task in running}:
+        node = snapshot.observed.nodes.get(node_id)
+        pull = node.find_pull(service.spec.template.image) if node else None
         if pull and not pull.has_ended:
             pulls.append(pull)
     done_bytes = sum(pull.done_bytes for pull in pulls)
@@ -81,7 +81,10 @@ def _sum_declared_waits_s(spec: ServiceSpec) -> float:
     template = spec.template
     update = spec.rollout.update
     canary = spec.rollout.canary
-    checks = filter(None, (template.health_check, template.readiness))
-    start_s = sum(check.start_period_s + check.retries * check.interval_s for check in checks)
+    # A task may become healthy only at the last retry after its start period.
+    start_s = 0.0
+    for check in (template.health_check, template.readiness):
+        if check is not None:
+            start_s += check.start_period_s + check.retries * check.interval_s
     hold_s = canary.hold_s if canary and canary.hold_s else 0.0
     return start_s + hold_s + update.delay_s + update.batch_monitor_s + template.drain_s + template.stop_grace_period_s

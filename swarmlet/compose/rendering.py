@@ -53,7 +53,9 @@ def is_reproduced_by_rendering(parsed: ParsedStack, inputs: ComposeInputs) -> bo
     """
     source = ComposeSource(inputs.sources[0].filename, render_stack(parsed, reveal=True))
     reparsed = check_stack(parsed.name, replace(inputs, sources=(source,), profiles=frozenset()))
-    return not reparsed.errors and (reparsed.services, reparsed.builds) == (parsed.services, parsed.builds)
+    if reparsed.errors:
+        return False
+    return reparsed.services == parsed.services and reparsed.builds == parsed.builds
 
 
 class _Dumper(yaml.SafeDumper):
@@ -82,10 +84,12 @@ def _resolve_service(parsed: ParsedStack, name: str) -> dict[str, Value]:
 
 def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
     """Return a function that marks the probable credentials in a value at a key path such as `services.*.image`."""
+    # A credential is recognized by its variable's name, and then hidden wherever its value appears.
     variables = list(parsed.substituted)
     for service, spec in parsed.services.items():
         variables.extend(spec.template.environment.items())
-        variables.extend(parsed.parsed_services[service].fields.parse_context.inputs.variables.items())
+        parse_context = parsed.parsed_services[service].fields.parse_context
+        variables.extend(parse_context.inputs.variables.items())
 
     credentials = set()
     for name, value in variables:
@@ -96,9 +100,11 @@ def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
 
     def hide(text: str, pattern: str) -> str:
         # Split the key path into the Compose key and the user-chosen name below it, such as a variable's name.
-        compose_key = max((key for key in _list_pattern_prefixes(pattern) if key in KEYS), key=len, default="")
+        known_prefixes = [prefix for prefix in _list_pattern_prefixes(pattern) if prefix in KEYS]
+        compose_key = max(known_prefixes, key=len, default="")
         user_chosen_name = pattern.removeprefix(compose_key).removeprefix(".")
-        if text and (SOUNDS_SECRET.search(user_chosen_name) or compose_key.endswith(".basic_auth")):
+        is_credential_key = SOUNDS_SECRET.search(user_chosen_name) or compose_key.endswith(".basic_auth")
+        if text and is_credential_key:
             return _CREDENTIAL_MARK
         # The stack name and images are left intact. They are easy to guess, so hiding `postgres` in `postgres:16` would
         # reveal that it is also a password.
@@ -126,13 +132,11 @@ def _to_yaml(value: Value, pattern: str, hide: Callable[[str, str], str]) -> yam
         redacted = hide(text, pattern)
         # Numbers and booleans stay unquoted, unless they were redacted or are values of variables or labels.
         is_number_or_boolean = isinstance(value, Scalar) and value.kind is not YamlKind.STRING
-        if (
-            is_number_or_boolean
-            and redacted == text
-            and not any(map(holds_assignments, _list_pattern_prefixes(pattern)))
-        ):
+        if is_number_or_boolean and redacted == text and not _is_in_assignments(pattern):
             return yaml.ScalarNode(_STRING_TAG, text)
-        return _build_string_node(redacted.replace("$", "$$").replace(_CREDENTIAL_MARK, HIDDEN))
+        # The `$` of `HIDDEN` must stay active, so it is inserted after the others have been escaped.
+        escaped = redacted.replace("$", "$$")
+        return _build_string_node(escaped.replace(_CREDENTIAL_MARK, HIDDEN))
     if isinstance(value, Sequence):
         return yaml.SequenceNode(_STRING_TAG, [_to_yaml(item, f"{pattern}[]", hide) for item in value.items])
     entries = value if isinstance(value, MappingOf) else _mapping_to_dict(value)
@@ -141,6 +145,11 @@ def _to_yaml(value: Value, pattern: str, hide: Callable[[str, str], str]) -> yam
         child_pattern = child_key_pattern(pattern, key)
         pairs.append((_build_string_node(key), _to_yaml(child, child_pattern, hide)))
     return yaml.MappingNode(_STRING_TAG, pairs)
+
+
+def _is_in_assignments(pattern: str) -> bool:
+    """Return whether a key path is at or below a key that holds assignments, such as `environment` or `labels`."""
+    return any(holds_assignments(prefix) for prefix in _list_pattern_prefixes(pattern))
 
 
 def _build_string_node(text: str) -> yaml.ScalarNode:

@@ -63,18 +63,22 @@ class OutboundRules(Struct, frozen=True, kw_only=True):
     def check_address(self, host: str, port: int) -> None:
         """Raise `AddressRefused` unless an IP address may be called, and `ValueError` if `host` is a name."""
         address = _parse_destination(host)
-        is_exception = Address(str(address), port) in self.allowed or Address(str(address), ANY_PORT) in self.allowed
+        destination = Address(str(address), port)
+        is_exception = destination in self.allowed or Address(destination.host, ANY_PORT) in self.allowed
         forbidden_kind = self._describe_if_forbidden(address)
         if forbidden_kind and self.checks_addresses and not is_exception:
-            raise AddressRefused(str(Address(str(address), port)), forbidden_kind)
+            raise AddressRefused(str(destination), forbidden_kind)
 
     def find_proxy(self, url: URL) -> str | None:
         """Return the URL of the proxy for an HTTP or HTTPS server, if it has one. Raises `ConnectionFailed`."""
         variable = f"{url.scheme.upper()}_PROXY"
         proxy = self.proxies.get(variable)
-        exceptions = (*NEVER_PROXIED, *self.proxies.get("NO_PROXY", "").lower().split(","))
-        if not proxy or any(_matches_no_proxy_entry(url, entry.strip()) for entry in exceptions):
+        if not proxy:
             return None
+        no_proxy_entries = self.proxies.get("NO_PROXY", "").lower().split(",")
+        for entry in (*NEVER_PROXIED, *no_proxy_entries):
+            if _matches_no_proxy_entry(url, entry.strip()):
+                return None
         if proxy.startswith("socks"):
             raise ConnectionFailed(f"{variable} names a SOCKS proxy, which is not supported: use an HTTP proxy")
         return proxy if "://" in proxy else f"http://{proxy}"
@@ -90,12 +94,17 @@ class OutboundRules(Struct, frozen=True, kw_only=True):
 
 def normalize_proxy_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment with its proxy variables in upper case, since both spellings are in use."""
-    return {name.upper() if name.endswith("_proxy") else name: value for name, value in environment.items()}
+    normalized = {}
+    for name, value in environment.items():
+        normalized_name = name.upper() if name.endswith("_proxy") else name
+        normalized[normalized_name] = value
+    return normalized
 
 
 def _parse_destination(host: str) -> IPv4Address | IPv6Address:
     """Parse an IP address. For an IPv4-mapped or NAT64 address, return the IPv4 address in its last four bytes."""
-    address = ip_address(host.partition("%")[0])
+    host_without_zone = host.partition("%")[0]  # as in `fe80::1%eth0`
+    address = ip_address(host_without_zone)
     if isinstance(address, IPv6Address) and (address.ipv4_mapped or address in _NAT64):
         return ip_address(address.packed[-4:])
     return address
@@ -105,8 +114,12 @@ def _matches_no_proxy_entry(url: URL, entry: str) -> bool:
     """Return whether an entry of NO_PROXY, which is a network or a domain with an optional port, covers a URL."""
     with suppress(ValueError):  # the host is not an IP address, or the entry is not a network
         return ip_address(url.host or "") in ip_network(entry, strict=False)
+    if entry == "*":
+        return True
+
     # The entry is a domain. With a leading dot it matches only subdomains, and otherwise also the domain itself.
-    suffix = entry.removeprefix("*").removesuffix(f":{url.port}")
-    if suffix.startswith("."):
-        return (url.host or "").endswith(suffix)
-    return entry == "*" or (suffix != "" and f".{url.host}".endswith(f".{suffix}"))
+    domain = entry.removeprefix("*").removesuffix(f":{url.port}")
+    if domain.startswith("."):
+        return (url.host or "").endswith(domain)
+    # The added dots keep `example.com` from matching `badexample.com`.
+    return domain != "" and f".{url.host}".endswith(f".{domain}")

@@ -40,29 +40,36 @@ class VisibleImages:
 
         Raises `NotFound`, or `HTTPConflict` if a short name matches several repositories.
         """
-        matches = []
         name_without_digest, _, digest_prefix = name.partition("@")
         # Tables print digests shortened to 12 digits, so a prefix is accepted.
         is_short_digest = re.fullmatch("sha256:[0-9a-f]{12,63}", digest_prefix) is not None
-        if reference := ImageReference.parse(name_without_digest if is_short_digest else name):
-            for repository, manifests in self._state.image_manifests.items():
-                matches_short_name = not reference.registry and repository.partition("/")[2] in _paths_of(reference)
-                if matches_short_name or repository == reference.repository:
-                    if digest_prefix:
-                        tags_or_digests = [digest for digest in manifests if digest.startswith(digest_prefix)]
-                    else:
-                        tags_or_digests = [reference.effective_tag]
-                    for tag_or_digest in tags_or_digests:
-                        image = queries.find_manifest(self._state, repository, tag_or_digest)
-                        if image and self._is_visible(image):
-                            matches.append(image)
+        reference = ImageReference.parse(name_without_digest if is_short_digest else name)
+        matches = [*self._find_matches(reference, digest_prefix)] if reference else []
 
         if not (reference and matches):
             raise NotFound(f"the cluster has no image {quote_for_message(name)}: see 'swarmlet image ls'")
         if len(matches) > 1:
             candidates = " or ".join(sorted(f"{image.repository}@{image.digest}" for image in matches))
             raise web.HTTPConflict(text=f"{name} is ambiguous: use the full name, {candidates}")
-        return matches[0], "" if digest_prefix else reference.effective_tag
+        tag = "" if digest_prefix else reference.effective_tag
+        return matches[0], tag
+
+    def _find_matches(self, reference: ImageReference, digest_prefix: str) -> Iterator[ImageManifest]:
+        """Yield the visible images that a name can mean. A name without a registry matches in any registry."""
+        for repository, manifests in self._state.image_manifests.items():
+            path = repository.partition("/")[2]
+            matches_short_name = not reference.registry and path in _paths_of(reference)
+            if not matches_short_name and repository != reference.repository:
+                continue
+
+            if digest_prefix:
+                tags_or_digests = [digest for digest in manifests if digest.startswith(digest_prefix)]
+            else:
+                tags_or_digests = [reference.effective_tag]
+            for tag_or_digest in tags_or_digests:
+                image = queries.find_manifest(self._state, repository, tag_or_digest)
+                if image and self._is_visible(image):
+                    yield image
 
     def list(self, stack: str | None) -> Iterator[ImageView]:
         """Yield the tags, except those of attached artifacts, and the images in use that have no tag."""
@@ -135,7 +142,8 @@ class VisibleImages:
         blobs = []
         for blob in part.blobs:
             stored = self._state.image_blobs.get(blob.digest)
-            nodes = sorted(map(self._snapshot.node_name, stored.value.holders if stored else ()))
+            holders = stored.value.holders if stored else ()
+            nodes = sorted(self._snapshot.node_name(node) for node in holders)
             blobs.append(BlobView.from_sources(blob, nodes=nodes))
         children = [child.digest for child in part.children]
         return ManifestView.from_sources(part, tags=queries.tags_of(self._state, part), children=children, blobs=blobs)

@@ -17,13 +17,15 @@ routes = Routes()
 @routes.view(LIST_NODE_POOLS)
 def list_node_pools(snapshot: ClusterSnapshot, call: Call) -> list[NodePoolView]:
     """List the node pools with their machines."""
-    return [_build_view(snapshot, call, stored.value) for _, stored in sorted(snapshot.state.node_pools.items())]
+    pools = [stored.value for _, stored in sorted(snapshot.state.node_pools.items())]
+    return [_build_view(snapshot, call, pool) for pool in pools]
 
 
 @routes.view(endpoints.GET_NODE_POOL)
 def get_node_pool(snapshot: ClusterSnapshot, call: Call) -> NodePoolView:
     """Return a node pool with its machines and the autoscaler's decisions."""
-    return _build_view(snapshot, call, changes.find_pool(snapshot.state, call.path["pool"]).value)
+    stored = changes.find_pool(snapshot.state, call.path["pool"])
+    return _build_view(snapshot, call, stored.value)
 
 
 @routes.handle(SET_NODE_POOL)
@@ -36,9 +38,9 @@ async def set_node_pool(call: Call[NodePoolRequest]) -> WriteReply:
     pool = NodePool(name=call.path["pool"], offers=(), is_dry_run=request.explain_only, **fields)
     # The pool is checked with its provider before the commit, so the check needs an up-to-date state.
     await call.catch_up()
-    pool, credentials = await changes.check_pool(
-        agent.take_snapshot().reconcile_input, agent.vault, pool, request.credentials
-    )
+    inputs = agent.take_snapshot().reconcile_input
+    pool, credentials = await changes.check_pool(inputs, agent.vault, pool, request.credentials)
+
     if call.is_dry_run:
         _, lines = await call.compute_in_thread(lambda snapshot: changes.preview_pool(snapshot.reconcile_input, pool))
         call.end_dry_run("; ".join([f"save node pool {pool.name}", *lines]))
@@ -55,15 +57,14 @@ async def remove_node_pool(call: Call[None, PoolRemovalQuery]) -> WriteReply:
 
 def _build_view(snapshot: ClusterSnapshot, call: Call, pool: NodePool) -> NodePoolView:
     machines = [stored.value for stored in changes.list_machines(snapshot.state, pool.name)]
+    hourly_cost = sum(machine.offer.hourly_cost or 0.0 for machine in machines)
+    decisions = [decision for decision in snapshot.pool_decisions if decision.pool == pool.name]
+    is_admin = call.principal.has_permission(Permission.ADMINISTER)
     return NodePoolView.from_sources(
         pool,
-        settings=pool.settings if call.principal.has_permission(Permission.ADMINISTER) else {},
+        settings=pool.settings if is_admin else {},
         explain_only=pool.is_dry_run,
-        hourly_cost=round(sum(machine.offer.hourly_cost or 0.0 for machine in machines), 6),
+        hourly_cost=round(hourly_cost, 6),  # hides the rounding errors of the sum
         machines=[MachineView.from_sources(machine) for machine in machines],
-        decisions=[
-            PoolDecisionView.from_sources(decision)
-            for decision in snapshot.pool_decisions
-            if decision.pool == pool.name
-        ],
+        decisions=[PoolDecisionView.from_sources(decision) for decision in decisions],
     )

@@ -56,12 +56,13 @@ def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> An
     """Return a value without the features in `newer_features`, recursively. An unchanged value is not copied."""
     match value:
         case FrozenModel():
-            changes = {
-                name: after for name, before, after in _downgrade_fields(value, newer_features) if after is not before
-            }
+            changes = _downgrade_fields(value, newer_features)
             return value.model_copy(update=changes) if changes else value
-        case Enum() if (feature := newer_features.get(f"{type(value).__name__}.{value.value}")) is not None:
+        case Enum():
             enum_class = type(value)
+            feature = newer_features.get(f"{enum_class.__name__}.{value.value}")
+            if feature is None:
+                return value
             return enum_class(_fallback_value(feature, default=None))
         case tuple():
             items = [_downgrade(item, newer_features) for item in value]
@@ -69,14 +70,15 @@ def _downgrade(value: Any, newer_features: Mapping[str, VersionedFeature]) -> An
             return value if is_unchanged else tuple(items)
         case dict():
             entries = {key: _downgrade(item, newer_features) for key, item in value.items()}
-            return value if all(entries[key] is item for key, item in value.items()) else entries
+            is_unchanged = all(entries[key] is item for key, item in value.items())
+            return value if is_unchanged else entries
         case _:
             return value
 
 
-def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, VersionedFeature]) -> list[tuple[str, Any, Any]]:
-    """Return (name, current value, downgraded value) for each field."""
-    fields = []
+def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, VersionedFeature]) -> dict[str, Any]:
+    """Return the downgraded value of each field that must change, by name."""
+    changes = {}
     for name, declared in type(value).model_fields.items():
         current = getattr(value, name)
         feature = newer_features.get(f"{type(value).__name__}.{name}")
@@ -84,9 +86,10 @@ def _downgrade_fields(value: FrozenModel, newer_features: Mapping[str, Versioned
         if feature is not None and _is_feature_used(feature, current, default):
             downgraded = _fallback_value(feature, default)
         else:
-            downgraded = _downgrade(current, newer_features)
-        fields.append((name, current, downgraded))
-    return fields
+            downgraded = _downgrade(current, newer_features)  # something nested in the field may still be too new
+        if downgraded is not current:
+            changes[name] = downgraded
+    return changes
 
 
 def _is_feature_used(feature: VersionedFeature, current: Any, default: Any) -> bool:

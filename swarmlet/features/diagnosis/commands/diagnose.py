@@ -61,28 +61,40 @@ def _write_support_bundle(query: TargetQuery, file: Path) -> DiagnosisView:
 
 
 def _format_diagnosis(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
+    """Yield the findings, or else the observations, and then the remarks and the sources that were unavailable."""
     if diagnosis.findings:
-        yield "\n\n".join("\n".join(_format_finding(finding)) for finding in diagnosis.findings)
+        paragraphs = ["\n".join(_format_finding(finding)) for finding in diagnosis.findings]
+        yield "\n\n".join(paragraphs)
     else:
-        where = "what could be examined" if diagnosis.missing else target or "any service or node"
+        where = target or "any service or node"
+        if diagnosis.missing:  # with incomplete evidence, the whole target cannot be declared free of findings
+            where = "what could be examined"
         yield f"no finding for {where}, but requests can fail unobserved; a health check that sends one would show it"
-        yield from (f"observed: {observation}" for observation in diagnosis.observations)
-    yield from (f"note: {remark}" for remark in diagnosis.remarks)
-    yield from (f"incomplete: {source}" for source in diagnosis.missing)
+        for observation in diagnosis.observations:
+            yield f"observed: {observation}"
+
+    for remark in diagnosis.remarks:
+        yield f"note: {remark}"
+    for source in diagnosis.missing:
+        yield f"incomplete: {source}"
 
 
 def _format_finding(finding: FailureCauseView) -> Iterator[str]:
     """Yield a finding's verdict, and then its sections. Only the first line of a section shows the title."""
     yield finding.verdict
     other_services = ", ".join(subject for subject in finding.affects if subject != finding.subject)
+    cause = NO_CAUSE if finding.confidence == "none" else f"{finding.cause} ({finding.confidence} confidence)"
+    # Each step of the chain is a consequence of the one before it.
+    consequences = [f"so {step}" for step in finding.chain[1:]]
     sections = {
         "evidence": finding.evidence,
-        "cause": [NO_CAUSE if finding.confidence == "none" else f"{finding.cause} ({finding.confidence} confidence)"],
-        "chain": [*finding.chain[:1], *(f"so {step}" for step in finding.chain[1:])],
+        "cause": [cause],
+        "chain": [*finding.chain[:1], *consequences],
         "affects": [other_services] if other_services else [],
         "fix": [finding.advice],
         "next": [finding.command],
     }
     for title, lines in sections.items():
         for number, line in enumerate(lines):
-            yield f"  {'' if number else title:8}  {line}"
+            label = title if number == 0 else ""
+            yield f"  {label:8}  {line}"

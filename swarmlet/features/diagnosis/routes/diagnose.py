@@ -65,7 +65,8 @@ async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts
         scope = _scope(snapshot, principal, call.query.target)
         facts = await gather_diagnosis_facts(call.agent, snapshot, scope, principal, timeout_s)
         # A preliminary diagnosis chooses the services whose archived logs are fetched for the final diagnosis.
-        subjects = [finding.subject for finding in await run_in_diagnostic_thread(find_root_causes, facts)]
+        preliminary_findings = await run_in_diagnostic_thread(find_root_causes, facts)
+        subjects = [finding.subject for finding in preliminary_findings]
         facts = await add_archived_lines(call.agent.get(LogsComponent), snapshot.state, facts, subjects, timeout_s)
         return facts, await run_in_diagnostic_thread(_build_view, facts)
 
@@ -94,13 +95,23 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     may_read_whole_cluster = principal.has_permission(Permission.READ)
     name_by_node = {node: snapshot.node_name(node) for node in state.nodes} if may_read_whole_cluster else {}
     if not target:
-        return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(name_by_node.values()))))
-    if (task := state.tasks.get(TaskId(target))) is not None and principal.can_read(task.value.service):
+        node_names = sorted(set(name_by_node.values()))
+        return DiagnosisScope(services=tuple(state.services), hosts=tuple(node_names))
+
+    # A task's id does not name its stack, so a task that the caller may not read is treated like an unknown name.
+    task = state.tasks.get(TaskId(target))
+    if task is not None and principal.can_read(task.value.service):
         return DiagnosisScope(services=(task.value.service,), tasks=(target,))
-    check_permission(principal, Permission.READ, target.partition(".")[0])
+
+    # The permission is checked before the lookups, so that the error does not reveal what exists.
+    stack = target.partition(".")[0]
+    check_permission(principal, Permission.READ, stack)
     if target in state.stacks:
-        return DiagnosisScope(services=tuple(id_ for id_ in state.services if id_.startswith(f"{target}.")))
-    if matching_nodes := [node for node, name in name_by_node.items() if target in (node, name)]:
+        stack_services = [id_ for id_ in state.services if id_.startswith(f"{target}.")]
+        return DiagnosisScope(services=tuple(stack_services))
+
+    matching_nodes = [node for node, name in name_by_node.items() if target in (node, name)]
+    if matching_nodes:
         tasks: list[Task] = []
         for node in matching_nodes:
             tasks += state.tasks_on(node)

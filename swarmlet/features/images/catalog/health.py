@@ -49,11 +49,12 @@ def count_copies(state: ClusterState, image: ImageManifest) -> ImageCopies:
 def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
     """Count the copies of one file."""
     blob = state.image_blobs.get(digest)
-    holders = tuple(node for node in (blob.value.holders if blob else ()) if node in state.nodes)
-    possible_holders = (
-        node for node in state.nodes.values() if node.value.status is not NodeStatus.DOWN and not node.value.drain
-    )
+    recorded_holders = blob.value.holders if blob else ()
+    holders = tuple(node for node in recorded_holders if node in state.nodes)  # the record may name removed nodes
     available = sum(state.nodes[node].value.status is not NodeStatus.DOWN for node in holders)
+
+    nodes = (stored.value for stored in state.nodes.values())
+    possible_holders = (node for node in nodes if node.status is not NodeStatus.DOWN and not node.drain)
     # This is `min(PUSHED_COPIES, number of possible holders)`, without going through all nodes.
     desired = len(list(islice(possible_holders, PUSHED_COPIES)))
     return ImageCopies(available, desired, holders)

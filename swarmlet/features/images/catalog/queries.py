@@ -24,7 +24,9 @@ def parse_repository(name: str) -> str:
     repository = f"{CLUSTER_REGISTRY}/{name}"
     parsed = ImageReference.parse(repository) if len(repository) <= REPOSITORY_CHARS_MAX else None
     # The name must have no tag or digest, and must start with a stack. Stack names contain no dot.
-    if parsed is None or parsed.repository != repository or "/" not in name or "." in (owning_stack(repository) or ""):
+    is_plain_name = parsed is not None and parsed.repository == repository
+    starts_with_stack = "/" in name and "." not in (owning_stack(repository) or "")
+    if not (is_plain_name and starts_with_stack):
         message = f"{quote_for_message(name)} is not a repository name: use STACK/NAME in lower case, such as shop/web"
         raise CatalogError(ErrorCode.NAME_INVALID, message)
     return repository
@@ -41,7 +43,8 @@ def check_digest(text: str) -> str:
 def find_manifest(state: ClusterState, repository: str, tag_or_digest: str) -> ImageManifest | None:
     """Return the manifest of a repository that a tag or digest names."""
     tag = state.image_tags.get(repository, {}).get(tag_or_digest)
-    stored = state.image_manifests.get(repository, {}).get(tag.value.digest if tag else tag_or_digest)
+    digest = tag.value.digest if tag else tag_or_digest
+    stored = state.image_manifests.get(repository, {}).get(digest)
     return stored.value if stored else None
 
 
@@ -63,7 +66,9 @@ def manifest_unknown(repository: str, tag_or_digest: str) -> CatalogError:
 def find_image(state: ClusterState, reference: str | ImageReference) -> ImageManifest | None:
     """Return the manifest or index that a fully qualified image name refers to. A digest overrides the tag."""
     parsed = ImageReference.parse(reference) if isinstance(reference, str) else reference
-    return find_manifest(state, parsed.repository, parsed.digest or parsed.effective_tag) if parsed else None
+    if parsed is None:
+        return None
+    return find_manifest(state, parsed.repository, parsed.digest or parsed.effective_tag)
 
 
 def tags_of(state: ClusterState, manifest: ImageManifest) -> list[str]:
@@ -74,7 +79,9 @@ def tags_of(state: ClusterState, manifest: ImageManifest) -> list[str]:
 
 def referrers_of(state: ClusterState, repository: str, digest: str) -> list[ImageManifest]:
     """Return the repository's manifests whose subject is a digest, sorted by their own digests."""
-    referrers = state.tables[IMAGE_MANIFESTS].by["subject"].get(digest, {}) if digest else {}
+    if not digest:
+        return []
+    referrers = state.tables[IMAGE_MANIFESTS].by["subject"].get(digest, {})
     return [stored.value for _, stored in sorted(referrers.items()) if stored.value.repository == repository]
 
 
@@ -107,7 +114,8 @@ def walk_manifests(
         names = [child.digest for child in manifest.children]
         if with_referrers:
             pending += referrers_of(state, repository, digest)
-            names += (digest.replace(":", "-") + suffix for suffix in ("", ".sig"))
+            cosign_tag = digest.replace(":", "-")
+            names += [cosign_tag, f"{cosign_tag}.sig"]
         for name in names:
             if linked_manifest := find_manifest(state, repository, name):
                 pending.append(linked_manifest)
@@ -198,16 +206,20 @@ def list_files(manifests: Iterable[ImageManifest]) -> dict[str, str]:
     """Map the digests of some manifests, and of their configurations and layers, to a repository that has each."""
     files: dict[str, str] = {}
     for part in manifests:
-        files |= dict.fromkeys((*(blob.digest for blob in part.blobs), part.digest), part.repository)
+        for blob in part.blobs:
+            files[blob.digest] = part.repository
+        files[part.digest] = part.repository
     return files
 
 
 def _list_reserved_manifests(state: ClusterState) -> list[ManifestKey]:
     """Return the images and uploads of the deployments that wait for a rehearsal or an approval."""
-    manifests: list[ImageManifest] = []
+    keys = []
     for stored in state.tables[DEPLOYMENTS].objects.values():
-        manifests += filter(None, (find_image(state, name) for name in stored.value.reserved_images))
-    return [(manifest.repository, manifest.digest) for manifest in manifests]
+        for name in stored.value.reserved_images:
+            if manifest := find_image(state, name):
+                keys.append((manifest.repository, manifest.digest))
+    return keys
 
 
 def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
@@ -222,8 +234,10 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
         references.add((task.value.template.image, task.value.image_digest, task.value.service))
     for service, history in state.history.items():
         for entry in history.values():
-            pulled_digests = entry.value.image_digests.values()
-            references.update((entry.value.spec.template.image, digest, service) for digest in ("", *pulled_digests))
+            image = entry.value.spec.template.image
+            references.add((image, "", service))
+            for pulled_digest in entry.value.image_digests.values():
+                references.add((image, pulled_digest, service))
     for stored in state.tables[DEPLOYMENTS].objects.values():
         deployment = stored.value
         for name, spec in deployment.services.items():
@@ -239,6 +253,7 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
 
     # The record that names a bundle's manifest is kept in the table of secret values.
     for stored_secret in state.tables[SECRET_VALUES].objects.values():
-        if (bundle := stored_secret.value.bundle) and find_manifest(state, bundle.repository, bundle.manifest):
+        bundle = stored_secret.value.bundle
+        if bundle and find_manifest(state, bundle.repository, bundle.manifest):
             users.setdefault((bundle.repository, bundle.manifest), set())
     return users

@@ -25,7 +25,8 @@ def rank_nodes(digest: str, nodes: Iterable[NodeId]) -> list[NodeId]:
 
 def rank_fetchers(state: ClusterState, digest: str, reachable: Collection[NodeId]) -> list[NodeId]:
     """Return the voters in the order in which they are asked to fetch a blob from upstream."""
-    return rank_nodes(digest, (node for node in reachable if state.role_of(node) is NodeRole.VOTER))
+    voters = [node for node in reachable if state.role_of(node) is NodeRole.VOTER]
+    return rank_nodes(digest, voters)
 
 
 def rank_holders(
@@ -36,15 +37,13 @@ def rank_holders(
     Draining nodes come last. Otherwise current holders come first, then voters, then the `preferred` nodes.
     """
     holders = state.image_blobs[digest].value.holders if digest in state.image_blobs else ()
-    return sorted(
-        rank_nodes(digest, reachable),
-        key=lambda node: (
-            is_draining(state, node),
-            node not in holders,
-            state.role_of(node) is not NodeRole.VOTER,
-            node not in preferred,
-        ),
-    )
+
+    def rank(node: NodeId) -> tuple[bool, ...]:
+        is_voter = state.role_of(node) is NodeRole.VOTER
+        return is_draining(state, node), node not in holders, not is_voter, node not in preferred  # False sorts first
+
+    # The sort is stable, so the rendezvous order decides between nodes of equal rank.
+    return sorted(rank_nodes(digest, reachable), key=rank)
 
 
 def is_draining(state: ClusterState, node: NodeId) -> bool:
@@ -76,7 +75,9 @@ def count_required_copies(state: ClusterState, copies: int) -> int:
 
 def needs_repair(blob: ImageBlob, stable: set[NodeId]) -> bool:
     """Return whether a blob has too few copies, although another node could take one."""
-    return len(stable.intersection(blob.holders)) < min(blob.copies, len(stable))
+    stable_copies = len(stable.intersection(blob.holders))
+    achievable_copies = min(blob.copies, len(stable))
+    return stable_copies < achievable_copies
 
 
 def count_leaving_blobs(state: ClusterState, node: NodeId, now: float) -> int:
@@ -85,8 +86,13 @@ def count_leaving_blobs(state: ClusterState, node: NodeId, now: float) -> int:
     A cached upstream blob, which has `copies == 1`, is not counted, because it can be fetched again.
     """
     stable = find_stable_nodes(state, now)
-    blobs = (stored.value for stored in state.image_blobs.values())
-    return sum(blob.copies > 1 and node in blob.holders and needs_repair(blob, stable) for blob in blobs)
+    count = 0
+    for stored in state.image_blobs.values():
+        blob = stored.value
+        is_pushed = blob.copies > 1
+        if is_pushed and node in blob.holders and needs_repair(blob, stable):
+            count += 1
+    return count
 
 
 def count_last_copies(state: ClusterState) -> Counter[NodeId]:
@@ -108,6 +114,10 @@ def merge_holders(
 
     Surplus and unstable holders are dropped, but only if enough stable holders remain.
     """
-    holders = [node for node in dict.fromkeys((*confirmed, *blob.holders)) if _is_member(state, node)]
-    stable_holders = [node for node in holders if node in stable][: blob.copies]
-    return tuple(sorted(stable_holders if len(stable_holders) == blob.copies else holders))
+    # The confirmed nodes come first, so that the surplus is taken from the earlier holders.
+    distinct_nodes = dict.fromkeys((*confirmed, *blob.holders))
+    holders = [node for node in distinct_nodes if _is_member(state, node)]
+    stable_holders = [node for node in holders if node in stable]
+    if len(stable_holders) >= blob.copies:
+        holders = stable_holders[: blob.copies]
+    return tuple(sorted(holders))

@@ -70,10 +70,13 @@ class _Repairs:
         # Pushed blobs, which need more copies than cached ones, go first.
         due = (blob for blob in blobs if self._retries[blob.digest].due_at <= time.monotonic())
         queue = deque(sorted(due, key=lambda blob: -blob.copies))
-        await run_all(*(self._repair_queue(queue) for _ in range(min(REPAIRS_MAX, len(queue)))))
+        worker_count = min(REPAIRS_MAX, len(queue))
+        await run_all(*(self._repair_queue(queue) for _ in range(worker_count)))
 
         retry_at = min((retry.due_at for retry in self._retries.values()), default=inf)
-        return StepResult(wake_at=self._term.now() + max(PAUSE_S, retry_at - time.monotonic()))
+        # Backoffs use this host's monotonic clock, whereas `wake_at` is in the cluster's time.
+        wait_s = max(PAUSE_S, retry_at - time.monotonic())
+        return StepResult(wake_at=self._term.now() + wait_s)
 
     async def _repair_queue(self, queue: deque[ImageBlob]) -> None:
         """Take blobs from a queue that several coroutines share, and replicate each."""
@@ -83,7 +86,9 @@ class _Repairs:
             confirmed, reasons = await self._distributor.replicate(blob.digest, blob.copies, nodes)
             await self._record_holders(blob.digest, confirmed)
             log.info("blob_repair_ended", digest=blob.digest, copies=len(confirmed), failures=reasons)
-            self._distributor.counters["repaired" if len(confirmed) == blob.copies else "repairs_failed"] += 1
+            outcome = "repaired" if len(confirmed) == blob.copies else "repairs_failed"
+            self._distributor.counters[outcome] += 1
+
             # Back off in any case. If the blob is now repaired, the next step drops its entry.
             delay_s = min(2 * self._retries[blob.digest].delay_s, REPAIR_RETRY_S_MAX)
             self._retries[blob.digest] = _Retry(time.monotonic() + delay_s, delay_s)
@@ -91,7 +96,10 @@ class _Repairs:
     async def _record_holders(self, digest: str, confirmed: list[NodeId]) -> None:
         """Add the nodes that have confirmed a copy to a blob's record, unless the record was deleted meanwhile."""
         state = self._term.state
-        if stored := state.image_blobs.get(digest):
-            stable = placement.find_stable_nodes(state, self._term.now())
-            if (holders := placement.merge_holders(state, stored.value, confirmed, stable)) != stored.value.holders:
-                await self._term.commit(stored.build_update(holders=holders))
+        stored = state.image_blobs.get(digest)
+        if stored is None:
+            return
+        stable = placement.find_stable_nodes(state, self._term.now())
+        holders = placement.merge_holders(state, stored.value, confirmed, stable)
+        if holders != stored.value.holders:
+            await self._term.commit(stored.build_update(holders=holders))

@@ -41,9 +41,12 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
     state = snapshot.state
     # A time of 0 means that no renewal is planned. An order is next tried when its backoff ends, or now without one.
     renewal_at = certificate.renew_at if certificate is not None else 0.0
-    if (order := _find_order(state, host)) is not None:
+    order = _find_order(state, host)
+    if order is not None:
         renewal_at = order.wait_until or snapshot.now
-    problem = explain_no_certificate(state, acme, host) if order is not None or certificate is None else ""
+
+    needs_new_certificate = certificate is None or order is not None
+    problem = explain_no_certificate(state, acme, host) if needs_new_certificate else ""
     return CertificateView(
         host=host,
         source=certificate.source if certificate is not None else CertificateSource.INTERNAL_CA,
@@ -55,18 +58,26 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
 
 
 def _find_order(state: ClusterState, host: str) -> CertificateOrder | None:
-    return next((order.value for order in state.tables[ORDERS].objects.values() if host in order.value.names), None)
+    """Return the pending ACME order that includes a host."""
+    for stored in state.tables[ORDERS].objects.values():
+        order: CertificateOrder = stored.value
+        if host in order.names:
+            return order
+    return None
 
 
 def explain_no_certificate(state: ClusterState, acme: AcmeSettings, host: str) -> str:
     """Return why a host gets no new certificate from the ACME CA, or an empty string if no obstacle is known."""
     if (order := _find_order(state, host)) is not None:
+        # A problem of the account affects all orders at that CA, so it is reported in place of the order's own.
         account = state.tables[ACCOUNTS].objects.get(order.directory)
         outage = account.value.problem if account is not None else ""
         return f"{order.directory} is unavailable ({outage})" if outage else order.problem
-    reason = explain_not_certifiable(host, by_dns=acme.dns_command is not None)
+
+    if reason := explain_not_certifiable(host, by_dns=acme.dns_command is not None):
+        return reason
     is_acme_enabled = bool(acme.email)
-    return reason or ("" if is_acme_enabled else f"ACME is off: {ENABLE_ACME}")
+    return "" if is_acme_enabled else f"ACME is off: {ENABLE_ACME}"
 
 
 @routes.handle(endpoints.IMPORT_CERTIFICATE)
@@ -75,14 +86,14 @@ async def import_certificate(call: Call[CertificateImport]) -> WriteReply:
     agent = call.agent
     request = call.body
     host = call.path["host"].lower()
+    chain_pem = request.certificate.encode()
+    key_pem = request.key.encode()
     if call.is_dry_run:
         # Parse the pair only to raise an error if it is invalid.
-        ValidatedCertificate.from_pem((host,), request.certificate.encode(), request.key.encode(), call.now())
+        ValidatedCertificate.from_pem((host,), chain_pem, key_pem, call.now())
         call.end_dry_run(f"import a certificate for {host}")
     await wait_for_feature_level(agent)
-    await agent.get(CertificateImporter).import_certificate(
-        host, request.certificate.encode(), request.key.encode(), call.now()
-    )
+    await agent.get(CertificateImporter).import_certificate(host, chain_pem, key_pem, call.now())
     return WriteReply(revision=agent.consensus.store.revision)
 
 

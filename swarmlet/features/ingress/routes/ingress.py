@@ -40,14 +40,20 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     # DNS records should point only to nodes that accept connections and are not being drained.
     nodes = _ingress_nodes(snapshot)
     drained = {id_ for id_, node in snapshot.state.nodes.items() if node.value.drain}
-    reachable = (node for node in nodes if not node.connectivity.is_outbound_only)
-    serving = [node for node in reachable if node.id not in drained and not _port_problems(snapshot, node)]
+    serving = []
+    for node in nodes:
+        accepts_connections = not node.connectivity.is_outbound_only and not _port_problems(snapshot, node)
+        if accepts_connections and node.id not in drained:
+            serving.append(node)
+
     vips = tuple(_floating_ip_views(nodes))
-    https_port = snapshot.https_port
     public_addresses = [vip.address for vip in vips if not is_private_address(vip.address)]
     for node in serving:
         public_addresses += list_public_addresses(node)
 
+    # `http_ports` has the ingress's ports for both HTTP and HTTPS.
+    https_port = snapshot.https_port
+    http_port = next((port for port in snapshot.http_ports if port != https_port), 0)
     node_views = [
         IngressNodeView(node=node.name, address=node.address.host, problems=_port_problems(snapshot, node))
         for node in nodes
@@ -59,7 +65,7 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
         round_robin=tuple(node.address.host for node in serving),
         public_addresses=tuple(dict.fromkeys(public_addresses)),
         vips=vips,
-        http_port=next((port for port in snapshot.http_ports if port != https_port), 0),
+        http_port=http_port,
         https_port=https_port,
     )
 
@@ -72,9 +78,10 @@ def _route_views(
         task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN
     ]
     for route, policy in service.spec.served_routes:
+        certificate = certificates.get(route.host)
         trust = ""
-        if not policy.is_passthrough:
-            trust = _describe_trust(snapshot, route.host, certificates.get(route.host), acme)
+        if not policy.is_passthrough:  # with TLS passthrough, browsers see the service's own certificate
+            trust = _describe_trust(snapshot, route.host, certificate, acme)
         yield IngressRouteView(
             host=route.host or ANY_HOST,
             path=route.path,
@@ -88,7 +95,7 @@ def _route_views(
             denied=policy.is_denied,
             canary=policy.canary.service if policy.canary else "",
             canary_percent=policy.canary.percent if policy.canary else 0,
-            certificate=certificates[route.host].issuer if route.host in certificates else "",
+            certificate=certificate.issuer if certificate is not None else "",
             # A host is public if nothing would stop a public CA from certifying it, given DNS challenges.
             is_public=not explain_not_certifiable(route.host, by_dns=True),
             trust=trust,
@@ -109,14 +116,17 @@ def _describe_trust(snapshot: ClusterSnapshot, host: str, certificate: Certifica
 
 def list_public_addresses(node: ObservedNode) -> list[str]:
     """Return the IP addresses at which the Internet reaches a node, as far as they are known."""
-    hosts = (address.host for address in (node.address, *node.connectivity.other_addresses))
-    is_reachable = not node.connectivity.is_outbound_only
-    return [host for host in hosts if is_reachable and is_ip_address(host) and not is_private_address(host)]
+    if node.connectivity.is_outbound_only:
+        return []
+    hosts = [address.host for address in (node.address, *node.connectivity.other_addresses)]
+    return [host for host in hosts if is_ip_address(host) and not is_private_address(host)]
 
 
 def _ingress_nodes(snapshot: ClusterSnapshot) -> list[ObservedNode]:
-    alive = (node for node in snapshot.observed.nodes.values() if node.liveness is Liveness.ALIVE)
-    return sorted((node for node in alive if node.serves_ingress), key=lambda node: node.name)
+    """Return the live nodes that serve the ingress, sorted by name."""
+    nodes = snapshot.observed.nodes.values()
+    ingress_nodes = [node for node in nodes if node.liveness is Liveness.ALIVE and node.serves_ingress]
+    return sorted(ingress_nodes, key=lambda node: node.name)
 
 
 def _port_problems(snapshot: ClusterSnapshot, node: ObservedNode) -> list[str]:
@@ -137,9 +147,7 @@ def _floating_ip_views(nodes: list[ObservedNode]) -> Iterator[FloatingIpView]:
 
     for address in sorted(addresses):
         statuses = {name: vips.get(address, NOT_CONFIGURED) for name, vips in vips_by_node.items()}
-        yield FloatingIpView(
-            address=address,
-            holder=next((name for name, status in statuses.items() if status.is_held), None),
-            standby=[name for name, status in statuses.items() if not status.is_held and not status.problem],
-            problems={name: status.problem for name, status in statuses.items() if status.problem},
-        )
+        holder = next((name for name, status in statuses.items() if status.is_held), None)
+        standby = [name for name, status in statuses.items() if not status.is_held and not status.problem]
+        problems = {name: status.problem for name, status in statuses.items() if status.problem}
+        yield FloatingIpView(address=address, holder=holder, standby=standby, problems=problems)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from swarmlet.node.config import Config
 
 COLOURS = {"ok": "green", "warning": "yellow", "failure": "red"}
+SEVERITY_WIDTH = len("warning")
 
 app = typer.Typer()
 
@@ -93,7 +94,8 @@ def _is_only_a_client() -> bool:
     """Return whether this host only connects to a remote cluster, like a workstation, and so needs no Podman."""
     from swarmlet.node.config.planned import default_config_path
 
-    names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or select_context(CONTEXT.get()) not in (None, LOCAL)
+    has_address = bool(os.environ.get(ADDRESS_VARIABLE))
+    names_a_cluster = has_address or select_context(CONTEXT.get()) not in (None, LOCAL)
     return names_a_cluster and not default_config_path().exists()
 
 
@@ -104,7 +106,8 @@ def _load_config(file: Path | None, settings: list[str]) -> "Config":
     from swarmlet.node.config.planned import PlannedConfig, default_config_path
 
     if file or default_config_path().exists():
-        return load_applied_config(Config.load(file or default_config_path(), settings))
+        config = Config.load(file or default_config_path(), settings)
+        return load_applied_config(config)
     return PlannedConfig(default_config_path(), settings).config
 
 
@@ -124,12 +127,17 @@ def _format_results(results: Sequence[CheckResultView]) -> Iterator[str]:
     for scope, group in groupby(results, lambda result: result.scope):
         yield "This host" if scope == DoctorScope.HOST else "The cluster"
         for result in group:
-            severity = f"{escape_unprintable(result.severity):7}"
-            label = typer.style(severity, COLOURS.get(result.severity)) if sys.stdout.isatty() else severity
-            yield f"  {label}  {escape_unprintable(result.check):{width}}  {escape_unprintable(result.message)}"
+            # The padding comes before the colour, whose escape codes would count towards the width.
+            severity = escape_unprintable(result.severity).ljust(SEVERITY_WIDTH)
+            if sys.stdout.isatty():
+                severity = typer.style(severity, COLOURS.get(result.severity))
+            check = escape_unprintable(result.check).ljust(width)
+            yield f"  {severity}  {check}  {escape_unprintable(result.message)}"
             if result.fix:
-                yield f"  {'':7}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
+                yield f"  {'':{SEVERITY_WIDTH}}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
 
     counts = Counter(result.severity for result in results)
-    skipped = f", {counts['skipped']} skipped" if counts["skipped"] else ""
-    yield f"{format_count(counts['failure'], 'failure')}, {format_count(counts['warning'], 'warning')}{skipped}"
+    totals = [format_count(counts["failure"], "failure"), format_count(counts["warning"], "warning")]
+    if counts["skipped"]:
+        totals.append(f"{counts['skipped']} skipped")
+    yield ", ".join(totals)

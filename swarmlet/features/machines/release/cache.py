@@ -28,7 +28,8 @@ MANYLINUX_TAGS = (*(f"manylinux_2_{minor}" for minor in range(36, 16, -1)), "man
 
 def find_cache() -> Path:
     """Return the cache's directory, which may not exist yet."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "swarmlet/releases"
+    cache_home = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return Path(cache_home).absolute() / "swarmlet/releases"
 
 
 def cached(kind: str, name: str, create: Callable[[Path], object]) -> Path:
@@ -49,24 +50,34 @@ def cached(kind: str, name: str, create: Callable[[Path], object]) -> Path:
 
 def download_wheels(target: Target, lock: bytes) -> list[Path]:
     """Return the wheels of a lock file for a target, checked against its hashes. Raises `ActionFailed`."""
-    name = f"py{target.python}-{target.architecture}-{hashlib.sha256(lock).hexdigest()[:12]}"
+    lock_digest = hashlib.sha256(lock).hexdigest()
+    name = f"py{target.python}-{target.architecture}-{lock_digest[:12]}"
     directory = cached("wheels", name, lambda path: _run_pip(target, lock, path))
+
+    # pip checks the hashes only when it downloads, and the cached files may have changed since.
     wheels = sorted(directory.glob("*.whl"))
-    if not wheels or any(hashlib.sha256(wheel.read_bytes()).hexdigest().encode() not in lock for wheel in wheels):
+    if not wheels or not all(_is_in_lock(wheel, lock) for wheel in wheels):
         raise ActionFailed("DamagedCache", f"the cached wheels do not match their hashes: delete {directory}")
     return wheels
+
+
+def _is_in_lock(wheel: Path, lock: bytes) -> bool:
+    """Return whether a lock file lists the hash of a wheel's content."""
+    digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
+    return digest.encode() in lock
 
 
 def _run_pip(target: Target, lock: bytes, directory: Path) -> None:
     """Download the lock file's wheels for a target platform into `directory`. Raises `ActionFailed`."""
     requirements = directory.with_name("requirements.lock")
     requirements.write_bytes(lock)
-    argv = [
-        *(_find_python_with_pip(), "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-input"),
-        *("--require-hashes", "--no-deps", "--only-binary=:all:", "-r", str(requirements), "--dest", str(directory)),
-        *("--implementation=cp", f"--python-version={target.python}", f"--abi=cp{target.python.replace('.', '')}"),
-        *(f"--platform={tag}_{ARCHITECTURES[target.architecture]}" for tag in MANYLINUX_TAGS),
-    ]
+    argv = [_find_python_with_pip(), "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-input"]
+    # Take exactly the locked files, and no source packages, whose build would run code on this machine.
+    argv += ["--require-hashes", "--no-deps", "--only-binary=:all:", "-r", str(requirements), "--dest", str(directory)]
+    # Choose the wheels for the target's interpreter and platform, rather than for this machine's.
+    abi = "cp" + target.python.replace(".", "")
+    argv += ["--implementation=cp", f"--python-version={target.python}", f"--abi={abi}"]
+    argv += [f"--platform={tag}_{ARCHITECTURES[target.architecture]}" for tag in MANYLINUX_TAGS]
 
     try:
         subprocess.run(argv, cwd=directory.parent, capture_output=True, text=True, timeout=PIP_TIMEOUT_S, check=True)
@@ -81,14 +92,16 @@ def _run_pip(target: Target, lock: bytes, directory: Path) -> None:
 def _find_python_with_pip() -> str:
     """Return a Python interpreter that has pip. Installed releases and environments created by uv lack it."""
     for python in filter(None, (sys.executable, shutil.which("python3"))):
-        if subprocess.run([python, "-c", "import pip"], capture_output=True, timeout=60, check=False).returncode == 0:
+        probe = subprocess.run([python, "-c", "import pip"], capture_output=True, timeout=60, check=False)
+        if probe.returncode == 0:
             return python
     raise ActionFailed("NoPip", "building a release needs pip: install python3-pip, or use a prebuilt release archive")
 
 
 def _prune(directory: Path, keep_count: int) -> None:
     """Delete all but the `keep_count` most recently used entries, except those that may still be in use."""
-    for entry in sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)[:-keep_count]:
+    oldest_first = sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)
+    for entry in oldest_first[:-keep_count]:
         # Host clock: it is compared with a file's modification time.
         if entry.stat().st_mtime < time.time() - RETENTION_MIN_S:
             if entry.is_dir():

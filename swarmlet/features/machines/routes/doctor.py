@@ -26,20 +26,20 @@ routes = Routes()
 @routes.handle(endpoints.EXAMINE_CLUSTER, by_voter=True)
 async def examine_cluster(call: Call) -> list[CheckResultView]:
     """Check quorum, nodes, replication lag, versions, clocks and certificates, and probe the links between nodes."""
-    agent = call.agent
-    return [
-        CheckResultView.from_sources(result, scope="cluster")
-        for result in check_cluster(await _collect_cluster_facts(agent))
-    ]
+    facts = await _collect_cluster_facts(call.agent)
+    return [CheckResultView.from_sources(result, scope="cluster") for result in check_cluster(facts)]
 
 
 @routes.handle(endpoints.SEND_PROBES, by_voter=True)
 async def send_probes(call: Call[ProbeRequest]) -> ProbeReply:
     """Send tokens from a voter to the ports of hosts, to test before they join whether the cluster reaches them."""
     probes = call.body.probes
-    sending = (send_token(probe.protocol, Address(str(probe.ip), probe.port), probe.token) for probe in probes)
-    accepted = await asyncio.gather(*sending)
-    connected = [probe.token for probe, has_connected in zip(probes, accepted, strict=True) if has_connected]
+    attempts = []
+    for probe in probes:
+        address = Address(str(probe.ip), probe.port)
+        attempts.append(send_token(probe.protocol, address, probe.token))
+    results = await asyncio.gather(*attempts)
+    connected = [probe.token for probe, has_connected in zip(probes, results, strict=True) if has_connected]
     return ProbeReply(connected=connected)
 
 
@@ -47,14 +47,18 @@ async def _collect_cluster_facts(agent: AgentContext) -> ExaminedCluster:
     """Gather the input of the cluster checks, which includes probing the clocks and links of all live nodes."""
     snapshot = agent.take_snapshot()
     raft = agent.consensus.raft
-    members = sorted({agent.node_id, *snapshot.state.nodes, *snapshot.voters}, key=snapshot.node_name)
+    member_ids = {agent.node_id, *snapshot.state.nodes, *snapshot.voters}
+    members = sorted(member_ids, key=snapshot.node_name)
+    # A suspect node has not been declared dead, and may still answer.
     alive = [node for node in members if snapshot.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
-    positions, surveys = await asyncio.gather(agent.log_positions.fetch(), agent.get(ClusterProber).probe_nodes(alive))
+    prober = agent.get(ClusterProber)
+    log_positions, surveys = await asyncio.gather(agent.log_positions.fetch(), prober.probe_nodes(alive))
 
-    voters = voters_view(snapshot, raft.membership, raft.term, positions)
+    voters = voters_view(snapshot, raft.membership, raft.term, log_positions)
     raft_members = {voter.id: voter for voter in voters.items}
+    nodes = [_collect_node_facts(snapshot, node, raft_members.get(node), surveys.get(node)) for node in members]
     return ExaminedCluster(
-        nodes=tuple(_collect_node_facts(snapshot, node, raft_members.get(node), surveys.get(node)) for node in members),
+        nodes=tuple(nodes),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
         # The remaining lifetime of a certificate that has reached the age at which it causes a warning.
         certificate_alarm_s=CERTIFICATE_LIFETIME_S - ALARM_AFTER_S,
@@ -66,6 +70,7 @@ def _collect_node_facts(
     snapshot: ClusterSnapshot, node: NodeId, raft_member: VoterView | None, survey: NodeProbeResult | None
 ) -> ExaminedNode:
     """Combine the facts about one node. `survey` holds its probe results, and is None if the node is down."""
+    # Gossip, the store and Raft may each know nothing of the node, so every fact has a neutral default.
     observed = snapshot.observed.nodes.get(node)
     certificate = snapshot.state.tables[NODE_CERTIFICATES].objects.get(node)
     return ExaminedNode(

@@ -44,6 +44,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
 
     revision = snapshot.state.revision
     services = await service_views(snapshot, is_counted)
+    # Jobs and services that have run to completion are left out of the task counts, since they are meant to end.
     long_running_services = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
@@ -67,9 +68,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += list_deployment_problems(snapshot.state, is_counted)
     service_problems += volume_problems(snapshot, principal)
-    counted_services = (
-        stored.value for _, stored in sorted(snapshot.state.services.items()) if is_counted(stored.value.stack)
-    )
+    all_services = [stored.value for _, stored in sorted(snapshot.state.services.items())]
+    counted_services = [service for service in all_services if is_counted(service.stack)]
     service_problems += single_voter_warnings(snapshot.state, counted_services)
 
     if principal.has_permission(Permission.READ):  # cluster-wide
@@ -77,9 +77,15 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     else:
         problems = service_problems  # a caller who may read only some stacks sees no problems of nodes
 
-    architectures = (node.facts.architecture for node in nodes if node.facts)
-    # The response names one builder per platform, the last in this list. Sorting this node last makes it preferred.
-    builders = sorted(list_builders(snapshot).items(), key=lambda builder: builder[0] == agent.node_id)
+    architectures = [node.facts.architecture for node in nodes if node.facts]
+    platforms = {f"linux/{normalize_architecture(name)}" for name in architectures if name}
+
+    # The response names one builder per platform, and prefers this node.
+    builders = {}
+    platform_by_builder = list_builders(snapshot)
+    for node_id in sorted(platform_by_builder, key=lambda builder: builder == agent.node_id):
+        builders[platform_by_builder[node_id]] = snapshot.node_name(node_id)  # the last one wins
+
     return StatusView.from_sources(
         agent,
         node=agent.name,
@@ -95,7 +101,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         tasks_desired=sum(service.desired for service in long_running_services),
         tasks_ready=sum(service.ready for service in long_running_services),
         feature_level=snapshot.state.active_feature_level,
-        platforms=sorted({f"linux/{normalize_architecture(name)}" for name in architectures if name}),
-        builders={platform: snapshot.node_name(node) for node, platform in builders},
+        platforms=sorted(platforms),
+        builders=builders,
         problems=problems,
     )

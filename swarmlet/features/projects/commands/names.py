@@ -25,7 +25,9 @@ SUGGESTIONS_MAX = 3
 
 def find_project() -> str | None:
     """Return the name under which `swarmlet deploy` would deploy the current directory, or None if it would not."""
-    if not ("COMPOSE_FILE" in os.environ or any(Path().glob("*compose.y*ml")) or Path(".env").exists()):
+    # `.env` counts because it can set COMPOSE_FILE.
+    may_be_project = "COMPOSE_FILE" in os.environ or any(Path().glob("*compose.y*ml")) or Path(".env").exists()
+    if not may_be_project:
         return None  # importing the Compose parser would double the run time of most commands
     from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 
@@ -69,7 +71,10 @@ def resolve_service(context: typer.Context, name: str) -> str:
 
 def resolve_target(context: typer.Context, name: str | None) -> str | None:
     """Resolve an argument that may also name a stack."""
-    return name if context.resilient_parsing or name is None else resolve_name(name, takes_stack=True)
+    is_shell_completion = context.resilient_parsing
+    if is_shell_completion or name is None:
+        return name
+    return resolve_name(name, takes_stack=True)
 
 
 def require_project() -> str:
@@ -93,8 +98,9 @@ def suggest_full_names() -> Iterator[None]:
         stacks = {service.partition(".")[0] for service in services}
         for name in short_names:
             if name in stacks:
-                continue
-            if matches := [f"'{service}'" for service in sorted(services) if service.partition(".")[2] == name]:
+                continue  # the user may well have meant the stack
+            matches = [f"'{service}'" for service in sorted(services) if service.partition(".")[2] == name]
+            if matches:
                 suggestions = " or ".join(matches[:SUGGESTIONS_MAX])
                 message = f"'{name}' is not a service of this directory's project: write {suggestions}"
                 raise ActionFailed("ShortName", message) from error
@@ -113,7 +119,8 @@ def _list_services() -> set[str]:
     from swarmlet.api.common_endpoints import LIST_SERVICES
     from swarmlet.client import ApiClient
 
-    return {service.id for service in ApiClient.from_environment(CONTEXT.get()).call(LIST_SERVICES)}
+    client = ApiClient.from_environment(CONTEXT.get())
+    return {service.id for service in client.call(LIST_SERVICES)}
 
 
 def _is_listed(name: str, services: set[str]) -> bool:

@@ -17,14 +17,18 @@ def format_scaling_explanation(view: schema.ScalingView) -> list[str]:
     ]
     lines += [f"metric    {proposal.why}" for proposal in view.proposals]
     lines += [f"but       {reason}" for reason in view.reasons]
+
+    # The autoscaler does not always follow its recommendation at once, so show both.
     outcome = f"now       {view.recommended} recommended, "
     if view.desired != view.replicas:
         outcome += f"scaling from {view.replicas} to {view.desired}"
     else:
         outcome += f"staying at {view.replicas}"
         if view.changes_at is not None and view.recommended != view.replicas:
-            outcome += f", at least for the next {max(0.0, view.changes_at - time.time()):.0f} s"
+            remaining_s = max(0.0, view.changes_at - time.time())
+            outcome += f", at least for the next {remaining_s:.0f} s"
     lines.append(outcome)
+
     for change in view.changes[:CHANGES_SHOWN_MAX]:
         lines.append(f"changed   {format_age(change.at)} ago from {change.before} to {change.after}: {change.why}")
     return lines
@@ -38,15 +42,19 @@ def format_placement_explanation(view: schema.PlacementExplanation) -> Iterator[
             yield f"moving    {view.eviction_reason}"
     elif view.state:  # for a service rather than a task, this says why it has not converged
         yield f"problem   {view.state}"
-    lead_in = "if scheduled now, it would go to" if view.task else "one more task would go to"
     for group in view.unplaceable:
         yield f"waiting   {group.count} without a node ({group.reason}){_format_requirements(group)}"
-    best = next((node for node in view.nodes if node.accepted), None)
-    yield f"placement {lead_in} {best.node if best else 'no node'}"
+
+    # The nodes are ranked best first, so the scheduler would choose the first one that accepts the task.
+    best_node = next((node.node for node in view.nodes if node.accepted), "no node")
+    lead_in = "if scheduled now, it would go to" if view.task else "one more task would go to"
+    yield f"placement {lead_in} {best_node}"
+
     for rank, node in enumerate(view.nodes, start=1):
         verdict = f"rank {rank}" if node.accepted else "refused"
-        here = ", current node" if view.task and node.node_id == view.node_id else ""
-        yield f"{node.node} ({verdict}{here})"
+        if view.task and node.node_id == view.node_id:
+            verdict += ", current node"
+        yield f"{node.node} ({verdict})"
         yield from _format_rule_verdicts(node)
 
 

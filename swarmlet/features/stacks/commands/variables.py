@@ -41,9 +41,10 @@ def list_variables(
     stack: StackArgument, reveal: Annotated[bool, typer.Option("--reveal", help="Also print the values.")] = False
 ) -> None:
     """List the names of a stack's stored variables."""
-    views = connect().call(REVEAL_VARIABLES if reveal else LIST_VARIABLES, stack)
+    endpoint = REVEAL_VARIABLES if reveal else LIST_VARIABLES
+    columns = "name value" if reveal else "name"
     empty = f"{stack} has no stored variables: run 'swarmlet stack env set {stack} NAME'"
-    show_table(views, "name value" if reveal else "name", empty=empty)
+    show_table(connect().call(endpoint, stack), columns, empty=empty)
 
 
 @app.command("set")
@@ -59,12 +60,15 @@ def set_variables(
     """Store variables, encrypted, for the next deploys of a stack. They override .env, but not the shell."""
     if not (assignments or file or generate):
         raise typer.BadParameter("pass NAME=VALUE, NAME, --file or --generate")
+
+    # The arguments override the file.
     values = parse_env_file(compose_files.read_text(file), str(file), os.environ) if file else {}
     for assignment in assignments or ():
         name, has_value, value = assignment.partition("=")
         values[name] = value if has_value else _read_value(name)
     # `model_construct` leaves the validation to the server.
-    _change(stack, VariablesChange.model_construct(values=dict(values), generate=generate or []), "set")
+    request = VariablesChange.model_construct(values=dict(values), generate=generate or [])
+    _change(stack, request, "set")
 
 
 @app.command()
@@ -76,16 +80,20 @@ def unset(
 ) -> None:
     """Delete stored variables."""
     confirm(f"Delete the stored values of {', '.join(names)} in {stack}?", yes)
-    _change(stack, VariablesChange.model_construct(values=dict.fromkeys(names)), "unset")
+    deletions = dict.fromkeys(names, None)  # a value of None deletes the variable
+    _change(stack, VariablesChange.model_construct(values=deletions), "unset")
 
 
 def _change(stack: str, request: VariablesChange, verb: str) -> None:
     reply = connect().call(CHANGE_VARIABLES, stack, body=request)
-    summary = f"{verb} {', '.join(reply.changed)}; this takes effect at the next deploy, or now if it follows Git"
-    print_result(reply, f"{stack}: {summary if reply.changed else 'nothing changed'}")
+    summary = "nothing changed"
+    if reply.changed:
+        summary = f"{verb} {', '.join(reply.changed)}; this takes effect at the next deploy, or now if it follows Git"
+    print_result(reply, f"{stack}: {summary}")
 
 
 def _read_value(name: str) -> str:
+    """Ask for a value without showing it, or read it from a pipe."""
     value = getpass(f"{name}: ") if sys.stdin.isatty() else sys.stdin.read().removesuffix("\n")
     if value:
         return value

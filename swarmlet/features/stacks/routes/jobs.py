@@ -48,7 +48,8 @@ def list_jobs(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[J
 def get_job(snapshot: ClusterSnapshot, call: Call) -> JobDetailView:
     """Return a job and its retained runs."""
     declared = require_job(snapshot.state, ServiceId(call.path["job"]))
-    runs = [build_job_run_view(snapshot, run.value) for run in reversed(snapshot.state.job_runs_of(declared.value.id))]
+    newest_first = reversed(snapshot.state.job_runs_of(declared.value.id))
+    runs = [build_job_run_view(snapshot, run.value) for run in newest_first]
     return JobDetailView.from_sources(build_job_view(snapshot, declared.value), runs=runs)
 
 
@@ -64,6 +65,7 @@ async def run_job(call: Call[JobRunRequest]) -> JobRunReply:
     """Start a run of a job now. A `token` makes the request safe to retry."""
     job = ServiceId(call.path["job"])
     request = call.body
+    # The run's id is derived from the token, so a repeated request names the same run.
     token = request.token or secrets.token_hex(16)
     agent = call.agent
 
@@ -98,6 +100,7 @@ def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
     assert policy is not None, f"{service.id} is not a job"
     stored = snapshot.state.jobs.get(service.id)
     job = stored.value if stored else Job(service=service.id)
+    # Where the model stores 0 for "never" or "no limit", the API has null.
     return JobView.from_sources(
         policy,
         service,
@@ -118,14 +121,19 @@ def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
 
 def build_job_run_view(snapshot: ClusterSnapshot, run: JobRun) -> JobRunView:
     """Build the API representation of a job run."""
+    # An active run without a reason of its own shows the job's problem, which may be what holds it up.
+    reason = run.reason
+    if not reason and run.state.is_active:
+        reason = snapshot.service_problem(run.service).message
+    running_tasks = [task for task in tasks_of_run(snapshot, run) if task.desired is DesiredTaskState.RUN]
     return JobRunView.from_sources(
         run,
         job=run.service,
-        reason=run.reason or (snapshot.service_problem(run.service).message if run.state.is_active else ""),
+        reason=reason,
         scheduled_at=run.scheduled_at or None,
         started_at=run.started_at or None,
         ended_at=run.ended_at or None,
-        running=sum(task.desired is DesiredTaskState.RUN for task in tasks_of_run(snapshot, run)),
+        running=len(running_tasks),
     )
 
 
@@ -136,7 +144,9 @@ def tasks_of_run(snapshot: ClusterSnapshot, run: JobRun) -> list[Task]:
 
 def _next_at(policy: JobPolicy, now: float) -> float | None:
     """Return the Unix time of a job's next scheduled run; None if it has no valid schedule."""
+    if not policy.schedule:
+        return None
     try:
-        return parse_schedule(policy.schedule, policy.time_zone).next_after(now) if policy.schedule else None
+        return parse_schedule(policy.schedule, policy.time_zone).next_after(now)
     except BadSchedule:
         return None  # the leader reports this as a problem of the job

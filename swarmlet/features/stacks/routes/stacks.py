@@ -1,6 +1,7 @@
 """Routes that inspect, stop, start and remove stacks."""
 
 import re
+from collections.abc import Sequence
 from secrets import token_hex
 
 from aiohttp import web
@@ -9,7 +10,7 @@ from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import PLANNER, Call
 from swarmlet.api.routes import Routes
-from swarmlet.api.schema.services import ServiceState
+from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.api.schema.stacks import (
     DeliveryView,
     SelectionReply,
@@ -56,6 +57,8 @@ async def remove_stack(call: Call) -> StackRemovalReply:
     stack = StackName(call.path["stack"])
     entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
     await call.commit(lambda state: stacks.build_stack_removal(state, stack).merge(entry))
+
+    # Tell the caller what remains of the stack.
     kept_volumes = []
     if stack not in call.state.clones:
         kept_volumes = sorted(volume.name for volume in call.state.volumes_of_stack(stack))
@@ -112,9 +115,13 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
             raise web.HTTPBadRequest(text=f"cannot store {name[:128]!r}: use letters, digits and _, but not COMPOSE_*")
 
     def build(state: ClusterState) -> Transaction:
+        # `expected` makes the change a compare-and-set, so that it overwrites no value that the caller has not seen.
         current = decrypt_variables(state, call.agent.vault, stack) if request.expected else {}
-        if stale := [name for name, value in request.expected.items() if current.get(name) != value]:
-            raise web.HTTPConflict(text=f"{stale[0][:128]} has been set or changed meanwhile: review its value first")
+        for name, expected_value in request.expected.items():
+            if current.get(name) != expected_value:
+                raise web.HTTPConflict(text=f"{name[:128]} has been set or changed meanwhile: review its value first")
+
+        # A generated value never replaces an existing one, which may already be a database's password.
         existing = list_variable_names(state, stack)
         generated = {name: token_hex(32) for name in request.generate if name not in existing}
         changes = generated | request.values
@@ -131,13 +138,6 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     stored = require_stack(snapshot.state, name)
     service_ids = sorted(id_ for id_, service in snapshot.state.services.items() if service.value.stack == name)
     services = [service_view(snapshot, snapshot.state.services[id_].value) for id_ in service_ids]
-    states = {view.state for view in services}
-    by_severity = ServiceState.FAILING, ServiceState.PROGRESSING, ServiceState.STOPPED
-    state = next((worst for worst in by_severity if worst in states), ServiceState.HEALTHY)
-    if state is ServiceState.STOPPED and len(states) > 1:
-        state = ServiceState.PARTLY_STOPPED
-    if state is ServiceState.PROGRESSING and any(view.is_down for view in services):
-        state = ServiceState.DOWN
 
     deliveries = []
     for stored_volume in snapshot.state.volumes.values():
@@ -150,12 +150,25 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     return StackView.from_sources(
         stored.value,
         revision=stored.revision,
-        state=state,
+        state=_summarize_states(services),
         services=services,
         problem=describe_trouble(troubled) if troubled else "",
         deliveries=deliveries,
         parent=clone.value.parent if clone else "",
     )
+
+
+def _summarize_states(services: Sequence[ServiceView]) -> ServiceState:
+    """Return the state of a stack, which follows the worst state among its services."""
+    states = {view.state for view in services}
+    if ServiceState.FAILING in states:
+        return ServiceState.FAILING
+    if ServiceState.PROGRESSING in states:
+        is_any_down = any(view.is_down for view in services)
+        return ServiceState.DOWN if is_any_down else ServiceState.PROGRESSING
+    if ServiceState.STOPPED in states:
+        return ServiceState.STOPPED if len(states) == 1 else ServiceState.PARTLY_STOPPED
+    return ServiceState.HEALTHY
 
 
 @routes.setup

@@ -50,10 +50,9 @@ def grant_policy_exception(state: ClusterState, stack: str, requested: PolicyExc
     policy = effective_policy(state, stack)
     if requested.rule not in BUILT_IN_RULES and not is_vulnerability_id(requested.rule):
         raise not_found_error("rule", POLICIES + stack, requested.rule, BUILT_IN_RULES)
-    exceptions = _without_exception(policy.exceptions, requested.service, requested.rule)
-    return _update_policy(
-        state, stack, f"allow {requested.rule}, owner {requested.owner}", exceptions=(*exceptions, requested)
-    )
+    other_exceptions = _without_exception(policy.exceptions, requested.service, requested.rule)
+    action = f"allow {requested.rule}, owner {requested.owner}"
+    return _update_policy(state, stack, action, exceptions=(*other_exceptions, requested))
 
 
 def revoke_policy_exception(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
@@ -101,7 +100,7 @@ def _update_policy(state: ClusterState, scope: str, action: str, /, **changes: F
     if old_policy.key in state.unreadable:
         raise _invalid(scope, "a newer release wrote this policy: upgrade this node, or use another node")
     entry_lists = (new_policy.signers, new_policy.exceptions, new_policy.host_paths, new_policy.registries or ())
-    if max(map(len, entry_lists)) > ENTRIES_MAX:
+    if any(len(entries) > ENTRIES_MAX for entries in entry_lists):
         raise _invalid(scope, f"a policy has at most {ENTRIES_MAX} entries of a kind, remove some")
 
     # A registry or signer prefix must be able to match an image, which is tested with an example name below it.
@@ -112,12 +111,17 @@ def _update_policy(state: ClusterState, scope: str, action: str, /, **changes: F
         if example is None or not example.is_within(images):
             raise _invalid(scope, f"'{images}' would match no image, write a registry first, like docker.io/library")
 
+    scope_name = "the cluster" if scope == CLUSTER_SCOPE else scope
+    reason = f"policy of {scope_name}: {action}"
+    # The whole policy is written, so a concurrent change to another of its fields would otherwise be lost.
+    is_unchanged = RevisionPrecondition(new_policy.key, state.revision_of(new_policy.key))
+    if new_policy == old_policy:
+        return Transaction((is_unchanged,), (), reason=reason)
+
     # A policy that has only default values is not stored.
-    operation = Delete(new_policy.key) if new_policy == SecurityPolicy(scope=scope) else put(new_policy.key, new_policy)
-    reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {action}"
-    compare = RevisionPrecondition(new_policy.key, state.revision_of(new_policy.key))
-    operations = () if new_policy == old_policy else (operation,)
-    return Transaction((compare,), operations, reason=reason)
+    is_default = new_policy == SecurityPolicy(scope=scope)
+    operation = Delete(new_policy.key) if is_default else put(new_policy.key, new_policy)
+    return Transaction((is_unchanged,), (operation,), reason=reason)
 
 
 def _without_exception(exceptions: Iterable[PolicyException], service: str, rule: str) -> tuple[PolicyException, ...]:
