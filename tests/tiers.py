@@ -75,6 +75,7 @@ AREAS = {
     "backups": "backup_matrix backup_protection image_backups recovery sealed_backups volume_backups volume_recovery",
     "clones": "clones rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_proxy dashboard_races dashboard_stacks",
+    "deployments": "clones rehearsal",
     "diagnosis": "deaths diagnose",
     "git": "git gitea tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "
@@ -89,7 +90,6 @@ AREAS = {
     "nodes": "nodes removal settings",
     "policies": "limits",
     "pools": "node_pools pools",
-    "revisions": "clones rehearsal",
     "scanning": "scanning",
     "secrets": "sealed_backups secrets worker_disk",
     "sessions": "sessions",

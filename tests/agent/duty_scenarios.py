@@ -13,7 +13,7 @@ from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 from swarmlet.model.authority import JoinToken
 from swarmlet.model.backups import BackupRepository, RestoreTestMode, RestoreTestRun, RestoreTestStep, VolumeBackups
 from swarmlet.model.clones import Clone, CloneStep, OriginalService, Restrictions
-from swarmlet.model.deployments import Deployment
+from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.git import GitRun
 from swarmlet.model.identity import NodeRole
@@ -61,10 +61,15 @@ async def a_new_service(leader: Agent, now: float) -> Work:
     return Work(deploy, "new.web", lambda state: "new.web" in state.rollouts)
 
 
-async def a_revision_without_an_outcome(_leader: Agent, now: float) -> Work:
+async def a_deployment_without_an_outcome(_leader: Agent, now: float) -> Work:
     stack = Stack(name="empty", services=(), deployed_at=now, deployment=1)
-    revision = Deployment(stack=stack.name, number=1, services={}, created_at=now, applied_at=now)
-    return Work(storing(stack, revision), revision.key, lambda state: state.last_healthy_deployment(stack.name, 2))
+    requested = Deployment(stack=stack.name, number=1, created_at=now)
+    deployment = requested.with_status(DeploymentStatus.ROLLING_OUT, now, position=1, applied_at=now)
+
+    def is_healthy(state: ClusterState) -> bool:
+        return state.deployments[stack.name][1].value.status is DeploymentStatus.HEALTHY
+
+    return Work(storing(stack, deployment), deployment.key, is_healthy)
 
 
 async def a_removed_clone(_leader: Agent, now: float) -> Work:
@@ -178,7 +183,7 @@ async def an_unused_secret(_leader: Agent, _now: float) -> Work:
 
 
 SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
-    "stack_revisions": a_revision_without_an_outcome,
+    "deployments": a_deployment_without_an_outcome,
     "clones": a_removed_clone,
     "clone_restrictions": a_clone_that_is_too_open,
     "git": a_run_without_a_source,

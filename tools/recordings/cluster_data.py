@@ -57,9 +57,10 @@ LATE_REQUESTS = {
     "POST stacks/wiki/clones": {"name": "wiki-copy", "is_empty": True},
 }
 CLUSTER_FACTS = {
-    "stacks": "name revision_number parent deployed_at",
-    "stacks/shop/revisions": "number author created_at service_revisions",
-    "stacks/shop/source?revision=1&reveal=1": "files variables",
+    "stacks": "name deployment parent deployed_at",
+    "stacks/shop/deployments": "number origin author created_at activated_at changed images",
+    "stacks/shop/deployments/3": "status risks",
+    "stacks/shop/source?deployment=1&reveal=1": "files variables",
     "stacks/shop/env/values": "name value",
     "services": "id image mode revision",
     "services/shop.counter/config": "fields",
@@ -88,6 +89,7 @@ NODE_FACTS = {
     f"volume-backups/{VOLUME}": "volume schedule",
     "stacks/shop/logs?from_start=1&tail=5": "at task text",
     "audit?limit=100": "sequence at who action target",
+    "stacks/shop/deployments/1/log": "kind text",
     "activity": "at kind text",
     "crashes?all=1": "task service",
 }
@@ -151,6 +153,9 @@ def _deploy_stacks(lab: Cluster) -> str:
     for compose in (COMPOSE, COMPOSE.replace("first", "second")):
         lab.deploy("shop", compose)
         lab.wait_converged("shop", WITHIN_S)
+    # A held deployment keeps its encrypted request in the store.
+    remounted = compose.replace('volumes: ["data:/data"]', 'volumes: ["data:/elsewhere"]')
+    assert agent.request("PUT", "/v1/stacks/shop", {"compose": remounted})["status"] == "held"
     agent.request("POST", "/v1/jobs/shop.report/runs", {})
     eventually("the job has run", lambda: read_rows(agent, "jobs/shop.report/runs")[0]["ended_at"], WITHIN_S)
     lab.deploy("broken", "services: {app: {image: 'swarmlet-demo:latest', command: [sh, -c, exit 3], restart: 'no'}}")

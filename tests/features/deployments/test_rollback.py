@@ -1,97 +1,29 @@
-"""Stack revisions and rollbacks, with the real reconciler and simulated nodes."""
+"""Rollbacks of deployments, with the real reconciler and simulated nodes."""
 
 import pytest
 
-from swarmlet.features.deployments.core.progress import SNAPSHOT_WAIT_S, advance_deployments
+from swarmlet.features.deployments.core.progress import SNAPSHOT_WAIT_S
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
-from swarmlet.model.deployments import SPECS, Deployment
-from swarmlet.model.ids import ServiceId, StackName
-from swarmlet.model.observed import Phase
+from swarmlet.model.deployments import SPECS
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
-from swarmlet.model.spec import DependencyCondition, ServiceSpec, TaskTemplate
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
-from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy, build_scale, build_stack_removal
+from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import (
-    REVISIONS_MAX,
+    ACTIVATED_KEPT_MAX,
     SMALL_VOLUME_BYTES,
     SnapshotChoice,
-    list_small_volumes,
 )
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
-from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
+from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
+from tests.workloads.controllers.controllers_builders import a_stack
 from tests.workloads.controllers.volume_builders import VOLUME, begin_move, finish_move, report
-
-STACK = StackName("web")
-
-
-class Releases(FakeCluster):
-    """A cluster whose leader also follows stack revisions, and whose tasks of `migrate` images exit."""
-
-    @property
-    def inputs(self) -> ReconcileInput:
-        return ReconcileInput(self.state, self.observed, self.now)
-
-    def release(self, *services: ServiceSpec, snapshots: SnapshotChoice = SnapshotChoice.NONE) -> None:
-        release = Release(
-            "ada", snapshots=snapshots, small_volumes=list_small_volumes(self.state, self.observed, STACK)
-        )
-        assert self.commit(build_deploy(self.state, a_stack(*services), self.now, release=release))
-        self.run()
-
-    def roll_back(self, to: int | None = None) -> None:
-        plan = plan_requested_rollback(self.inputs, STACK, "ada", to, False, None)
-        assert self.commit(build_rollback(self.state, plan.revision, self.now))
-        self.run()
-
-    def run(self, rounds: int = 30) -> None:
-        for _ in range(rounds):
-            self.reconcile()
-            decisions = advance_deployments(self.inputs)
-            assert not decisions.faults
-            assert all(map(self.commit, decisions.transactions))
-            self.nodes_act()
-            for task in (stored.value for stored in self.state.tasks.values()):
-                status = self.status(task)
-                if task.template.image.startswith("migrate") and status and status.phase is Phase.RUNNING:
-                    self.publish(task, Phase.EXITED, exit_code=int("bad" in task.template.image))
-            self.now += 1
-
-    def images(self) -> set[str]:
-        """Return the images of the tasks that are running."""
-        tasks = (stored.value for stored in self.state.tasks.values())
-        return {task.template.image for task in tasks if task.may_start and self.is_ready(task)}
-
-    def count_tasks(self, image: str) -> int:
-        return sum(stored.value.template.image == image for stored in self.state.tasks.values())
-
-    def history(self) -> list[Deployment]:
-        return [stored.value for _, stored in sorted(self.state.deployments[STACK].items())]
-
-    def outcomes(self) -> list[tuple[str, int]]:
-        return [(revision.outcome, revision.rollback_to) for revision in self.history()]
 
 
 @pytest.fixture
 def cluster() -> Releases:
-    cluster = Releases.of("n1")
-    cluster.restarts_of_bad = 3
-    cluster.bad_images |= {"app:bad", "extra:bad", "redis:bad", "postgres:bad"}
-    return cluster
-
-
-def service(image: str, *, after: str = "", has_volume: bool = False, **fields: object) -> ServiceSpec:
-    template = TaskTemplate(image=image, mounts=(VOLUME,) if has_volume else ())
-    depends_on = {after: DependencyCondition.COMPLETED} if after else {}
-    spec = ServiceSpec(name=image.partition(":")[0], template=template, depends_on=depends_on)
-    return spec.model_copy(update=fields)
-
-
-def migrated(version: str, app: str = "") -> list[ServiceSpec]:
-    dependents = [service(image, after="migrate") for image in (f"worker:{version}", f"app:{app or version}")]
-    return [service(f"migrate:{version}"), *dependents]
+    return a_cluster()
 
 
 def test_failed_deploy_rolls_back_every_service_and_says_that_the_migration_stays(cluster: Releases) -> None:
@@ -100,7 +32,7 @@ def test_failed_deploy_rolls_back_every_service_and_says_that_the_migration_stay
     cluster.release(*migrated("2", app="bad"), service("extra:1"))
 
     assert cluster.images() == {"worker:1", "app:1"}
-    assert cluster.outcomes() == [("healthy", 0), ("failed", 0), ("healthy", 1)]
+    assert cluster.outcomes() == [("healthy", 0), ("rolled back", 0), ("healthy", 1)]
     assert cluster.history()[1].reason.startswith("app: 1 new task of 1 failed")
     assert "migrate may have changed the data, and that is NOT undone" in cluster.history()[2].notes[0]
     assert cluster.count_tasks("migrate:1") == 1, "the old migration has not run again"
@@ -132,7 +64,7 @@ def test_first_deploy_and_pausing_services_are_not_rolled_back(cluster: Releases
 
     cluster.release(service("app:bad", rollout=pausing), service("worker:2"))
 
-    assert cluster.outcomes() == [("superseded", 0), ("healthy", 0), ("failed", 0)]
+    assert cluster.outcomes() == [("failed", 0), ("healthy", 0), ("failed", 0)]
     assert cluster.images() == {"app:1", "worker:2"}
 
 
@@ -194,7 +126,7 @@ def test_kept_database_does_not_wait_for_a_service_that_the_rollback_removes(clu
     assert cluster.outcomes()[-1] == ("healthy", 1) and "web.migrate" not in cluster.state.services
 
 
-def test_revision_is_not_healthy_while_an_earlier_deploy_s_service_is_broken(cluster: Releases) -> None:
+def test_deployment_is_not_healthy_while_an_earlier_deploy_s_service_is_broken(cluster: Releases) -> None:
     cluster.release(service("redis:7", has_volume=True), service("app:1"))
     cluster.release(service("redis:bad", has_volume=True), service("app:1"))
 
@@ -209,20 +141,20 @@ def test_deploy_starts_nothing_and_is_undone_if_its_snapshot_cannot_be_taken(clu
     report(cluster, "n1", role="missing", epoch=0)
 
     cluster.release(*migrated("2"), service("redis:8", has_volume=True), snapshots=SnapshotChoice.ALL)
-    with pytest.raises(AdmissionError, match="revision 3 of web waits for its snapshot"):
+    with pytest.raises(AdmissionError, match="deployment 3 of web is snapshotting"):
         cluster.release(service("app:3"))
     cluster.now += SNAPSHOT_WAIT_S
     cluster.run()
 
     assert not any(map(cluster.count_tasks, ("migrate:2", "app:2", "redis:8")))
-    assert cluster.outcomes()[2] == ("failed", 0) and "--no-snapshot" in cluster.history()[2].reason
+    assert cluster.outcomes()[2] == ("rolled back", 0) and "--no-snapshot" in cluster.history()[2].reason
     assert cluster.history()[3].rollback_to == 2 and not cluster.history()[3].notes
     assert not any(stored.value.hold for stored in cluster.state.services.values())
 
 
 @pytest.mark.parametrize(
     ("image", "used_bytes", "is_saved"),
-    [("postgres:17", 1000, True), ("postgres:17", SMALL_VOLUME_BYTES + 1, False), ("postgres:17", None, False),
+    [("postgres:17", 1000, True), ("postgres:17", SMALL_VOLUME_BYTES + 1, False), ("postgres:17", None, True),
      ("uploads:1", 1000, False)],
 )  # fmt: skip
 def test_small_database_on_a_plain_volume_is_saved_before_a_migration(
@@ -257,12 +189,12 @@ def test_migration_waits_for_the_conversion_to_btrfs_and_then_for_the_snapshot(c
 
 def test_history_is_bounded_shares_unchanged_specs_and_goes_with_its_stack(cluster: Releases) -> None:
     cluster.release(service("app:1"), service("worker:1"))
-    for version in range(2, REVISIONS_MAX + 4):
+    for version in range(2, ACTIVATED_KEPT_MAX + 4):
         cluster.deploy(a_stack(service(f"app:{version}"), service("worker:1")))
     cluster.reconcile()
 
-    assert [revision.number for revision in cluster.history()] == [1, *range(4, REVISIONS_MAX + 4)]
-    assert len(cluster.state.tables[SPECS].objects) == REVISIONS_MAX + 2
+    assert [deployment.number for deployment in cluster.history()] == [1, *range(4, ACTIVATED_KEPT_MAX + 4)]
+    assert len(cluster.state.tables[SPECS].objects) == ACTIVATED_KEPT_MAX + 2
     assert cluster.commit(build_stack_removal(cluster.state, STACK))
     cluster.run(3)
     assert not cluster.state.deployments and not cluster.state.tables[SPECS].objects
@@ -271,9 +203,9 @@ def test_history_is_bounded_shares_unchanged_specs_and_goes_with_its_stack(clust
 @pytest.mark.parametrize(
     ("to", "with_data", "at", "message"),
     [
-        (7, False, None, "has no revision 7 in its history; available: 1, 2"),
+        (7, False, None, "has no deployment 7 in its history; available: 1, 2"),
         (1, True, None, "has neither a snapshot nor points in time for that: write 'x-swarmlet: {btrfs: true}'"),
-        (2, True, None, "has not changed since revision 2: pass --at"),
+        (2, True, None, "has not changed since deployment 2: pass --at"),
         (None, False, 5.0, "has neither a snapshot nor points in time"),
     ],
 )
@@ -289,7 +221,7 @@ def test_impossible_rollback_names_its_cause(
     assert message in str(refused.value)
 
 
-def test_time_selects_the_last_earlier_point_and_the_revision_that_ran_on_it(cluster: Releases) -> None:
+def test_time_selects_the_last_earlier_point_and_the_deployment_that_ran_on_it(cluster: Releases) -> None:
     options = {"volume_options": {VOLUME.source: VolumeOptions(btrfs=True)}}
     cluster.release(service("app:1", has_volume=True, **options))
     first = int(cluster.now) - 1
@@ -298,8 +230,8 @@ def test_time_selects_the_last_earlier_point_and_the_revision_that_ran_on_it(clu
     report(cluster, "n1", points=(first, half_converted, second))
 
     def plan(at: float) -> tuple[int, float]:
-        revision = plan_requested_rollback(cluster.inputs, STACK, "ada", None, False, at).revision
-        return revision.rollback_to, revision.data_at
+        deployment = plan_requested_rollback(cluster.inputs, STACK, "ada", None, False, at).deployment
+        return deployment.rollback_to, deployment.data_at
 
     assert [plan(at) for at in (first, second - 1, second + 60)] == [(1, first), (1, first), (2, second)]
     with pytest.raises(AdmissionError, match=r"has no point in time of volume web_data at .*: its oldest is from"):

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 from aiohttp.test_utils import TestClient
-from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from typer.testing import CliRunner
 
 from swarmlet.api.agent_context import AGENT, AgentContext
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.client import ApiClient
+from swarmlet.features.deployments.commands.sent_paths import deploy_with_uploads
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.projects.commands.bundle_transfers import upload_bundle

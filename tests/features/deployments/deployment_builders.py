@@ -1,0 +1,147 @@
+"""A fake cluster whose leader drives deployments with the real cores, and builders for its services."""
+
+from dataclasses import dataclass, field
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.service_views import service_view
+from swarmlet.features.deployments.core import gate
+from swarmlet.features.deployments.core.observation import Observer, list_observed_services
+from swarmlet.features.deployments.core.progress import advance_deployments
+from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.ids import StackName
+from swarmlet.model.observed import Phase
+from swarmlet.model.spec import DependencyCondition, ServiceSpec, TaskTemplate
+from swarmlet.model.transaction import Versioned
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
+from swarmlet.workloads.controllers.stacks.deployments import (
+    SnapshotChoice,
+    Verdict,
+    create_deployment,
+    list_large_volumes,
+)
+from swarmlet.workloads.controllers.stacks.rollback import build_rollback
+from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
+from tests.workloads.controllers.volume_builders import VOLUME
+
+STACK = StackName("web")
+
+
+@dataclass
+class Releases(FakeCluster):
+    """A cluster whose leader also drives deployments, and whose tasks of `migrate` images exit."""
+
+    slow_images: set[str] = field(default_factory=set)
+    """The `migrate` images whose tasks keep running."""
+    stuck_images: set[str] = field(default_factory=set)
+    """Images whose tasks stay in the phase that they are in."""
+    _observers: dict[int, Observer] = field(default_factory=dict)
+
+    @property
+    def inputs(self) -> ReconcileInput:
+        return ReconcileInput(self.state, self.observed, self.now)
+
+    def activate(
+        self,
+        *services: ServiceSpec,
+        snapshots: SnapshotChoice = SnapshotChoice.NONE,
+        number: int = 0,
+        starts: bool = True,
+    ) -> None:
+        """Give the stack these services, as a new deployment or as the opened one with this number."""
+        large_volumes = list_large_volumes(self.state, self.observed, STACK)
+        opened = self.stored(number).value if number else None
+        release = Release("ada", snapshots=snapshots, large_volumes=large_volumes, deployment=opened)
+        assert self.commit(build_deploy(self.state, a_stack(*services), self.now, starts=starts, release=release))
+
+    def release(self, *services: ServiceSpec, snapshots: SnapshotChoice = SnapshotChoice.NONE) -> None:
+        self.activate(*services, snapshots=snapshots)
+        self.run()
+
+    def open(self, status: DeploymentStatus = DeploymentStatus.BUILDING, **fields: object) -> int:
+        """Store a deployment that is not activated, and return its number."""
+        deployment = create_deployment(self.state, STACK, "ada", self.now).with_status(status, self.now)
+        assert self.commit(gate.build_opening(self.state, deployment.model_copy(update=fields)))
+        return deployment.number
+
+    def cancel(self, number: int) -> None:
+        cancellation = gate.build_cancellation(self.state, self.stored(number), "bob", self.now)
+        assert not cancellation.operations or self.commit(cancellation)
+
+    def roll_back(self, to: int | None = None) -> None:
+        plan = plan_requested_rollback(self.inputs, STACK, "ada", to, False, None)
+        assert self.commit(build_rollback(self.state, plan.deployment, self.now))
+        self.run()
+
+    def run(self, rounds: int = 30) -> None:
+        for _ in range(rounds):
+            self.reconcile()
+            decisions = advance_deployments(self.inputs, self._observe())
+            assert not decisions.faults
+            assert all(map(self.commit, decisions.transactions))
+            tasks = self.state.tasks.items()
+            self.nodes_act(id_ for id_, stored in tasks if stored.value.template.image not in self.stuck_images)
+            for task in (stored.value for stored in self.state.tasks.values()):
+                status = self.status(task)
+                image = task.template.image
+                should_exit = image.startswith("migrate") and image not in self.slow_images
+                if should_exit and status and status.phase is Phase.RUNNING:
+                    self.publish(task, Phase.EXITED, exit_code=int("bad" in image))
+            self.now += 1
+
+    def run_until(self, number: int, status: DeploymentStatus, rounds_max: int = 60) -> None:
+        for _ in range(rounds_max):
+            if self.stored(number).value.status is status:
+                return
+            self.run(1)
+        raise AssertionError(f"deployment {number} is not {status}: {self.outcomes()}")
+
+    def _observe(self) -> dict[StackName, Verdict]:
+        state = self.state
+        current = state.current_deployment(STACK)
+        if current is None or not current.value.applied_at:
+            return {}
+        snapshot = ClusterSnapshot(state, self.observed, {}, None, self.now)
+        views = [service_view(snapshot, observed) for observed in list_observed_services(state, current.value)]
+        observer = self._observers.setdefault(current.value.number, Observer(self.now))
+        return {STACK: observer.observe(state, views, self.now)}
+
+    def images(self) -> set[str]:
+        """Return the images of the tasks that are running."""
+        tasks = (stored.value for stored in self.state.tasks.values())
+        return {task.template.image for task in tasks if task.may_start and self.is_ready(task)}
+
+    def count_tasks(self, image: str) -> int:
+        return sum(stored.value.template.image == image for stored in self.state.tasks.values())
+
+    def stored(self, number: int) -> Versioned[Deployment]:
+        return self.state.deployments[STACK][number]
+
+    def history(self) -> list[Deployment]:
+        return [stored.value for _, stored in sorted(self.state.deployments[STACK].items())]
+
+    def statuses(self) -> list[str]:
+        return [deployment.status for deployment in self.history()]
+
+    def outcomes(self) -> list[tuple[str, int]]:
+        return [(deployment.status, deployment.rollback_to) for deployment in self.history()]
+
+
+def a_cluster() -> Releases:
+    cluster = Releases.of("n1")
+    cluster.restarts_of_bad = 3
+    cluster.bad_images |= {"app:bad", "extra:bad", "redis:bad", "postgres:bad"}
+    return cluster
+
+
+def service(image: str, *, after: str = "", has_volume: bool = False, **fields: object) -> ServiceSpec:
+    template = TaskTemplate(image=image, mounts=(VOLUME,) if has_volume else ())
+    depends_on = {after: DependencyCondition.COMPLETED} if after else {}
+    spec = ServiceSpec(name=image.partition(":")[0], template=template, depends_on=depends_on)
+    return spec.model_copy(update=fields)
+
+
+def migrated(version: str, app: str = "") -> list[ServiceSpec]:
+    dependents = [service(image, after="migrate") for image in (f"worker:{version}", f"app:{app or version}")]
+    return [service(f"migrate:{version}"), *dependents]

@@ -1,0 +1,313 @@
+"""The outcomes of deployments, their cancellation and their history, with the real reconciler and simulated nodes."""
+
+import pytest
+
+from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, AlertContext
+from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_rules
+from swarmlet.features.deployments.core import gate
+from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
+from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
+from swarmlet.model.deployments import DeploymentStatus, Origin, Rehearsal, Risk, RiskKind
+from swarmlet.model.git import FollowOptions, GitSource
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Phase
+from swarmlet.model.service.rollout import RolloutPolicy
+from swarmlet.model.transaction import build_write
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.stacks.deployments import (
+    ATTEMPTS_KEPT_MAX,
+    SnapshotChoice,
+    list_deployment_problems,
+)
+from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
+from tests.workloads.controllers.certificates_builders import SEALED
+from tests.workloads.controllers.volume_builders import report
+
+RISK = Risk(kind=RiskKind.DETACHES_DATA, subject="web_data", text="app no longer mounts its data")
+WAITING_STATUSES = [status for status in DeploymentStatus if status.is_waiting]
+
+
+@pytest.fixture
+def cluster() -> Releases:
+    return a_cluster()
+
+
+@pytest.fixture
+def running(cluster: Releases) -> Releases:
+    """A cluster whose deployment 1 is healthy."""
+    cluster.release(service("app:1"))
+    return cluster
+
+
+def test_first_deploy_that_crashes_fails_soon_and_recovers_with_its_tasks(cluster: Releases) -> None:
+    cluster.activate(service("app:bad"))
+
+    cluster.run_until(1, DeploymentStatus.FAILED, rounds_max=int(FAILING_S_MAX) + 6)
+    assert cluster.history()[0].reason.startswith("app: 0 of 1 ready")
+    assert "exits at once" in cluster.history()[0].reason
+
+    cluster.bad_images.clear()
+    cluster.run_until(1, DeploymentStatus.HEALTHY)
+    assert not cluster.history()[0].reason
+
+
+def test_task_that_shows_no_failure_gets_its_whole_deadline(cluster: Releases) -> None:
+    cluster.activate(service("app:1"))
+    cluster.reconcile()
+    (task,) = cluster.tasks()
+    cluster.publish(task, Phase.STARTING)
+    cluster.stuck_images.add("app:1")
+    cluster.run(3)
+
+    cluster.now += RolloutPolicy().deadline_s - 10
+    cluster.run(3)
+    assert cluster.statuses() == ["rolling out"]
+
+    cluster.now += RolloutPolicy().deadline_s + DEADLINE_MARGIN_S
+    cluster.run(3)
+    assert cluster.statuses() == ["failed"]
+
+
+@pytest.mark.parametrize("app", ["1", "2"], ids=["only the migration changes", "its dependents change too"])
+def test_deployment_waits_for_a_long_migration(cluster: Releases, app: str) -> None:
+    cluster.release(service("migrate:1"), service("app:1", after="migrate"))
+    cluster.slow_images.add("migrate:2")
+
+    cluster.release(service("migrate:2"), service(f"app:{app}", after="migrate"))
+    cluster.now += 86_400
+    cluster.run(5)
+    assert cluster.history()[1].status.is_rolling_out
+
+    cluster.slow_images.clear()
+    cluster.run_until(2, DeploymentStatus.HEALTHY)
+    assert cluster.images() == {f"app:{app}"}
+
+
+def test_stopped_services_are_not_started_and_become_healthy_once_they_run(cluster: Releases) -> None:
+    cluster.activate(service("app:1"), starts=False)
+    cluster.run(5)
+    assert (cluster.statuses(), cluster.images()) == (["not started"], set())
+
+    cluster.release(service("app:1"))
+
+    assert (cluster.statuses(), cluster.images()) == (["healthy"], {"app:1"})
+
+
+def test_scaling_deploy_is_healthy_only_with_all_its_tasks(running: Releases) -> None:
+    running.activate(service("app:1", replicas=3))
+
+    running.run_until(2, DeploymentStatus.HEALTHY)
+
+    assert len(running.ready()) == 3
+
+
+def test_deployment_is_rolled_back_only_once_its_rollback_is_healthy(running: Releases) -> None:
+    running.activate(service("app:bad"))
+
+    running.run_until(2, DeploymentStatus.ROLLED_BACK)
+
+    failed, undoing = running.history()[1:]
+    assert (undoing.status, undoing.origin, failed.rolled_back_by) == ("healthy", Origin.CLUSTER, 3)
+    assert [change.status for change in failed.timeline] == ["rolling out", "rolling back", "rolled back"]
+    assert failed.ended_at >= undoing.ended_at
+
+
+def test_deployment_has_failed_if_its_rollback_fails_too(cluster: Releases) -> None:
+    cluster.release(service("app:1"), service("worker:1"))
+    cluster.bad_images.add("worker:1")
+
+    cluster.release(service("app:bad"))
+    cluster.run()
+
+    assert cluster.outcomes() == [("healthy", 0), ("failed", 0), ("failed", 1)]
+    assert "its rollback to deployment 1 has not become healthy either" in cluster.history()[1].notes[0]
+
+
+def test_deploy_supersedes_one_that_is_rolling_out(running: Releases) -> None:
+    running.activate(service("app:2"))
+
+    running.release(service("app:3"))
+
+    assert (running.statuses(), running.images()) == (["healthy", "superseded", "healthy"], {"app:3"})
+    assert running.history()[1].reason == "deployment 3 has replaced it"
+
+
+def test_slow_build_is_activated_after_an_automatic_rollback_with_a_higher_number(running: Releases) -> None:
+    running.activate(service("app:bad"))
+    number = running.open()
+    running.run()
+    assert running.statuses() == ["healthy", "rolled back", "building", "healthy"]
+
+    running.activate(service("app:fixed"), number=number)
+    running.run()
+    assert [deployment.position for deployment in running.history()] == [1, 2, 4, 3]
+
+    running.release(service("app:bad"))
+    assert (running.outcomes()[-1], running.images()) == (("healthy", number), {"app:fixed"})
+
+
+@pytest.mark.parametrize("status", WAITING_STATUSES)
+def test_requested_rollback_supersedes_waiting_deployments_but_no_rehearsal(
+    running: Releases, status: DeploymentStatus
+) -> None:
+    running.release(service("app:2"))
+    running.open(status)
+    running.open(DeploymentStatus.REHEARSING, rehearsal=Rehearsal(applies=False))
+
+    running.roll_back()
+
+    assert running.statuses()[2:] == ["superseded", "rehearsing", "healthy"]
+
+
+@pytest.mark.parametrize("status", WAITING_STATUSES)
+def test_cancelling_a_waiting_deployment_changes_nothing_else(running: Releases, status: DeploymentStatus) -> None:
+    services = dict(running.state.services)
+    number = running.open(status, reserved_images=("app@sha256:0",))
+
+    running.cancel(number)
+    running.cancel(number)
+
+    assert running.statuses() == ["healthy", "cancelled"]
+    assert (running.history()[1].reason, running.history()[1].reserved_images) == ("bob has cancelled it", ())
+    assert dict(running.state.services) == services
+
+
+@pytest.mark.parametrize("status", [DeploymentStatus.ROLLING_OUT, DeploymentStatus.OBSERVING])
+def test_cancelling_a_rollout_rolls_it_back_once(running: Releases, status: DeploymentStatus) -> None:
+    running.activate(service("app:2"))
+    running.run(2)
+    assert running.commit(running.stored(2).build_update(status=status))
+
+    for _ in range(2):
+        running.cancel(2)
+        running.run(1)
+    running.run()
+
+    assert (running.statuses(), running.images()) == (["healthy", "rolled back", "healthy"], {"app:1"})
+
+
+def test_cancelling_a_snapshot_starts_nothing_and_offers_no_snapshot(cluster: Releases) -> None:
+    cluster.release(*migrated("1"), service("redis:7", has_volume=True))
+    report(cluster, "n1", role="primary", epoch=1)
+    cluster.release(*migrated("2"), service("redis:7", has_volume=True), snapshots=SnapshotChoice.ALL)
+    assert cluster.statuses() == ["healthy", "snapshotting"]
+
+    cluster.cancel(2)
+    cluster.run()
+
+    assert cluster.statuses() == ["healthy", "rolled back", "healthy"]
+    assert not cluster.history()[1].snapshots and not cluster.count_tasks("migrate:2")
+    assert not any(stored.value.hold for stored in cluster.state.services.values())
+
+
+def test_ended_deployments_rollbacks_and_first_deploys_cannot_be_cancelled(cluster: Releases) -> None:
+    cluster.activate(service("app:1"))
+    with pytest.raises(AdmissionError, match="has no healthy deployment to return to"):
+        cluster.cancel(1)
+
+    cluster.run()
+    with pytest.raises(AdmissionError, match=r"has ended \(healthy\)"):
+        cluster.cancel(1)
+
+    cluster.activate(service("app:2"), service("worker:1"))
+    cluster.cancel(2)
+    cluster.run(1)
+    with pytest.raises(AdmissionError, match="is a rollback, which cannot be cancelled"):
+        cluster.cancel(3)
+
+
+def test_failed_builds_push_out_neither_activated_nor_waiting_deployments(running: Releases) -> None:
+    running.release(service("app:2"))
+    held_number = running.open(DeploymentStatus.HELD)
+
+    for _ in range(ATTEMPTS_KEPT_MAX + 5):
+        last_number = running.open(DeploymentStatus.FAILED)
+
+    recent_numbers = range(last_number - ATTEMPTS_KEPT_MAX + 1, last_number + 1)
+    assert [deployment.number for deployment in running.history()] == [1, 2, held_number, *recent_numbers]
+
+
+def test_number_of_waiting_deployments_is_limited(cluster: Releases) -> None:
+    for _ in range(gate.WAITING_MAX):
+        cluster.open()
+
+    with pytest.raises(AdmissionError, match="cannot begin while 10 others are waiting"):
+        cluster.open()
+
+
+@pytest.mark.parametrize(("origin", "is_kept"), [(Origin.USER, False), (Origin.GIT, True)])
+def test_attempts_to_create_a_stack_expire_unless_git_made_them(
+    cluster: Releases, origin: Origin, is_kept: bool
+) -> None:
+    cluster.open(DeploymentStatus.FAILED, origin=origin)
+    cluster.run(2)
+    assert cluster.state.deployments
+
+    cluster.now += ORPHANS_KEPT_S
+    cluster.run(2)
+
+    assert bool(cluster.state.deployments) == is_kept
+
+
+def list_problems(cluster: Releases) -> list[str]:
+    return list_deployment_problems(cluster.state, lambda _stack: True)
+
+
+def list_alerts(cluster: Releases) -> list[tuple[str, float]]:
+    context = AlertContext(cluster.state, cluster.observed, NodeId("n1"), cluster.now, frozenset(cluster.nodes))
+    return [(condition.key.rule, condition.hold_s) for condition in evaluate_deployment_rules(context)]
+
+
+def test_failure_stands_until_a_later_request_succeeds(running: Releases) -> None:
+    running.release(service("app:bad"))
+    running.cancel(running.open())
+    running.open(DeploymentStatus.REHEARSED, rehearsal=Rehearsal(applies=False))
+    running.open()
+
+    (problem,) = list_problems(running)
+    assert problem.startswith("Deployment 2 of web was rolled back: app: ")
+    assert not list_deployment_problems(running.state, lambda stack: stack != STACK)
+
+    running.release(service("app:2"))
+    assert not list_problems(running)
+
+
+def test_user_s_failure_to_create_a_stack_is_no_standing_problem(cluster: Releases) -> None:
+    cluster.open(DeploymentStatus.FAILED)
+
+    assert not list_problems(cluster)
+
+
+@pytest.mark.parametrize(
+    ("status", "origin", "alerts"),
+    [
+        (DeploymentStatus.HELD, Origin.USER, [("deployment-held", MEDIUM_HOLD_S)]),
+        (DeploymentStatus.HELD, Origin.GIT, [("deployment-held", 0)]),
+        (DeploymentStatus.HELD, Origin.MCP, [("deployment-held", 0)]),
+        (DeploymentStatus.FAILED, Origin.GIT, [("deployment-failed", MEDIUM_HOLD_S)]),
+        (DeploymentStatus.FAILED, Origin.USER, []),
+    ],
+)
+def test_deployment_that_nobody_watches_raises_an_alert(
+    running: Releases, status: DeploymentStatus, origin: Origin, alerts: list[tuple[str, float]]
+) -> None:
+    running.open(status, origin=origin, risks=(RISK,))
+    assert (list_alerts(running), len(list_problems(running))) == (alerts, 1)
+
+    running.release(service("app:2"))
+
+    assert not list_alerts(running)
+
+
+@pytest.mark.parametrize(
+    ("problem", "paused", "is_reported"), [("denied", "", True), ("denied", "x", False), ("", "", False)]
+)
+def test_unreadable_repository_is_reported_unless_it_is_paused(
+    running: Releases, problem: str, paused: str, is_reported: bool
+) -> None:
+    options = FollowOptions(url="https://git.invalid/web.git")
+    source = GitSource(stack=STACK, options=options, token=SEALED, author="ada", changed_at=0)
+    assert running.commit(build_write(source.model_copy(update={"problem": problem, "paused": paused}), None))
+
+    assert list_alerts(running) == [("repository-unreadable", MEDIUM_HOLD_S)] * is_reported
+    assert list_problems(running) == ["web cannot deploy from its repository: denied"] * is_reported
