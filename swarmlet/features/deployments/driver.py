@@ -19,6 +19,7 @@ from swarmlet.api.service_views import service_view
 from swarmlet.api.transactions import TooManyConflicts
 from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
 from swarmlet.cluster.pki.vault import NoDataKey
+from swarmlet.cluster.raft.leader_calls import TooManyWrites
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import Background, DeploymentMoved
@@ -39,7 +40,7 @@ OBSERVATION_INTERVAL_S = 0.1
 IDLE_OBSERVATION_INTERVAL_S = 2.0
 """For a deployment that has failed or is not started, and that can still become healthy."""
 RETRY_PAUSE_S = 1.0
-TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts)
+TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts, TooManyWrites)
 SILENT_CLIENT = "its client has disconnected before it had sent the files"
 
 log = structlog.get_logger()
@@ -49,7 +50,8 @@ class _Watch(Struct):
     """What this leader remembers of one deployment. Times are monotonic."""
 
     first_seen_at: float
-    observer: Observer
+    observer: Observer | None = None
+    """Created when the rollout begins, so that the time of the build does not count."""
     next_observation_at: float = 0.0
     has_background_work: bool = False
 
@@ -78,7 +80,7 @@ class Driver:
         for stored in self._list_open_deployments(snapshot):
             deployment = stored.value
             name = name_log(deployment)
-            watch = self._watches.get(name) or _Watch(time.monotonic(), Observer(time.monotonic()))
+            watch = self._watches.get(name) or _Watch(time.monotonic())
             watches[name] = watch
             try:
                 if deployment.status is DeploymentStatus.BUILDING:
@@ -116,6 +118,8 @@ class Driver:
     def _observe(self, snapshot: ClusterSnapshot, deployment: Deployment, watch: _Watch) -> Verdict:
         """Measure the services of a stack's current deployment, and log their new steps."""
         now = time.monotonic()
+        if watch.observer is None:
+            watch.observer = Observer(now)
         is_active = deployment.status.is_rolling_out
         watch.next_observation_at = now + (OBSERVATION_INTERVAL_S if is_active else IDLE_OBSERVATION_INTERVAL_S)
         services = list_observed_services(snapshot.state, deployment)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, SnapshotRef
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, Deployment, DeploymentStatus, SnapshotRef
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id, stack_of
@@ -253,6 +253,12 @@ def _describe_deployment(
     # It also depends on the services that change without new tasks. If none changes at all, the deploy is a retry.
     differing_services = _list_changed_services(services_of_stack(state, stack), new_services)
     differing_names = {service.spec.name for service in differing_services} or set(release.unhealthy)
+    if current and current.value.status.is_rolling_out:
+        remaining_names = {service.spec.name for service in new_services.values()}
+        differing_names |= remaining_names.intersection(current.value.adjusted)
+        # A repeated deploy, as after Ctrl-C, answers for the same rollouts as the one that it replaces.
+        if changed.keys() == set(inherited):
+            inherited = [name for name in inherited if name in current.value.inherited]
     adjusted = tuple(sorted(differing_names - changed.keys()))
 
     # Choose the volumes to snapshot first. Data writers are the services that may migrate or upgrade the data.
@@ -372,7 +378,11 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     input_keys = [stored.key for stored in waiting_inputs.values()]
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
     operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
-    return Transaction(admission.compares, tuple(operations), reason=f"remove {stack}")
+
+    # A deployment that begins to wait meanwhile would outlive the stack, or leave its stored secrets behind.
+    guards = [stored.unchanged_precondition for stored in history.values() if stored.value.status.is_waiting]
+    guards.append(RevisionPrecondition(f"{DEPLOYMENTS}{stack}/{deployments.next_deployment_number(state, stack)}", 0))
+    return Transaction((*admission.compares, *guards), tuple(operations), reason=f"remove {stack}")
 
 
 def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
