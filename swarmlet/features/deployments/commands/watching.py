@@ -136,8 +136,8 @@ def require_success(client: ApiClient, view: DeploymentView) -> None:
     if view.status is DeploymentStatus.HELD:
         if not print_if_machine_readable(view):
             print("\n".join(format_risks(view.risks)), file=sys.stderr)
-        options = " ".join(f"--accept-risk {risk.id}" for risk in view.risks if not risk.approved_by)
-        remedy = f"to deploy it anyway, run 'swarmlet approve {view.stack} {view.number} {options}'"
+        risk_ids = " --accept-risk ".join(risk.id for risk in view.risks if not risk.approved_by)
+        remedy = f"to deploy it anyway, run 'swarmlet approve {view.stack} {view.number} --accept-risk {risk_ids}'"
         print_error(ActionFailed("Held", f"{name} is held, and has changed nothing: {remedy}"))
         raise typer.Exit(RISK_STATUS)
     if view.awaits_resume:
