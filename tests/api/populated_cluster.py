@@ -222,6 +222,11 @@ async def _add_bank(cluster: PopulatedCluster) -> None:
         _a_task(FAILING_TASK, state.services["failing.web"].value),
         *(_a_task(f"{slot:012}", state.services["bank.crowded"].value, slot) for slot in (1, 2, 3)),
     )
+    held = await cluster.send(
+        "PUT stacks/bank",
+        {"compose": BANK.replace("ledger:/data", "ledger:/moved"), "contents": {"pin": "aHVudGVyMg=="}},
+    )
+    assert (held["deployment"], held["status"]) == (2, "held")
     fields = {"revision": job.revision, "policy": job.spec.job, "cause": RunTrigger.REQUEST}
     alert = {"rule": AlertRule.CRASH_LOOP, "severity": AlertSeverity.WARNING, "summary": "hunter2", "command": ""}
     await cluster.store(

@@ -19,6 +19,8 @@ from tests.cluster.recovery.test_of_a_node import a_backup
 
 SCENARIOS = {
     "deploy": "bank -f compose.yaml",
+    "approve": "bank 2 --accept-risk detaches-data:ledger",
+    "cancel": "bank 2",
     "stack rm": "bank",
     "stack env set": "bank RATE=2 --generate KEY",
     "stack env unset": "bank VAULT_CODE",

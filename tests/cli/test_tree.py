@@ -59,7 +59,8 @@ WITHOUT_DRY_RUN = {
     },
 }
 DESTROYING = {
-    **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke|forget|cancel|unset|unmap|prune", name)},
+    # The top-level `cancel` is not among them: like `service rollout abort`, it rolls back and leaves the data alone.
+    **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke|forget| cancel|unset|unmap|prune", name)},
     "node drain": "--deadline 0",
     "cluster backup recipients": "--none",
     "cluster ca rotate": "",

@@ -40,21 +40,21 @@ def texts(cluster: FakeCluster, *kinds: str) -> list[str]:
     return [entry.text for entry in update(cluster) if entry.kind in kinds]
 
 
-def a_revision(cluster: FakeCluster, stack: str = "shop", number: int = 1, **fields: object) -> Deployment:
-    times = {"created_at": cluster.now - 9, "ended_at": cluster.now}
-    return Deployment(stack=stack, number=number, services={}, **times | {"outcome": "healthy"} | fields)
+def a_deployment(cluster: FakeCluster, stack: str = "shop", number: int = 1, **fields: object) -> Deployment:
+    times = {"created_at": cluster.now - 9, "activated_at": cluster.now - 9, "ended_at": cluster.now}
+    return Deployment(stack=stack, number=number, services={}, **times | {"status": "healthy"} | fields)
 
 
 def test_a_deploy_has_an_author_and_one_result_for_each_outcome(cluster: FakeCluster) -> None:
-    for fields in ({"outcome": "rolling", "ended_at": 0}, {"outcome": "failed", "reason": "web: it exits"}, {}):
+    for fields in ({"status": "rolling out", "ended_at": 0}, {"status": "failed", "reason": "web: it exits"}, {}):
         cluster.now += 1
-        store(cluster, a_revision(cluster, created_at=cluster.now // 1000 * 1000, author="ada", **fields))
+        store(cluster, a_deployment(cluster, created_at=cluster.now // 1000 * 1000, author="ada", **fields))
         update(cluster)
 
     assert [(entry.kind, entry.text, entry.is_failure) for entry in update(cluster) if entry.stack] == [
-        ("rollout", "ada deployed revision 1 of shop", False),
-        ("deploy", "revision 1 of shop by ada has failed: web: it exits", True),
-        ("deploy", "revision 1 of shop by ada is healthy", False),
+        ("rollout", "ada started deployment 1 of shop", False),
+        ("deploy", "deployment 1 of shop by ada has failed: web: it exits", True),
+        ("deploy", "deployment 1 of shop by ada is healthy", False),
     ]
 
 
@@ -62,7 +62,7 @@ def test_only_a_rollout_outside_a_deploy_gets_an_entry_of_its_own(cluster: FakeC
     cluster.deploy(a_stack(a_service()))
     cluster.now += 1
     cluster.settle()
-    assert texts(cluster, "rollout") == ["the cluster deployed revision 1 of web, changing app"]
+    assert texts(cluster, "rollout") == ["the cluster started deployment 1 of web, changing app"]
 
     cluster.commit(cluster.state.rollouts["web.app"].build_update(revision="other", started_at=cluster.now))
 
@@ -77,7 +77,7 @@ def test_of_two_leaders_that_plan_at_once_only_one_writes(cluster: FakeCluster) 
 
 
 def test_an_expired_entry_is_not_derived_again(cluster: FakeCluster) -> None:
-    store(cluster, a_revision(cluster))
+    store(cluster, a_deployment(cluster))
     assert update(cluster)
 
     cluster.now += RETENTION_S
@@ -87,7 +87,7 @@ def test_an_expired_entry_is_not_derived_again(cluster: FakeCluster) -> None:
 
 @pytest.mark.parametrize("stack", ["rehearsal--shop-1a", "restore-test--shop-1a"])
 def test_a_temporary_copy_has_no_entries(cluster: FakeCluster, stack: str) -> None:
-    store(cluster, a_revision(cluster, stack))
+    store(cluster, a_deployment(cluster, stack))
 
     assert texts(cluster, "deploy", "rollout") == []
     assert not build_activity(cluster.now, stack, "removed").operations
@@ -171,7 +171,7 @@ def test_failovers_backups_and_alerts_become_sentences(cluster: FakeCluster) -> 
 
 
 def test_noisy_stacks_evict_only_their_own_oldest_entries(cluster: FakeCluster) -> None:
-    store(cluster, a_revision(cluster, "quiet"), a_revision(cluster, "noisy0"))
+    store(cluster, a_deployment(cluster, "quiet"), a_deployment(cluster, "noisy0"))
     before = update(cluster)
     cluster.now += 1000
     for stack in range(ENTRIES_MAX // ENTRIES_PER_KIND_MAX + 1):
@@ -187,7 +187,7 @@ def test_noisy_stacks_evict_only_their_own_oldest_entries(cluster: FakeCluster) 
 
 
 def test_derived_entries_beyond_the_limit_are_not_written(cluster: FakeCluster) -> None:
-    store(cluster, *(a_revision(cluster, number=number + 1) for number in range(ENTRIES_PER_KIND_MAX + 10)))
+    store(cluster, *(a_deployment(cluster, number=number + 1) for number in range(ENTRIES_PER_KIND_MAX + 10)))
 
     assert len(texts(cluster, "deploy")) == ENTRIES_PER_KIND_MAX
 

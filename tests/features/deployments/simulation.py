@@ -1,10 +1,12 @@
 """The volume simulation, with deploys, rollbacks, clones and rehearsals. Run `scripts/simulate releases --help`.
 
 The stack has a second placement group on another node. The builders and the leader's cores are the real ones, and
-rollouts are modelled. Further invariants:
-- No task of a revision starts before the snapshot for that revision exists.
+rollouts, clients and the planner are modelled. Further invariants:
+- No task of a deployment starts before the snapshot for that deployment exists.
+- A deployment is activated at most once, never after it has ended, and never with a risk that nobody has approved.
+- It is `healthy` only if its rollouts are done, and `rolled back` only if its rollback has been healthy.
 - A rollback with data changes all its volumes and its services in one transaction, or none of them.
-- Once the faults stop, no revision is pending, no service is held, and the services are those of the current revision.
+- Once the faults stop, every deployment has an outcome or is held, and the services are those of the current one.
 - Every clone disappears with its volumes, and its parent keeps every write.
 """
 
@@ -19,27 +21,50 @@ from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.requests import plan_clone
+from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.rollbacks import build_restore_start, plan_requested_rollback
-from swarmlet.model.deployments import PendingStep
+from swarmlet.model.access import Principal
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec, StackSpec, TaskTemplate
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.model.volumes import VOLUME_OPERATIONS, CopyRole, OperationStep
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
 from swarmlet.workloads.controllers.services.revision_history import new_rollout
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
-from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice, list_services
+from swarmlet.workloads.controllers.stacks.deployments import (
+    SnapshotChoice,
+    Verdict,
+    build_end,
+    build_supersession,
+    create_deployment,
+    find_blocking_deployment,
+    list_services,
+)
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.features.volumes.core.simulation import SERVICE, STACK, START, Simulation, Violation, main
 
 FILES = "files"
 """The volume of the second group. Its service has no task."""
+APPROVER = Principal("bob", ())
+SILENCE_S = 10
+"""How long the leader waits for the client of a build."""
 
 
 class ReleaseSimulation(Simulation):
     """One schedule."""
+
+    def __init__(self, seed: int) -> None:
+        self._clients: set[int] = set()
+        """The deployments whose clients are alive."""
+        self._approvals: set[tuple[int, str]] = set()
+        """The deployment and the risk of each approval that the operator has sent."""
+        self._activated: set[int] = set()
+        self._once_healthy: set[int] = set()
+        super().__init__(seed)
 
     @override
     def _update_service(self) -> None:
@@ -49,9 +74,63 @@ class ReleaseSimulation(Simulation):
             copy.epoch, copy.role, copy.data = 1, CopyRole.PRIMARY, (0,)
             self._required[files.id] = {0: START - 1}
             self.commit(build_write(files.model_copy(update={"options": type(files.options)()}), None))
+        self._submit(self._build_deploy)
+
+    def _build_deploy(self, deployment: Deployment | None = None) -> Transaction:
         services = {"db": self._describe_service("db", self.names), FILES: self._describe_service(FILES, [FILES])}
-        spec, release = StackSpec(name=STACK, services=services), Release("ada", snapshots=SnapshotChoice.ALL)
-        self._submit(lambda: build_deploy(self.state, spec, self.inputs.now, release=release))
+        release = Release("ada", snapshots=SnapshotChoice.ALL, deployment=deployment)
+        return build_deploy(self.state, StackSpec(name=STACK, services=services), self.inputs.now, release=release)
+
+    def _list_deployments(self) -> list[Versioned[Deployment]]:
+        return list(self.state.deployments[STACK].values())
+
+    def _build_opening(self) -> Transaction:
+        now = self.inputs.now
+        deployment = create_deployment(self.state, STACK, "ada", now).with_status(DeploymentStatus.BUILDING, now)
+        self._clients.add(deployment.number)
+        return gate.build_opening(self.state, deployment)
+
+    def _build_plan(self, stored: Versioned[Deployment]) -> Transaction:
+        """Take a deployment through the gate. Each plan may find other risks."""
+        now = self.inputs.now
+        subjects = [name for name in (self.names[0], FILES) if self.rng.random() < 0.3]
+        risks = [Risk(kind=RiskKind.DETACHES_DATA, subject=subject, text="") for subject in subjects]
+        deployment = gate.with_risks(stored.value, risks, (), now)
+        wait = gate.choose_wait(deployment, is_blocked=find_blocking_deployment(self.state, STACK) is not None)
+        step = build_write(deployment.with_status(wait, now), stored) if wait else self._build_deploy(deployment)
+        return step.merge(build_supersession(self.state, deployment, now))
+
+    def _build_approval(self, stored: Versioned[Deployment]) -> Transaction:
+        risk = self.rng.choice(stored.value.unapproved_risks)
+        self._approvals.add((stored.value.number, risk.id))
+        return gate.build_approval(stored, [risk.id], APPROVER, self.inputs.now)
+
+    def _propose(self, build: Callable[[], Transaction]) -> None:
+        """Submit a transaction that may arrive now, late, or both."""
+        with suppress(AdmissionError):
+            transaction = build()
+            if self.rng.random() < 0.8:
+                self.commit(transaction)
+            if self.rng.random() < 0.5:
+                self._proposed.append(transaction)
+
+    def _drive_deployment(self, stored: Versioned[Deployment]) -> None:
+        """Let the client, the operator or the leader take the next step of a deployment."""
+        deployment = stored.value
+        status = deployment.status
+        now = self.inputs.now
+        if self.is_faulty and self.rng.random() < 0.1:
+            self._clients.discard(deployment.number)
+
+        if self.is_faulty and self.rng.random() < 0.02:
+            self._propose(lambda: gate.build_cancellation(self.state, stored, APPROVER.name, now))
+        elif status is DeploymentStatus.BUILDING and deployment.number not in self._clients:
+            if now - deployment.created_at > SILENCE_S:
+                self._propose(lambda: build_end(self.state, stored, DeploymentStatus.FAILED, now, "its client is gone"))
+        elif status in (DeploymentStatus.BUILDING, DeploymentStatus.QUEUED) and self.rng.random() < 0.5:
+            self._propose(lambda: self._build_plan(stored))
+        elif status is DeploymentStatus.HELD and self.is_faulty and self.rng.random() < 0.3:
+            self._propose(lambda: self._build_approval(stored))
 
     def _describe_service(self, name: str, volumes: list[str]) -> ServiceSpec:
         mounts = tuple(Mount(kind=MountKind.VOLUME, source=volume, target=f"/{volume}") for volume in volumes)
@@ -76,7 +155,7 @@ class ReleaseSimulation(Simulation):
             self.inputs, STACK, "ada", self.rng.choice(numbers), self.rng.random() < 0.8, None
         )
         if not plan.data:
-            return build_rollback(self.state, plan.revision, self.inputs.now)
+            return build_rollback(self.state, plan.deployment, self.inputs.now)
         return build_restore_start(self.inputs, plan)
 
     def _build_clone(self) -> Transaction:
@@ -95,7 +174,15 @@ class ReleaseSimulation(Simulation):
     def _lead(self) -> None:
         super()._lead()
         self._update_rollouts()
-        for decisions in (advance_deployments(self.inputs), advance_clones(self.inputs)):
+        if self.is_faulty and self.rng.random() < 0.06:
+            self._submit(self._build_opening)
+        for number in [stored.value.number for stored in self._list_deployments() if not stored.value.ended_at]:
+            if stored := self.state.deployments[STACK].get(number):
+                self._drive_deployment(stored)
+
+        # The observer is as optimistic as it can be, so only the rollouts keep a deployment from being healthy.
+        observations = {STACK: Verdict(DeploymentStatus.HEALTHY)}
+        for decisions in (advance_deployments(self.inputs, observations), advance_clones(self.inputs)):
             for fault in decisions.faults.values():
                 raise fault
             for transaction in decisions.transactions:
@@ -121,37 +208,73 @@ class ReleaseSimulation(Simulation):
         if not super().commit(transaction):
             return False
         for number, stored in before.deployments.get(STACK, {}).items():
-            revision, after = stored.value, self.state.deployments[STACK].get(number)
-            if revision.pending is PendingStep.RESTORE:
+            deployment, after = stored.value, self.state.deployments[STACK].get(number)
+            if deployment.status is DeploymentStatus.RESTORING:
                 done = {
-                    self.state.volume_operations[id_].value.step is OperationStep.DONE for id_ in revision.operations
+                    self.state.volume_operations[id_].value.step is OperationStep.DONE for id_ in deployment.operations
                 }
                 is_applied = self.state.stacks[STACK].value.deployment == number
                 if done != {is_applied}:
                     raise Violation("a rollback has changed only a part of the stack")
                 self.seen["rollback with data done"] += is_applied
-            elif revision.pending is PendingStep.SNAPSHOT and after and after.value.applied_at:
-                for name, ref in revision.snapshots.items():
+            elif deployment.status is DeploymentStatus.SNAPSHOTTING and after and after.value.applied_at:
+                for name, ref in deployment.snapshots.items():
                     is_wiped = any(id_ == ref.volume for _, id_, _ in self._wiped)
                     if not is_wiped and all(
                         ref.name not in host.copy(ref.volume).snapshots for host in self.hosts.values()
                     ):
-                        raise Violation(f"a revision starts without the snapshot of {name}")
+                        raise Violation(f"a deployment starts without the snapshot of {name}")
         current = self.state.current_deployment(STACK)
-        if current and current.value.pending is PendingStep.SNAPSHOT and not self.state.services[SERVICE].value.hold:
+        is_snapshotting = current is not None and current.value.status is DeploymentStatus.SNAPSHOTTING
+        if is_snapshotting and not self.state.services[SERVICE].value.hold:
             raise Violation("a service is not held until the snapshot")
+        for stored in self.state.deployments.get(STACK, {}).values():
+            self._check_change(before, stored.value)
         return True
+
+    def _check_change(self, before: ClusterState, deployment: Deployment) -> None:
+        """Check a deployment's activation and new status, and perhaps let a fault strike at this stage."""
+        number = deployment.number
+        stored = before.deployments.get(STACK, {}).get(number)
+        earlier = stored.value if stored else None
+        if deployment.position != (earlier.position if earlier else 0):
+            if number in self._activated or (earlier and earlier.status.is_outcome):
+                raise Violation("a deployment is activated twice, or after its end")
+            if any((number, risk.id) not in self._approvals for risk in deployment.risks):
+                raise Violation("a deployment is activated with an unapproved risk")
+            self._activated.add(number)
+            self.seen["deployment activated after an approval"] += bool(deployment.risks)
+        if earlier and earlier.status is deployment.status:
+            return
+
+        self.seen[f"deployment {deployment.status}"] += 1
+        if deployment.status is DeploymentStatus.HEALTHY:
+            self._check_health(before, deployment)
+            self._once_healthy.add(number)
+        if deployment.status is DeploymentStatus.ROLLED_BACK and deployment.rolled_back_by not in self._once_healthy:
+            raise Violation("a deployment is rolled back without a healthy rollback")
+        if self.is_faulty and self._activated != {1} and self.rng.random() < 0.05:
+            self.inject(self.rng.choice(("kill", "power")), self.rng.choice((self._leader, self.volume().node)))
+
+    def _check_health(self, before: ClusterState, deployment: Deployment) -> None:
+        for service in list_services(before, STACK):
+            rollout = before.rollouts.get(service.id)
+            is_done = rollout and (rollout.value.revision, rollout.value.state) == (service.revision, RolloutState.DONE)
+            is_awaited = service.spec.name in deployment.changed
+            if service.spec != deployment.services[service.spec.name] or service.hold or (is_awaited and not is_done):
+                raise Violation("a deployment is healthy while its services are not")
 
     @override
     def _find_unsettled(self) -> str:
         if self.state.clones or any(stored.value.stack != STACK for stored in self.state.volumes.values()):
             return "a clone is left"
-        if any(stored.value.pending for stored in self.state.deployments[STACK].values()):
-            return "a revision is pending"
+        for stored in self._list_deployments():
+            if not stored.value.status.is_outcome and stored.value.status is not DeploymentStatus.HELD:
+                return f"deployment {stored.value.number} is {stored.value.status}"
         current, services = self.state.current_deployment(STACK), list_services(self.state, STACK)
         assert current is not None
         if any(service.hold or service.spec != current.value.services[service.spec.name] for service in services):
-            return "the stack is not at one revision"
+            return "the stack is not at one deployment"
         return super()._find_unsettled()
 
 

@@ -1,9 +1,11 @@
-"""Random schedules of deploys, rollbacks and clones, and a planted bug that the simulation must catch."""
+"""Random schedules of deploys, rollbacks and clones, and planted bugs that the simulation must catch."""
 
 import pytest
 
-from swarmlet.features.deployments.core import progress
+from swarmlet.features.deployments.core import gate, progress
 from swarmlet.features.volumes.core.progress import advance_jointly
+from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.workloads.controllers.stacks.deployments import Verdict
 from tests.features.deployments.simulation import ReleaseSimulation
 from tests.features.volumes.core.simulation import Violation
 from tests.tiers import scaled
@@ -19,5 +21,21 @@ def test_a_rollback_that_does_not_wait_for_all_its_volumes_is_caught(monkeypatch
     monkeypatch.setattr(progress, "advance_jointly", lambda inputs, operations: advance_jointly(inputs, operations[:1]))
 
     with pytest.raises(Violation, match="only a part of the stack"):
+        for seed in range(300):
+            ReleaseSimulation(seed).run()
+
+
+def test_a_gate_that_ignores_risks_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gate, "choose_wait", lambda _deployment, **_options: None)
+
+    with pytest.raises(Violation, match="with an unapproved risk"):
+        for seed in range(300):
+            ReleaseSimulation(seed).run()
+
+
+def test_a_leader_that_ignores_failed_rollouts_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress, "judge_rollouts", lambda _state, _deployment: Verdict(DeploymentStatus.HEALTHY))
+
+    with pytest.raises(Violation, match="healthy while its services are not"):
         for seed in range(300):
             ReleaseSimulation(seed).run()

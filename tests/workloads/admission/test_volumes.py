@@ -16,6 +16,7 @@ from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.admission.volumes import find_volumes_named
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale
+from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 from tests.compose.compose_builders import parse, parse_error
 from tests.workloads.controllers.controllers_builders import FakeCluster, assert_refused
 
@@ -47,6 +48,11 @@ def with_volume(name: str, stack: str = "shop", **fields: object) -> FakeCluster
 
 def warnings_of(cluster: FakeCluster, spec: StackSpec) -> list[str]:
     return volume_warnings(cluster.state, "shop", build_deploy(cluster.state, spec, cluster.now))
+
+
+def risks_of(cluster: FakeCluster, spec: StackSpec) -> list[str]:
+    after = cluster.state.after(build_deploy(cluster.state, spec, cluster.now))
+    return [risk.text for risk in find_detached_data(cluster.state, after, StackName("shop"))]
 
 
 def needs_lease(cluster: FakeCluster, spec: StackSpec) -> bool:
@@ -234,7 +240,7 @@ def test_tenant_mounts_only_volumes_of_its_stacks(existing: str, owner: str, nam
     ids=["named over anonymous", "renamed volume", "renamed service", "changed mode"],
 )
 def test_new_volume_in_place_of_data_is_announced(before: StackSpec, after: StackSpec, old: str, new: str) -> None:
-    (warning,) = warnings_of(running(before), after)
+    (warning,) = risks_of(running(before), after)
 
     assert "WITHOUT ITS DATA" in warning
     assert f"volume export {old}" in warning and f"volume import {new}" in warning
@@ -242,7 +248,7 @@ def test_new_volume_in_place_of_data_is_announced(before: StackSpec, after: Stac
 
 def test_anonymous_volume_imported_ahead_of_a_renamed_service_is_mounted() -> None:
     cluster, renamed = running(a_stack()), a_stack(name="pg")
-    name = warnings_of(cluster, renamed)[0].partition("volume import ")[2].split()[0]
+    name = risks_of(cluster, renamed)[0].partition("volume import ")[2].split()[0]
     imported = with_volume(name, node="n2").state.volumes[name].value
     assert cluster.commit(build_write(imported, None))
 
@@ -255,13 +261,13 @@ def test_anonymous_volume_imported_ahead_of_a_renamed_service_is_mounted() -> No
 
 @pytest.mark.parametrize("target", ["/date", "/data/inner"])
 def test_volume_that_moves_to_another_path_is_announced(target: str) -> None:
-    (warning,) = warnings_of(running(a_stack(MOUNT)), a_stack(f"volumes: ['data:{target}']"))
+    (warning,) = risks_of(running(a_stack(MOUNT)), a_stack(f"volumes: ['data:{target}']"))
 
     assert f"shop_data at {target}. If it still looks in /data, it starts WITHOUT ITS DATA" in warning
 
 
 def test_volume_that_hides_part_of_another_is_announced() -> None:
-    (warning,) = warnings_of(running(a_stack(MOUNT)), a_stack("volumes: ['data:/data', 'spare:/data/wal']"))
+    (warning,) = risks_of(running(a_stack(MOUNT)), a_stack("volumes: ['data:/data', 'spare:/data/wal']"))
 
     assert "NEW VOLUME at /data/wal, which hides" in warning
 
@@ -270,7 +276,9 @@ def test_volume_that_hides_part_of_another_is_announced() -> None:
     "after", [a_stack(MOUNT, "user: '1'"), a_stack(MOUNT, name="pg"), a_stack(MOUNT, "scale: 2", PER_REPLICA)]
 )
 def test_change_that_keeps_the_data_has_no_warning(after: StackSpec) -> None:
-    assert warnings_of(running(a_stack(MOUNT)), after) == []
+    cluster = running(a_stack(MOUNT))
+
+    assert (warnings_of(cluster, after), risks_of(cluster, after)) == ([], [])
 
 
 @pytest.mark.parametrize(

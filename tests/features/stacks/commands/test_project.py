@@ -81,12 +81,12 @@ def test_a_directory_without_a_usable_name_needs_an_explicit_one() -> None:
 
 def test_deploy_without_arguments_deploys_the_current_directory(raw_peer: Callable[..., RawPeer]) -> None:
     write({"compose.yaml": WEB})
-    reply = {"revision": 1, "stack": "myshop2", "changed": [], "warnings": []}
+    reply = {"revision": 1, "number": 1, "changed": [], "warnings": []}
     agent = raw_peer(an_http_response(200, json.dumps(reply)))
 
     done = CliRunner().invoke(app, "deploy --detach", env={"SWARMLET_ADDR": agent.address})
 
-    assert (done.exit_code, agent.asked) == (0, ["PUT /v1/stacks/myshop2"])
+    assert (done.exit_code, agent.asked) == (0, ["POST /v1/stacks/myshop2/deployments", "PUT /v1/stacks/myshop2"])
 
 
 def test_the_override_file_is_merged_only_without_an_explicit_file() -> None:
@@ -169,11 +169,12 @@ def test_deploy_reports_all_missing_secrets_before_it_builds(
 ) -> None:
     secrets = "secrets: {a: {environment: UNSET_PASSWORD}, b: {file: absent.txt}}"
     write({"compose.yaml": "services: {web: {build: ., secrets: [a, b]}}\n" + secrets, "Dockerfile": "FROM scratch"})
-    agent = raw_peer(an_http_response(200, '{"revision": 1, "items": []}'))
+    agent = raw_peer(an_http_response(200, '{"revision": 1, "number": 1, "items": []}'))
 
     done = CliRunner().invoke(app, "deploy", env={"SWARMLET_ADDR": agent.address})
 
-    assert [request.partition("?")[0] for request in agent.asked] == ["GET /v1/stacks/myshop2/env/values"]
+    paths = [request.partition("?")[0].replace("/v1/stacks/myshop2/", "") for request in agent.asked]
+    assert paths == ["GET env/values", "POST deployments", "POST deployments/1/log", "POST deployments/1/end"]
     assert isinstance(done.exception, SwarmletError)
     print_error(done.exception)
     errors = capsys.readouterr().err

@@ -170,14 +170,12 @@ async def test_edit_after_a_rollback_keeps_the_variables_and_the_writable_direct
     assert (reply["changed"], reply["missing_bundles"], cluster.environment) == ([], {}, {"A": "1"})
 
 
-async def test_rehearsal_of_an_edit_runs_in_a_child_that_reports_its_error(cluster: Cluster) -> None:
-    request = {"deploy": await deploy_project(cluster), "check": ["nobody", "true"]}
-    assert cluster.api.server.runner is not None
-    cluster.agent.provide(cluster.api.server.runner.server)
+async def test_rehearsal_of_an_edit_is_refused_if_its_check_names_no_service(cluster: Cluster) -> None:
+    request = await deploy_project(cluster)
 
-    events = await (await cluster.api.post("/v1/stacks/shop/rehearsals", json=request)).text()
+    refusal = await send(cluster, request | {"rehearsal": "only", "check": ["nobody", "true"]})
 
-    assert "the files have no service 'nobody'" in events.splitlines()[-1]
+    assert refusal["status"] == 422 and "the files have no service 'nobody'" in refusal["detail"]
 
 
 async def test_second_of_two_edits_is_refused_even_if_the_first_changed_only_a_comment(cluster: Cluster) -> None:
@@ -223,7 +221,7 @@ async def test_deploy_from_a_project_warns_that_it_replaces_an_edit(cluster: Clu
     outputs = [await cluster.run(command) for command in ("plan shop", "deploy shop --detach", "plan shop")]
 
     assert "edited" not in unedited and second_edit["warnings"] == []
-    assert ["revision 3 was edited in the cluster" in output for output in outputs] == [True, True, False]
+    assert ["deployment 3 was edited in the cluster" in output for output in outputs] == [True, True, False]
 
 
 async def test_edit_that_was_copied_to_the_project_is_not_warned_about_again(cluster: Cluster) -> None:

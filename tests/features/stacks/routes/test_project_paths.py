@@ -20,6 +20,7 @@ from swarmlet.api.agent_context import AGENT, AgentContext
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.client import ApiClient
 from swarmlet.features.deployments.commands.sent_paths import deploy_with_uploads
+from swarmlet.features.deployments.endpoints import DEPLOY_STACK
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.projects.commands.bundle_transfers import upload_bundle
@@ -27,7 +28,6 @@ from swarmlet.features.projects.commands.compose_files import build_deploy_reque
 from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.secrets.controller import collect_unused_secrets
 from swarmlet.features.secrets.delivery import SecretDelivery
-from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 from swarmlet.features.volumes.bundle_cache import NODE_BYTES_MAX, BundleCache
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.storage.store import VolumeStore
@@ -383,10 +383,13 @@ async def test_untracked_deletions_are_reported_until_the_volume_has_received_th
 
     for content in (b"2", b"3"):
         project.write("public/site.css", content)
-        for arguments in (("plan",), ("deploy", "--detach")):
-            _, output = await project.run(*arguments)
+        (claim,) = claims_of(project.state, project.service, 1)
+        accepted = ("deploy", "--detach", "--accept-risk", f"deletes-files:{claim.name}")
+        for arguments, expected_status in ((("plan",), 0), (("deploy", "--detach"), 3), (accepted, 0)):
+            status, output = await project.run(*arguments)
+            assert status == expected_status, output
             assert "DELETES 2 files from the volume: old.css, upload.jpg" in output
-            assert "Git cannot bring back 1 of them: upload.jpg" in output
+            assert "no longer has upload.jpg, which Git does not track" in output
     assert await project.merge() == {"site.css": b"3"}
     project.write("public/site.css", b"4")
     assert "DELETES" not in (await project.run("plan"))[1]

@@ -41,7 +41,7 @@ def refusal(state: ClusterState, spec: StackSpec) -> AdmissionRefusal:
 def test_the_first_deploy_writes_the_stack_and_its_services() -> None:
     transaction = stacks.build_deploy(ClusterState(), a_stack(a_service("app"), a_service("db")), START)
 
-    assert put_keys(transaction) == ["services/web.app", "services/web.db", "stacks/web", "stack-revisions/web/1"]
+    assert put_keys(transaction) == ["services/web.app", "services/web.db", "stacks/web", "deployments/web/1"]
     assert all(compare.revision == 0 for compare in transaction.compares)
 
 
@@ -56,7 +56,7 @@ def test_a_redeploy_writes_only_what_differs_and_deletes_what_is_gone() -> None:
 
     transaction = stacks.build_deploy(cluster.state, a_stack(a_service("app", replicas=2), a_service("db")), START + 1)
 
-    assert put_keys(transaction) == ["services/web.app", "stacks/web", "stack-revisions/web/2", "stack-revisions/web/1"]
+    assert put_keys(transaction) == ["services/web.app", "stacks/web", "deployments/web/2", "deployments/web/1"]
     assert deleted_keys(transaction) == ["services/web.old"]
 
 
@@ -127,7 +127,7 @@ def test_removal_deletes_the_stack_and_its_services_only() -> None:
 
     transaction = stacks.build_stack_removal(cluster.state, StackName("web"))
 
-    assert deleted_keys(transaction) == ["services/web.app", "services/web.db", "stack-revisions/web/1", "stacks/web"]
+    assert deleted_keys(transaction) == ["services/web.app", "services/web.db", "deployments/web/1", "stacks/web"]
     with assert_refused("unknown-stack", match="there is no stack 'blog'; there is shop, web"):
         stacks.build_stack_removal(cluster.state, StackName("blog"))
 

@@ -1,0 +1,166 @@
+"""Held deployments and their logs, through a real agent's API."""
+
+import json
+import zlib
+from base64 import b64decode
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarmlet.cluster.duty import DutyCounters, Term
+from swarmlet.features.deployments.background import Background
+from swarmlet.features.deployments.core.log import DeploymentLog, LineKind, LogEvent
+from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment
+from swarmlet.model.ids import StackName
+from swarmlet.model.transaction import build_write
+from swarmlet.model.volumes import Volume
+from swarmlet.workloads.admission import AdmissionError
+from tests.api.access.access_builders import GuardedApi, a_guarded_api
+from tests.api.api_builders import NODE, TOKEN
+
+RISK_A, RISK_B = "detaches-data:shop_a", "detaches-data:shop_b"
+
+
+@dataclass
+class Shop:
+    """A stack that mounts the volumes `a` and `b`. Only `a` has data at first."""
+
+    api: GuardedApi
+
+    def deployment(self, number: int) -> Deployment:
+        return self.api.agent.consensus.replica.state.deployments[StackName("shop")][number].value
+
+    def count_inputs(self) -> int:
+        return len(self.api.agent.consensus.replica.state.tables[DEPLOYMENT_INPUTS].objects)
+
+    async def provision(self, name: str) -> None:
+        volume = Volume(name=name, id=name, stack="shop", node=NODE, created_at=0, is_provisioned=True)
+        await self.api.agent.consensus.submit(build_write(volume, None))
+
+    async def deploy(self, directory: str, token: str = TOKEN, **fields: object) -> Any:
+        service = {"image": "example.invalid/web:1", "volumes": [f"a:/{directory}/a", f"b:/{directory}/b"]}
+        compose = json.dumps({"services": {"web": service}, "volumes": {"a": {}, "b": {}}})
+        status, text = await self.api.ask(token, "PUT /v1/stacks/shop", json={"compose": compose, **fields})
+        assert status == 200, text
+        return json.loads(text)
+
+    async def post(self, path: str, token: str = TOKEN, **body: object) -> int:
+        status, _ = await self.api.ask(token, f"POST /v1/stacks/shop/deployments{path}", json=body)
+        return status
+
+    async def plan_again(self, number: int) -> None:
+        """Plan a queued deployment, as the leader does."""
+        agent = self.api.agent
+        term = Term(agent.consensus.raft.term, agent.consensus, agent.clocks, DutyCounters())
+        async with term.resources:
+            await Background(agent, term, agent.get(DeploymentLogs), self.deployment(number)).plan()
+
+
+@pytest.fixture
+async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
+    async with a_guarded_api(tmp_path) as api:
+        await api.agent.consensus.read_barrier()
+        shop = Shop(api)
+        await shop.deploy("data")
+        await shop.provision("shop_a")
+        yield shop
+
+
+async def test_approval_releases_no_other_deployment(shop: Shop) -> None:
+    await shop.deploy("second")
+    assert await shop.post("/2/approvals", risks=[RISK_A]) == 200
+
+    assert (await shop.deploy("third"))["status"] == "held"
+    assert await shop.post("/2/approvals", risks=[RISK_A]) == 200
+
+    assert [shop.deployment(number).status for number in (2, 3)] == ["superseded", "held"]
+    assert shop.count_inputs() == 1
+    assert await shop.post("/3/cancel") == 200
+    assert shop.count_inputs() == 0
+
+
+async def test_risk_that_appears_after_the_approval_holds_the_deployment_again(shop: Shop) -> None:
+    await shop.deploy("second")
+    await shop.post("/2/approvals", risks=[RISK_A])
+    await shop.provision("shop_b")
+
+    await shop.plan_again(2)
+    assert (shop.deployment(2).status, [risk.id for risk in shop.deployment(2).unapproved_risks]) == ("held", [RISK_B])
+
+    await shop.post("/2/approvals", risks=[RISK_B])
+    await shop.plan_again(2)
+    assert (shop.deployment(2).position, shop.count_inputs()) == (2, 0)
+
+
+async def test_coding_agent_cannot_approve_its_own_deployment(shop: Shop) -> None:
+    token = await shop.api.issue("admin")
+
+    reply = await shop.deploy("second", token, origin="mcp", accepted_risks=[RISK_A])
+
+    assert reply["status"] == "held"
+    assert await shop.post("/2/approvals", token, risks=[RISK_A]) == 409
+    assert await shop.post("/2/approvals", risks=[RISK_A]) == 200
+
+
+async def test_revoked_token_stops_its_held_deployment(shop: Shop) -> None:
+    await shop.deploy("second", await shop.api.issue("admin", name="ci"))
+    assert (await shop.api.ask(TOKEN, "DELETE /v1/access/credentials/ci"))[0] == 200
+    await shop.post("/2/approvals", risks=[RISK_A])
+
+    with pytest.raises(AdmissionError):
+        await shop.plan_again(2)
+
+    assert not shop.deployment(2).position
+
+
+async def test_repeated_request_applies_nothing_twice(shop: Shop) -> None:
+    await shop.post("")
+    first = await shop.deploy("second", deployment=2, accepted_risks=[RISK_A])
+    revision = shop.api.agent.consensus.store.revision
+
+    second = await shop.deploy("second", deployment=2, accepted_risks=[RISK_A])
+
+    assert (first["status"], second["status"], second["deployment"]) == ("rolling out", "rolling out", 2)
+    assert shop.api.agent.consensus.store.revision == revision
+
+
+async def test_log_has_each_line_once_is_encrypted_and_is_not_for_viewers(shop: Shop, tmp_path: Path) -> None:
+    await shop.post("")
+    for lines in (["hunter2"], ["hunter2"], ["hunter2", "done"]):
+        assert await shop.post("/2/log", offset=0, lines=lines) == 200
+
+    line = "GET /v1/stacks/shop/deployments/2/log"
+    _, text = await shop.api.ask(TOKEN, line)
+
+    assert [entry["text"] for entry in json.loads(text)["lines"]] == ["building", "hunter2", "done"]
+    assert (await shop.api.ask(await shop.api.issue("viewer"), line))[0] == 403
+    (path,) = (tmp_path / "deployment-logs").iterdir()
+    content = b64decode(json.loads(path.read_bytes())["content"])
+    assert b"hunter2" not in content
+    with pytest.raises(zlib.error):
+        zlib.decompress(content)
+
+
+@pytest.mark.parametrize("later_count", [900, 100_000])
+def test_long_log_keeps_its_head_its_tail_and_the_error_between_them(later_count: int) -> None:
+    texts = [f"step {index} {'x' * 200}" for index in range(1_000 + later_count)]
+    texts[1_000] = "error: no such package"
+
+    log = DeploymentLog()
+    for offset in range(0, len(texts), 1_000):
+        log = log.with_build_output(offset, texts[offset : offset + 1_000], 0.0)
+
+    assert {texts[0], *texts[997:1_004], texts[-1]} <= {line.text for line in log.lines}
+    assert log.line_count == len(texts) and len(log.lines) < 1_000
+
+
+def test_event_is_logged_once_per_occasion() -> None:
+    event = LogEvent(LineKind.PROGRESS, "web: starting", 1.0)
+
+    log = DeploymentLog().with_events([event]).with_events([event._replace(at=2.0), event._replace(occasion="again")])
+
+    assert log.line_count == 2
