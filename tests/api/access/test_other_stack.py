@@ -31,7 +31,7 @@ TARGETS = {
     "run": RUN, "volume": "ledger", "snapshot": "monday", "backup": BACKUP, "operation": OPERATION,
     "host": "bank.example", "name": "once", "rule": "devices", "node": "node1", "pool": "workers", "kind": "services",
     "repository": "default", "registry": "127.0.0.1:1", "receiver": "ops", "silence": "quiet",
-    "mapping": "a", "id": "a",
+    "mapping": "a", "id": "a", "number": "2",
 }  # fmt: skip
 """The value of each path parameter."""
 
