@@ -1,6 +1,7 @@
 """Held deployments and their logs, through a real agent's API."""
 
 import json
+import time
 import zlib
 from base64 import b64decode
 from collections.abc import AsyncIterator
@@ -13,14 +14,18 @@ import pytest
 from swarmlet.cluster.duty import DutyCounters, Term
 from swarmlet.features.deployments.background import Background
 from swarmlet.features.deployments.core.log import DeploymentLog, LineKind, LogEvent
-from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.logs import DeploymentLogs, StoredLog
+from swarmlet.features.images.catalog.garbage import Retention, find_garbage
+from swarmlet.features.images.catalog.manifests import compute_digest
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment
+from swarmlet.model.frozen import decode
 from swarmlet.model.ids import StackName
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission import AdmissionError
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
+from tests.features.images.registry.registry_builders import Registry
 
 RISK_A, RISK_B = "detaches-data:shop_a", "detaches-data:shop_b"
 
@@ -41,8 +46,10 @@ class Shop:
         volume = Volume(name=name, id=name, stack="shop", node=NODE, created_at=0, is_provisioned=True)
         await self.api.agent.consensus.submit(build_write(volume, None))
 
-    async def deploy(self, directory: str, token: str = TOKEN, **fields: object) -> Any:
-        service = {"image": "example.invalid/web:1", "volumes": [f"a:/{directory}/a", f"b:/{directory}/b"]}
+    async def deploy(
+        self, directory: str, token: str = TOKEN, image: str = "example.invalid/web:1", **fields: object
+    ) -> Any:
+        service = {"image": image, "volumes": [f"a:/{directory}/a", f"b:/{directory}/b"]}
         compose = json.dumps({"services": {"web": service}, "volumes": {"a": {}, "b": {}}})
         status, text = await self.api.ask(token, "PUT /v1/stacks/shop", json={"compose": compose, **fields})
         assert status == 200, text
@@ -117,6 +124,20 @@ async def test_revoked_token_stops_its_held_deployment(shop: Shop) -> None:
     assert not shop.deployment(2).position
 
 
+async def test_held_deployment_keeps_its_image_when_the_tag_moves(shop: Shop) -> None:
+    registry = Registry(shop.api.session, TOKEN)
+    digest = compute_digest(await registry.push_image("shop/web", b"reviewed", "1"))
+    await shop.deploy("second", image="swarmlet.internal/shop/web:1")
+    await registry.push_image("shop/web", b"later", "1")
+
+    garbage = find_garbage(shop.api.agent.consensus.replica.state, time.time() + 1e8, Retention())
+    await shop.post("/2/approvals", risks=[RISK_A])
+    await shop.plan_again(2)
+
+    assert (garbage.manifests, garbage.blobs) == ((), ())
+    assert shop.deployment(2).services["web"].template.image.endswith(f"@{digest}")
+
+
 async def test_repeated_request_applies_nothing_twice(shop: Shop) -> None:
     await shop.post("")
     first = await shop.deploy("second", deployment=2, accepted_risks=[RISK_A])
@@ -139,7 +160,7 @@ async def test_log_has_each_line_once_is_encrypted_and_is_not_for_viewers(shop: 
     assert [entry["text"] for entry in json.loads(text)["lines"]] == ["building", "hunter2", "done"]
     assert (await shop.api.ask(await shop.api.issue("viewer"), line))[0] == 403
     (path,) = (tmp_path / "deployment-logs").iterdir()
-    content = b64decode(json.loads(path.read_bytes())["content"])
+    content = b64decode(decode(StoredLog, path.read_bytes()).content)
     assert b"hunter2" not in content
     with pytest.raises(zlib.error):
         zlib.decompress(content)

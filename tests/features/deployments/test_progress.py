@@ -7,7 +7,17 @@ from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_r
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
 from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
-from swarmlet.model.deployments import DeploymentStatus, Origin, Rehearsal, Risk, RiskKind
+from swarmlet.features.stacks.deploy.risks import find_unsaved_databases
+from swarmlet.model.access import Principal
+from swarmlet.model.deployments import (
+    DeploymentStatus,
+    Origin,
+    Rehearsal,
+    RehearsalReport,
+    Risk,
+    RiskKind,
+    RollbackVerdict,
+)
 from swarmlet.model.git import FollowOptions, GitSource
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Phase
@@ -16,6 +26,7 @@ from swarmlet.model.transaction import build_write
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.deployments import (
     ATTEMPTS_KEPT_MAX,
+    SMALL_VOLUME_BYTES,
     SnapshotChoice,
     list_deployment_problems,
 )
@@ -247,6 +258,55 @@ def test_attempts_to_create_a_stack_expire_unless_git_made_them(
     cluster.run(2)
 
     assert bool(cluster.state.deployments) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("image", "used_bytes", "risk_ids"),
+    [
+        ("postgres:17", SMALL_VOLUME_BYTES + 1, ["cannot-be-undone:web_data"]),
+        ("postgres:17", SMALL_VOLUME_BYTES, []),
+        ("uploads:1", SMALL_VOLUME_BYTES + 1, []),
+    ],
+)
+def test_migration_of_a_database_without_a_snapshot_is_a_risk(
+    cluster: Releases, image: str, used_bytes: int, risk_ids: list[str]
+) -> None:
+    cluster.activate(*migrated("1"), service(image, has_volume=True))
+    cluster.run_until(1, DeploymentStatus.HEALTHY)
+    report(cluster, "n1", role="primary", epoch=1, used_bytes=used_bytes)
+    before = cluster.state
+
+    cluster.activate(*migrated("2"), service(image, has_volume=True), snapshots=SnapshotChoice.AUTO)
+
+    assert [risk.id for risk in find_unsaved_databases(before, cluster.stored(2).value)] == risk_ids
+
+
+@pytest.mark.parametrize("verdict", RollbackVerdict)
+def test_rehearsed_deployment_is_held_unless_its_rollback_is_safe(cluster: Releases, verdict: RollbackVerdict) -> None:
+    number = cluster.open(rehearsal=Rehearsal(applies=True, report=RehearsalReport(rollback=verdict)))
+
+    deployment = gate.with_risks(cluster.stored(number).value, [], (), cluster.now)
+
+    expected = None if verdict is RollbackVerdict.SAFE else DeploymentStatus.HELD
+    assert gate.choose_wait(deployment, is_blocked=False) is expected
+
+
+def test_approval_of_one_risk_releases_no_other(cluster: Releases) -> None:
+    other_risk = RISK.model_copy(update={"kind": RiskKind.DELETES_FILES})
+    number = cluster.open(DeploymentStatus.HELD, risks=(RISK, other_risk))
+
+    for risk, status in ((RISK, "held"), (other_risk, "queued")):
+        assert cluster.commit(gate.build_approval(cluster.stored(number), [risk.id], Principal("bob", ()), cluster.now))
+        assert cluster.statuses() == [status]
+
+
+@pytest.mark.parametrize("approver", ["git:web", "git:other"])
+def test_commit_approves_nothing(cluster: Releases, approver: str) -> None:
+    stored = cluster.stored(cluster.open(DeploymentStatus.HELD, origin=Origin.GIT, author="git:web", risks=(RISK,)))
+
+    assert gate.with_risks(stored.value, [RISK], [RISK.id], cluster.now).unapproved_risks == [RISK]
+    with pytest.raises(AdmissionError, match="needs the approval of a person"):
+        gate.build_approval(stored, [RISK.id], Principal(approver, ()), cluster.now)
 
 
 def list_problems(cluster: Releases) -> list[str]:
