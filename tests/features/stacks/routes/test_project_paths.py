@@ -44,6 +44,7 @@ from swarmlet.node.runtime.interface import ContainerFailed, HostResourcesExhaus
 from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles, secret_file_path
 from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
+from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.seeds import find_desired_seed
 from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api, cli_environment
 from tests.features.projects.test_origins import git
@@ -447,6 +448,7 @@ async def test_path_beyond_a_limit_gets_one_error_and_changes_nothing(
     project.write("large/zeros", b"")
     os.truncate(project.folder / "large/zeros", BUNDLE_BYTES_MAX)
     await project.run("plan")  # waits for the cluster's first writes
+    await ensure_state_key(project.agent.consensus, project.agent.vault)  # the deployment's log needs it
     revision = project.state.revision
 
     status, output = await project.run("deploy", "--detach")
@@ -454,7 +456,7 @@ async def test_path_beyond_a_limit_gets_one_error_and_changes_nothing(
     assert (
         status == 1 and len(re.findall(rf"compose\.yaml:1:\d+.*{message}", output)) == output.count("compose.yaml") == 1
     )
-    assert project.state.revision == revision
+    assert {change.key for change in project.agent.consensus.store.changes_since(revision)} == {"deployments/shop/1"}
 
 
 async def test_large_directory_is_ignored_with_a_warning_only_if_it_was_imported(project: Project) -> None:
@@ -485,7 +487,8 @@ async def test_volume_does_not_become_read_only_because_the_directory_gets_files
 
     project.mount("./conf:/etc/app:ro")
     status, output = await project.run("deploy", "--detach")
-    assert status == 0 and "is sent read-only, in place of the volume" in output
+    assert status == 3 and "is sent read-only, in place of the volume" in output
+    assert "risk detaches-data:" in output
 
 
 async def test_read_only_path_does_not_become_a_volume_because_it_is_missing(project: Project) -> None:
