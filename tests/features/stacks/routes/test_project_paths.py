@@ -14,12 +14,13 @@ from typing import Any
 
 import pytest
 from aiohttp.test_utils import TestClient
-from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from typer.testing import CliRunner
 
 from swarmlet.api.agent_context import AGENT, AgentContext
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.client import ApiClient
+from swarmlet.features.deployments.commands.sent_paths import deploy_with_uploads
+from swarmlet.features.deployments.endpoints import DEPLOY_STACK
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.projects.commands.bundle_transfers import upload_bundle
@@ -27,7 +28,6 @@ from swarmlet.features.projects.commands.compose_files import build_deploy_reque
 from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.secrets.controller import collect_unused_secrets
 from swarmlet.features.secrets.delivery import SecretDelivery
-from swarmlet.features.stacks.endpoints import DEPLOY_STACK
 from swarmlet.features.volumes.bundle_cache import NODE_BYTES_MAX, BundleCache
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.storage.store import VolumeStore
@@ -44,6 +44,7 @@ from swarmlet.node.runtime.interface import ContainerFailed, HostResourcesExhaus
 from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles, secret_file_path
 from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
+from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.seeds import find_desired_seed
 from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api, cli_environment
 from tests.features.projects.test_origins import git
@@ -383,10 +384,13 @@ async def test_untracked_deletions_are_reported_until_the_volume_has_received_th
 
     for content in (b"2", b"3"):
         project.write("public/site.css", content)
-        for arguments in (("plan",), ("deploy", "--detach")):
-            _, output = await project.run(*arguments)
+        (claim,) = claims_of(project.state, project.service, 1)
+        accepted = ("deploy", "--detach", "--accept-risk", f"deletes-files:{claim.name}")
+        for arguments, expected_status in ((("plan",), 0), (("deploy", "--detach"), 3), (accepted, 0)):
+            status, output = await project.run(*arguments)
+            assert status == expected_status, output
             assert "DELETES 2 files from the volume: old.css, upload.jpg" in output
-            assert "Git cannot bring back 1 of them: upload.jpg" in output
+            assert "no longer has upload.jpg, which Git does not track" in output
     assert await project.merge() == {"site.css": b"3"}
     project.write("public/site.css", b"4")
     assert "DELETES" not in (await project.run("plan"))[1]
@@ -444,6 +448,7 @@ async def test_path_beyond_a_limit_gets_one_error_and_changes_nothing(
     project.write("large/zeros", b"")
     os.truncate(project.folder / "large/zeros", BUNDLE_BYTES_MAX)
     await project.run("plan")  # waits for the cluster's first writes
+    await ensure_state_key(project.agent.consensus, project.agent.vault)  # the deployment's log needs it
     revision = project.state.revision
 
     status, output = await project.run("deploy", "--detach")
@@ -451,7 +456,7 @@ async def test_path_beyond_a_limit_gets_one_error_and_changes_nothing(
     assert (
         status == 1 and len(re.findall(rf"compose\.yaml:1:\d+.*{message}", output)) == output.count("compose.yaml") == 1
     )
-    assert project.state.revision == revision
+    assert {change.key for change in project.agent.consensus.store.changes_since(revision)} == {"deployments/shop/1"}
 
 
 async def test_large_directory_is_ignored_with_a_warning_only_if_it_was_imported(project: Project) -> None:
@@ -482,7 +487,8 @@ async def test_volume_does_not_become_read_only_because_the_directory_gets_files
 
     project.mount("./conf:/etc/app:ro")
     status, output = await project.run("deploy", "--detach")
-    assert status == 0 and "is sent read-only, in place of the volume" in output
+    assert status == 3 and "is sent read-only, in place of the volume" in output
+    assert "risk detaches-data:" in output
 
 
 async def test_read_only_path_does_not_become_a_volume_because_it_is_missing(project: Project) -> None:
