@@ -4,15 +4,16 @@ A slow start and a wrong configuration both fail their probes. While a run has n
 therefore bring back a `StartupSample` now and then. Three findings count, once they have held for `EVIDENCE_S` and the
 declared start period is over:
 
-- The program of the health check is missing, although the task listens or has gone quiet. A busy task that does not
-  listen yet may still install that program.
+- The program of the health check is missing, although the task listens on its needed ports or is idle. A busy task
+  that does not listen yet may be migrating, or may still install that program.
 - A quiet task listens on a needed HTTP port, but only on loopback. Other protocols do not count, because a database
   initializes its files through a temporary server on loopback.
-- A quiet task does not listen on a needed port, and another of its ports serves a site. Metrics, debug and cluster
+- An idle task does not listen on a needed port, and another of its ports serves a site. Metrics, debug and cluster
   ports often open long before the main one, and do not count.
 
-*Quiet* means the same listeners, almost no CPU time and no new log line. Whatever is unmeasured or ambiguous is no
-evidence, and leaves the task its whole deadline.
+*Quiet* means the same listeners, almost no CPU time and no new log line. *Idle* means quiet and without an outbound
+connection, because a migration that waits for its database is quiet too. An unused connection pool looks the same, and
+so hides a wrong port. Whatever is unmeasured or ambiguous is no evidence, and leaves the task its whole deadline.
 """
 
 from collections.abc import Mapping
@@ -68,8 +69,8 @@ class StartupSample(Struct, frozen=True):
     cpu_s: float
     last_logged_at: float | None = None
     listeners: frozenset[Listener] = frozenset()
-    has_connections: bool = False
-    """Whether it has an established TCP connection, as a migration has to its database."""
+    has_outbound_connection: bool = False
+    """Whether it has opened a TCP connection that is still established, as a migration has to its database."""
     answers: Mapping[int, HttpAnswer | None] = field(default_factory=dict)
     """The response of each of `SampleRequest.http_ports`, or None if it does not speak HTTP."""
 
@@ -102,6 +103,7 @@ class MisconfigurationDetector:
         self._sampled_at = now
         self._same_listeners_since = now
         self._quiet_since = now
+        self._unconnected_since = now
         self._program_missing_since: float | None = None
 
     def request_sample(self, address: str, now: float) -> SampleRequest | None:
@@ -111,7 +113,7 @@ class MisconfigurationDetector:
         self._next_sample_at = now + SAMPLE_INTERVAL_S
         own_address = "" if self._template.pod else address
         # A request may make the program log a line, so it is sent only once everything else points to a wrong port.
-        if self.evidence or not self._has_lasted(self._quiet_since, now) or self._find_closed_port() is None:
+        if self.evidence or not self._is_idle(now) or self._find_closed_port() is None:
             return SampleRequest(own_address)
         return SampleRequest(own_address, self._list_candidate_ports())
 
@@ -138,6 +140,8 @@ class MisconfigurationDetector:
             has_logged = sample.last_logged_at != previous.last_logged_at and not is_healthy
             if has_logged or sample.cpu_s - previous.cpu_s > idle_cpu_s_max:
                 self._quiet_since = now
+        if sample.has_outbound_connection:
+            self._unconnected_since = now
         self._sample = sample
         self._sampled_at = now
 
@@ -148,9 +152,13 @@ class MisconfigurationDetector:
     def _has_lasted(self, since: float | None, now: float) -> bool:
         return since is not None and now >= max(since + EVIDENCE_S, self._start_period_ends_at)
 
+    def _is_idle(self, now: float) -> bool:
+        return self._has_lasted(self._quiet_since, now) and self._has_lasted(self._unconnected_since, now)
+
     def _describe_missing_program(self, now: float) -> str:
-        has_listened = bool(self._list_reachable_ports()) and self._has_lasted(self._same_listeners_since, now)
-        has_started = has_listened or self._has_lasted(self._quiet_since, now)
+        is_listening = bool(self._list_reachable_ports()) and self._find_closed_port() is None
+        has_listened = is_listening and self._has_lasted(self._same_listeners_since, now)
+        has_started = has_listened or self._is_idle(now)
         if has_started and self._has_lasted(self._program_missing_since, now):
             return "can't pass its health check, which needs a program that is missing from the image or can't be run"
         return ""
@@ -163,8 +171,10 @@ class MisconfigurationDetector:
             if closed.protocol is not _Protocol.HTTP:
                 return ""
             return f"listens on port {closed.port} only on loopback, but {closed.needed_by} needs it on 0.0.0.0"
+        if not self._is_idle(now):
+            return ""
         for port, answer in sample.answers.items():
-            if answer is not None and _is_site(answer, has_connections=sample.has_connections):
+            if answer is not None and _is_site(answer):
                 return f"listens on {port}, but {closed.needed_by} needs port {closed.port}"
         return ""
 
@@ -191,13 +201,10 @@ def _list_needed_ports(template: TaskTemplate, health_check: HealthCheck | None)
     return needed_ports
 
 
-def _is_site(answer: HttpAnswer, *, has_connections: bool) -> bool:
-    """Return whether a response to `GET /` comes from the application, rather than from an auxiliary port."""
+def _is_site(answer: HttpAnswer) -> bool:
+    """Return whether a response to `GET /` may come from the application, rather than from a metrics or debug port."""
     if answer.is_metrics:
         return False
-    if answer.status == HTTPStatus.NOT_FOUND:
-        # Both an API and a management port answer like this. With a connection open, the task may be waiting for its
-        # database to finish a migration.
-        return not has_connections
-    is_protected = answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-    return is_protected or HTTPStatus.OK <= answer.status < HTTPStatus.BAD_REQUEST
+    # An API often has no root page.
+    is_refusal = answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
+    return is_refusal or HTTPStatus.OK <= answer.status < HTTPStatus.BAD_REQUEST

@@ -4,7 +4,6 @@ import asyncio
 import re
 from contextlib import aclosing
 from ipaddress import ip_address
-from itertools import islice
 from pathlib import Path
 
 from swarmlet.model.ids import Address, TaskId
@@ -46,26 +45,30 @@ async def _measure(
         logged_at = [line.at async for line in lines]
 
     listeners = frozenset[Listener]()
-    has_connections = False
+    is_connected = False
     if request.address and (pid := (await runtime.read_diagnostics(container)).pid):
-        listeners, has_connections = await asyncio.to_thread(read_sockets, pid)
+        listeners, is_connected = await asyncio.to_thread(read_sockets, Path(f"/proc/{pid}/net"))
 
     # The requests come last, so that the other measurements do not include their effects.
     ports = request.http_ports[:HTTP_PORTS_MAX]
     answers = await asyncio.gather(*(request_root_page(Address(request.address, port)) for port in ports))
     answers_by_port = dict(zip(ports, answers, strict=True))
-    return StartupSample(usage.cpu_s, max(logged_at, default=None), listeners, has_connections, answers_by_port)
+    return StartupSample(usage.cpu_s, max(logged_at, default=None), listeners, is_connected, answers_by_port)
 
 
-def read_sockets(pid: int) -> tuple[frozenset[Listener], bool]:
-    """Return the listeners in a process's network namespace, and whether it has a connection. Blocks."""
-    tables = [Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6")]
+def read_sockets(directory: Path) -> tuple[frozenset[Listener], bool]:
+    """Return the listeners in a `/proc/PID/net` directory, and whether there is an outbound connection. Blocks."""
+    tables = [directory / "tcp", directory / "tcp6"]
     listeners = set()
     for listening in read_proc_listeners(tables):
         if listening.address != NODE_DNS_ADDRESS:
             listeners.add(Listener(listening.port, listening.address))
-    first_connection = list(islice(read_proc_listeners(tables, TCP_ESTABLISHED), 1))
-    return frozenset(listeners), bool(first_connection)
+
+    # An accepted connection has the local port of its listener.
+    listening_ports = {listener.port for listener in listeners}
+    connections = read_proc_listeners(tables, TCP_ESTABLISHED)
+    has_outbound_connection = any(connection.port not in listening_ports for connection in connections)
+    return frozenset(listeners), has_outbound_connection
 
 
 async def request_root_page(address: Address) -> HttpAnswer | None:

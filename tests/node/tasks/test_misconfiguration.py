@@ -1,8 +1,8 @@
 """Tests for the check of routed ports, and for telling a misconfigured task from one that starts slowly."""
 
-import os
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
@@ -31,7 +31,7 @@ class Program:
     host: str = "0.0.0.0"
     cores: float = 0.0
     is_logging: bool = False
-    has_connections: bool = False
+    has_outbound_connection: bool = False
     check_exit_code: int = 0
 
     def answer(self, request: RunProbe, now: float) -> ProbeFinished:
@@ -47,7 +47,7 @@ class Program:
         if request.sample is not None and not passes:
             answers = {port: self.ports[port] for port in request.sample.http_ports}
             logged_at = now if self.is_logging else None
-            sample = StartupSample(self.cores * now, logged_at, listeners, self.has_connections, answers)
+            sample = StartupSample(self.cores * now, logged_at, listeners, self.has_outbound_connection, answers)
         verdict = ProbeVerdict.PASSED if passes else ProbeVerdict.FAILED
         return ProbeFinished(request.run, verdict, "", request.readiness, exit_code=exit_code, sample=sample)
 
@@ -75,7 +75,9 @@ def run(bench: TaskHarness, program: Program, seconds: int) -> TaskStatus:
     ("template", "program", "evidence"),
     [
         (ROUTE, Program({8080: SITE}), WRONG_PORT),
-        (ROUTE, Program({4369: None, 8080: HttpAnswer(302)}, has_connections=True), WRONG_PORT),
+        (ROUTE, Program({4369: None, 8080: HttpAnswer(302)}), WRONG_PORT),
+        (ROUTE, Program({80: SITE}, host="127.0.0.1", has_outbound_connection=True), "only on loopback"),
+        (CHECKED_ROUTE, Program({80: SITE}, has_outbound_connection=True, check_exit_code=127), "missing from"),
         (ROUTE, Program({8080: HttpAnswer(404)}), WRONG_PORT),
         (CHECKED_ROUTE, Program({8080: SITE}, is_logging=True), WRONG_PORT),
         (CHECKED_ROUTE, Program({8080: SITE}, check_exit_code=1), WRONG_PORT),
@@ -103,7 +105,10 @@ PATIENT_CASES = {
     "debug port": (ROUTE, Program({9229: HttpAnswer(400)})),
     "metrics port": (ROUTE, Program({9090: HttpAnswer(200, is_metrics=True)})),
     "scraped port": (ROUTE | {"scraped_ports": (9090,)}, Program({9090: SITE})),
-    "management port and database": (ROUTE, Program({9000: HttpAnswer(404)}, has_connections=True)),
+    "management port and database": (ROUTE, Program({9000: HttpAnswer(404)}, has_outbound_connection=True)),
+    "admin page and database": (ROUTE, Program({9000: SITE}, has_outbound_connection=True)),
+    "migrates without its check": (CHECKED_ROUTE, Program(has_outbound_connection=True, check_exit_code=127)),
+    "busy without its check": (CHECKED_ROUTE, Program({9000: SITE}, cores=0.2, check_exit_code=127)),
     "says it is starting": (ROUTE, Program({8080: HttpAnswer(503)})),
     "busy": (ROUTE, Program({8080: SITE}, cores=0.2)),
     "logging": (ROUTE, Program({8080: SITE}, is_logging=True)),
@@ -119,6 +124,16 @@ def test_a_task_that_may_be_starting_keeps_its_time(case: str) -> None:
     bench = start(template)
 
     assert not run(bench, program, 200).ready
+    assert not any(status and status.is_misconfigured for status in bench.statuses)
+
+
+def test_a_task_that_connects_only_now_and_then_keeps_its_time() -> None:
+    bench = start(ROUTE)
+
+    for _ in range(6):
+        run(bench, Program({9000: SITE}), 20)
+        run(bench, Program({9000: SITE}, has_outbound_connection=True), 7)
+
     assert not any(status and status.is_misconfigured for status in bench.statuses)
 
 
@@ -146,6 +161,19 @@ def test_a_closed_route_does_not_hide_a_starting_task_from_its_peers() -> None:
     assert not run(start(CHECKED_ROUTE), Program(check_exit_code=1), 2).unready
 
 
+@pytest.mark.parametrize(("local_port", "is_outbound"), [(8080, False), (40000, True)])
+def test_a_visitor_is_no_outbound_connection(tmp_path: Path, local_port: int, is_outbound: bool) -> None:
+    unused_fields = "0:0 0:0 0 0 0 1"
+    table = tmp_path / "tcp"
+    table.write_text(
+        "header\n"
+        f"0: 00000000:{8080:04X} 00000000:0000 0A {unused_fields}\n"
+        f"1: 0200000A:{local_port:04X} 0300000A:1538 01 {unused_fields}\n"
+    )
+
+    assert read_sockets(tmp_path) == ({Listener(8080, ip_address("0.0.0.0"))}, is_outbound)
+
+
 @pytest.mark.parametrize(
     ("response", "answer"),
     [
@@ -156,7 +184,7 @@ def test_a_closed_route_does_not_hide_a_starting_task_from_its_peers() -> None:
 )
 async def test_a_port_is_found_and_asked_for_its_root_page(response: bytes, answer: HttpAnswer | None) -> None:
     async with a_server(response) as (endpoint, _):
-        listeners, _ = read_sockets(os.getpid())
+        listeners, _ = read_sockets(Path("/proc/self/net"))
 
         assert Listener(endpoint.port, ip_address(endpoint.host)) in listeners
         assert await request_root_page(Address(endpoint.host, endpoint.port)) == answer
