@@ -153,6 +153,11 @@ class HealthTracker:
         self._record_success(now)
 
     @property
+    def has_result(self) -> bool:
+        """Whether any probe has finished."""
+        return self._attempts > 0
+
+    @property
     def needs_restart(self) -> bool:
         """Whether the run has turned unhealthy after being healthy.
 

@@ -224,6 +224,12 @@ class TaskStateMachine:
         has_declared_check = state.task is not None and state.task.template.readiness is not None
         return has_declared_check or (state.run.health is not None and state.run.health.health is Health.HEALTHY)
 
+    def _awaits_first_port_probe(self) -> bool:
+        """Return whether a route's port has yet to be probed, in a task without a declared readiness check."""
+        state = self.task_state
+        has_declared_check = state.task is not None and state.task.template.readiness is not None
+        return not has_declared_check and state.run.readiness is not None and not state.run.readiness.has_result
+
     def _advance_observation_window(self, now: float) -> None:
         """Track how long a new task has been ready, which its rollout waits for."""
         state = self.task_state
@@ -321,6 +327,10 @@ class TaskStateMachine:
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and self._does_readiness_apply() and readiness is not Health.HEALTHY
+        if health is Health.HEALTHY and self._awaits_first_port_probe():
+            # An unready task is dropped from its peers' routes, which would interrupt it at every restart of the agent.
+            health = Health.UNKNOWN
+            unready = False
         is_ready = health is Health.HEALTHY and not unready
         if is_ready:
             self._never_served = False

@@ -99,7 +99,7 @@ def test_evidence_is_reported_within_a_minute(template: dict[str, object], progr
     assert evidence in status.message
 
 
-PATIENT_CASES = {
+PATIENT_CASES: dict[str, tuple[dict[str, object], Program]] = {
     "silent migration": (ROUTE, Program()),
     "cluster port": (ROUTE, Program({4369: None})),
     "debug port": (ROUTE, Program({9229: HttpAnswer(400)})),
@@ -157,6 +157,13 @@ def test_a_healthy_task_is_ready_only_once_every_route_reaches_it(readiness: Hea
     assert run(bench, Program({80: SITE, 81: SITE}), 5).ready
 
 
+def test_a_task_whose_routes_are_open_is_never_hidden_from_its_peers() -> None:
+    bench = start({"health_check": COMMAND, "ingress_ports": (80, 81)})
+
+    assert run(bench, Program({80: SITE, 81: SITE}), 5).ready
+    assert not any(status and status.unready for status in bench.statuses)
+
+
 def test_a_closed_route_does_not_hide_a_starting_task_from_its_peers() -> None:
     assert not run(start(CHECKED_ROUTE), Program(check_exit_code=1), 2).unready
 
@@ -171,7 +178,7 @@ def test_a_visitor_is_no_outbound_connection(tmp_path: Path, local_port: int, is
         f"1: 0200000A:{local_port:04X} 0300000A:1538 01 {unused_fields}\n"
     )
 
-    assert read_sockets(tmp_path) == ({Listener(8080, ip_address("0.0.0.0"))}, is_outbound)
+    assert read_sockets(tmp_path) == (frozenset({Listener(8080, ip_address("0.0.0.0"))}), is_outbound)
 
 
 @pytest.mark.parametrize(
