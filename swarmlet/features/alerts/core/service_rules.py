@@ -134,7 +134,9 @@ class ServiceAlertRules:
             context.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else placed_count
         )
         ready_count = self._ready_count()
-        if ready_count >= desired_count or service.hold:
+        # A hold explains why no task starts, but not why the existing tasks fail.
+        is_held_without_tasks = bool(service.hold) and not self._tasks
+        if ready_count >= desired_count or is_held_without_tasks:
             return
 
         unready = [(task, status) for task, status in self._tasks if not self._is_ready_or_done(task, status)]

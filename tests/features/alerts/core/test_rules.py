@@ -10,7 +10,7 @@ from swarmlet.model.alerts import Incident
 from swarmlet.model.authority import CertificateInUse
 from swarmlet.model.certificates import Certificate, CertificateSource
 from swarmlet.model.ids import StackName
-from swarmlet.model.objects import Drain
+from swarmlet.model.objects import DesiredTaskState, Drain
 from swarmlet.model.observed import DiskReading, Health, Liveness, NodeAlertReadings, NodeProblems, Phase
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.service.job import JobPolicy
@@ -133,8 +133,16 @@ def test_a_service_that_stays_down_in_a_rollout_is_critical_but_a_short_gap_is_n
     assert "is down" in world.last.summary
 
 
-def test_a_held_service_is_not_down(world: World) -> None:
-    begin_stop_first_update(world)
+def test_a_held_service_whose_tasks_fail_is_degraded(world: World) -> None:
+    world.commit(world.state.services[APP].build_update(hold="its data is being saved"))
+    world.publish(world.running()[0], Phase.RUNNING, Health.UNHEALTHY)
+
+    assert world.after(6) == ["service-degraded web.app"]
+
+
+def test_a_held_service_without_tasks_is_not_down(world: World) -> None:
+    for stored in list(world.state.tasks_of(APP)):
+        world.commit(stored.build_update(desired=DesiredTaskState.STOP))
     world.commit(world.state.services[APP].build_update(hold="its data is being restored"))
 
     assert list(evaluate_service_rules(world.facts())) == []
