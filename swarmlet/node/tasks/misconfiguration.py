@@ -12,8 +12,8 @@ declared start period is over:
   ports often open long before the main one, and do not count.
 
 *Quiet* means the same listeners, almost no CPU time and no new log line. *Idle* means quiet and without an outbound
-connection, because a migration that waits for its database is quiet too. An unused connection pool looks the same, and
-so hides a wrong port. Whatever is unmeasured or ambiguous is no evidence, and leaves the task its whole deadline.
+connection in use, because a migration that waits for its database is quiet too. An unused connection pool does not
+count. Whatever is unmeasured or ambiguous is no evidence, and leaves the task its whole deadline.
 """
 
 from collections.abc import Mapping
@@ -69,8 +69,8 @@ class StartupSample(Struct, frozen=True):
     cpu_s: float
     last_logged_at: float | None = None
     listeners: frozenset[Listener] = frozenset()
-    has_outbound_connection: bool = False
-    """Whether it has opened a TCP connection that is still established, as a migration has to its database."""
+    has_active_connection: bool = False
+    """Whether a TCP connection that it has opened awaits a reply, has just carried data, or cannot be measured."""
     answers: Mapping[int, HttpAnswer | None] = field(default_factory=dict)
     """The response of each of `SampleRequest.http_ports`, or None if it does not speak HTTP."""
 
@@ -103,7 +103,7 @@ class MisconfigurationDetector:
         self._sampled_at = now
         self._same_listeners_since = now
         self._quiet_since = now
-        self._unconnected_since = now
+        self._inactive_since = now
         self._program_missing_since: float | None = None
 
     def request_sample(self, address: str, now: float) -> SampleRequest | None:
@@ -140,8 +140,8 @@ class MisconfigurationDetector:
             has_logged = sample.last_logged_at != previous.last_logged_at and not is_healthy
             if has_logged or sample.cpu_s - previous.cpu_s > idle_cpu_s_max:
                 self._quiet_since = now
-        if sample.has_outbound_connection:
-            self._unconnected_since = now
+        if sample.has_active_connection:
+            self._inactive_since = now
         self._sample = sample
         self._sampled_at = now
 
@@ -153,7 +153,7 @@ class MisconfigurationDetector:
         return since is not None and now >= max(since + EVIDENCE_S, self._start_period_ends_at)
 
     def _is_idle(self, now: float) -> bool:
-        return self._has_lasted(self._quiet_since, now) and self._has_lasted(self._unconnected_since, now)
+        return self._has_lasted(self._quiet_since, now) and self._has_lasted(self._inactive_since, now)
 
     def _describe_missing_program(self, now: float) -> str:
         is_listening = bool(self._list_reachable_ports()) and self._find_closed_port() is None

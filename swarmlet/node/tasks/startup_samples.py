@@ -2,20 +2,21 @@
 
 import asyncio
 import re
+from collections.abc import Container
 from contextlib import aclosing
 from ipaddress import ip_address
 from pathlib import Path
 
 from swarmlet.model.ids import Address, TaskId
+from swarmlet.node.runtime.connections import TCP_ESTABLISHED, list_unused_connections
 from swarmlet.node.runtime.interface import ContainerId, ContainerRuntimeError, Runtime
 from swarmlet.node.runtime.listeners import read_proc_listeners
-from swarmlet.node.tasks.misconfiguration import HttpAnswer, Listener, SampleRequest, StartupSample
+from swarmlet.node.tasks.misconfiguration import SAMPLE_INTERVAL_S, HttpAnswer, Listener, SampleRequest, StartupSample
 
 SAMPLE_TIMEOUT_S = 4.0
 HTTP_TIMEOUT_S = 2.0
 HTTP_PORTS_MAX = 8
 HEAD_BYTES_MAX = 16_384
-TCP_ESTABLISHED = 1
 NODE_DNS_ADDRESS = ip_address("127.0.0.11")
 """The node's DNS server listens here in every task's network."""
 
@@ -45,19 +46,20 @@ async def _measure(
         logged_at = [line.at async for line in lines]
 
     listeners = frozenset[Listener]()
-    is_connected = False
+    is_waiting = False
     if request.address and (pid := (await runtime.read_diagnostics(container)).pid):
-        listeners, is_connected = await asyncio.to_thread(read_sockets, Path(f"/proc/{pid}/net"))
+        unused_inodes = await asyncio.to_thread(list_unused_connections, pid, SAMPLE_INTERVAL_S)
+        listeners, is_waiting = await asyncio.to_thread(read_sockets, Path(f"/proc/{pid}/net"), unused_inodes)
 
     # The requests come last, so that the other measurements do not include their effects.
     ports = request.http_ports[:HTTP_PORTS_MAX]
     answers = await asyncio.gather(*(request_root_page(Address(request.address, port)) for port in ports))
     answers_by_port = dict(zip(ports, answers, strict=True))
-    return StartupSample(usage.cpu_s, max(logged_at, default=None), listeners, is_connected, answers_by_port)
+    return StartupSample(usage.cpu_s, max(logged_at, default=None), listeners, is_waiting, answers_by_port)
 
 
-def read_sockets(directory: Path) -> tuple[frozenset[Listener], bool]:
-    """Return the listeners in a `/proc/PID/net` directory, and whether there is an outbound connection. Blocks."""
+def read_sockets(directory: Path, unused_inodes: Container[int] = ()) -> tuple[frozenset[Listener], bool]:
+    """Return the listeners in a `/proc/PID/net` directory, and whether an outbound connection is in use. Blocks."""
     tables = [directory / "tcp", directory / "tcp6"]
     listeners = set()
     for listening in read_proc_listeners(tables):
@@ -67,8 +69,9 @@ def read_sockets(directory: Path) -> tuple[frozenset[Listener], bool]:
     # An accepted connection has the local port of its listener.
     listening_ports = {listener.port for listener in listeners}
     connections = read_proc_listeners(tables, TCP_ESTABLISHED)
-    has_outbound_connection = any(connection.port not in listening_ports for connection in connections)
-    return frozenset(listeners), has_outbound_connection
+    outbound_inodes = [connection.inode for connection in connections if connection.port not in listening_ports]
+    has_active_connection = any(inode not in unused_inodes for inode in outbound_inodes)
+    return frozenset(listeners), has_active_connection
 
 
 async def request_root_page(address: Address) -> HttpAnswer | None:

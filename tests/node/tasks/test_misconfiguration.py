@@ -31,7 +31,7 @@ class Program:
     host: str = "0.0.0.0"
     cores: float = 0.0
     is_logging: bool = False
-    has_outbound_connection: bool = False
+    has_active_connection: bool = False
     check_exit_code: int = 0
 
     def answer(self, request: RunProbe, now: float) -> ProbeFinished:
@@ -47,7 +47,7 @@ class Program:
         if request.sample is not None and not passes:
             answers = {port: self.ports[port] for port in request.sample.http_ports}
             logged_at = now if self.is_logging else None
-            sample = StartupSample(self.cores * now, logged_at, listeners, self.has_outbound_connection, answers)
+            sample = StartupSample(self.cores * now, logged_at, listeners, self.has_active_connection, answers)
         verdict = ProbeVerdict.PASSED if passes else ProbeVerdict.FAILED
         return ProbeFinished(request.run, verdict, "", request.readiness, exit_code=exit_code, sample=sample)
 
@@ -76,8 +76,8 @@ def run(bench: TaskHarness, program: Program, seconds: int) -> TaskStatus:
     [
         (ROUTE, Program({8080: SITE}), WRONG_PORT),
         (ROUTE, Program({4369: None, 8080: HttpAnswer(302)}), WRONG_PORT),
-        (ROUTE, Program({80: SITE}, host="127.0.0.1", has_outbound_connection=True), "only on loopback"),
-        (CHECKED_ROUTE, Program({80: SITE}, has_outbound_connection=True, check_exit_code=127), "missing from"),
+        (ROUTE, Program({80: SITE}, host="127.0.0.1", has_active_connection=True), "only on loopback"),
+        (CHECKED_ROUTE, Program({80: SITE}, has_active_connection=True, check_exit_code=127), "missing from"),
         (ROUTE, Program({8080: HttpAnswer(404)}), WRONG_PORT),
         (CHECKED_ROUTE, Program({8080: SITE}, is_logging=True), WRONG_PORT),
         (CHECKED_ROUTE, Program({8080: SITE}, check_exit_code=1), WRONG_PORT),
@@ -105,9 +105,9 @@ PATIENT_CASES: dict[str, tuple[dict[str, object], Program]] = {
     "debug port": (ROUTE, Program({9229: HttpAnswer(400)})),
     "metrics port": (ROUTE, Program({9090: HttpAnswer(200, is_metrics=True)})),
     "scraped port": (ROUTE | {"scraped_ports": (9090,)}, Program({9090: SITE})),
-    "management port and database": (ROUTE, Program({9000: HttpAnswer(404)}, has_outbound_connection=True)),
-    "admin page and database": (ROUTE, Program({9000: SITE}, has_outbound_connection=True)),
-    "migrates without its check": (CHECKED_ROUTE, Program(has_outbound_connection=True, check_exit_code=127)),
+    "management port and database": (ROUTE, Program({9000: HttpAnswer(404)}, has_active_connection=True)),
+    "admin page and database": (ROUTE, Program({9000: SITE}, has_active_connection=True)),
+    "migrates without its check": (CHECKED_ROUTE, Program(has_active_connection=True, check_exit_code=127)),
     "busy without its check": (CHECKED_ROUTE, Program({9000: SITE}, cores=0.2, check_exit_code=127)),
     "says it is starting": (ROUTE, Program({8080: HttpAnswer(503)})),
     "busy": (ROUTE, Program({8080: SITE}, cores=0.2)),
@@ -132,7 +132,7 @@ def test_a_task_that_connects_only_now_and_then_keeps_its_time() -> None:
 
     for _ in range(6):
         run(bench, Program({9000: SITE}), 20)
-        run(bench, Program({9000: SITE}, has_outbound_connection=True), 7)
+        run(bench, Program({9000: SITE}, has_active_connection=True), 7)
 
     assert not any(status and status.is_misconfigured for status in bench.statuses)
 
@@ -179,6 +179,7 @@ def test_a_visitor_is_no_outbound_connection(tmp_path: Path, local_port: int, is
     )
 
     assert read_sockets(tmp_path) == (frozenset({Listener(8080, ip_address("0.0.0.0"))}), is_outbound)
+    assert not read_sockets(tmp_path, unused_inodes={1})[1]
 
 
 @pytest.mark.parametrize(
