@@ -26,10 +26,11 @@ def a_site(name: str, listen: str, **keys: object) -> str:
     return json.dumps({"services": {"web": web}, "volumes": {"data": {}}})
 
 
-def a_site_with_database(name: str, last_request: str) -> str:
+def a_site_with_database(name: str, last_request: str, delay_s: int = 0) -> str:
     """Build a site on the wrong port whose connection stays open. Its database answers only the first request."""
     client = f"echo login; read reply; {last_request}; exec sleep 600"
-    script = f"until busybox nc db 5432 -e sh -c '{client}'; do sleep 1; done & exec httpd -f -p 8080 -h /data"
+    connect = f"until busybox nc db 5432 -e sh -c '{client}'; do sleep 1; done"
+    script = f"sleep {delay_s}; {connect} & exec httpd -f -p 8080 -h /data"
     project = json.loads(a_site(name, "8080", command=["sh", "-c", script]))
     server = "read request; echo ok; exec sleep 600"
     project["services"]["db"] = {
@@ -49,10 +50,9 @@ def test_an_unused_pool_does_not_hide_a_wrong_port_but_a_migration_keeps_its_tim
             view: dict[str, Any] = lab.agents[0].get(f"/v1/services/{stack}.web")
             return view
 
-        # The migration starts first, so a wrong verdict on it would also come first.
+        # The pool connects later, so a wrong verdict on the migration would come first.
         lab.deploy("migration", a_site_with_database("migration", "echo migrate"))
-        eventually("the migration runs", lambda: service("migration")["running"], 60, 1.0)
-        lab.deploy("pool", a_site_with_database("pool", "true"))
+        lab.deploy("pool", a_site_with_database("pool", "true", delay_s=10))
 
         eventually("the pool fails", lambda: service("pool")["state"] == "failing", FAILURE_TIMEOUT_S, 1.0)
         assert EVIDENCE in service("pool")["problem"]
