@@ -46,7 +46,6 @@ STACKS = Feature(
         "commands.task_tables",
         "commands.variables",
         "deploy.release",
-        "deploy.risks",
         "deploy.workflow",
         "endpoints",
         "overrides",

@@ -8,6 +8,7 @@ received, and cleared when received data stays unanswered until the delayed ackn
 
 import socket
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,16 +27,15 @@ def list_unused_connections(pid: int, unused_s: float) -> set[int]:
 
     The set is empty if the namespace cannot be entered, as without root, or if the kernel lacks sock_diag.
     """
-    with (
-        suppress(OSError, NetlinkError),
-        Path("/proc/thread-self/ns/net").open() as own_namespace,
-        Path(f"/proc/{pid}/ns/net").open() as task_namespace,
-    ):
-        enter_network_namespace(task_namespace.fileno())
-        try:
-            return query_unused_connections(unused_s)
-        finally:
-            enter_network_namespace(own_namespace.fileno())
+
+    def query_in_namespace() -> set[int]:
+        with Path(f"/proc/{pid}/ns/net").open() as task_namespace:
+            enter_network_namespace(task_namespace.fileno())
+        return query_unused_connections(unused_s)
+
+    # A thread of its own, which ends in the task's namespace, so that no other work can ever run there.
+    with suppress(OSError, NetlinkError), ThreadPoolExecutor(1, "task sockets") as thread:
+        return thread.submit(query_in_namespace).result()
     return set()
 
 
