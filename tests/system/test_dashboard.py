@@ -133,7 +133,10 @@ def show_plan(page: Page, release: int = 1, worker: str = "exec counter") -> Loc
 
 
 def deploy(page: Page) -> None:
+    """Deploy the plan that is shown, and go from its deployment to the stack's services."""
     button(page, "Deploy").click()
+    expect(page.get_by_role("list", name="Stages")).to_be_visible()
+    page.get_by_role("navigation", name="Views").get_by_role("link", name="Overview").click()
     expect(card(page, "Services")).to_be_visible()
 
 
@@ -227,8 +230,9 @@ def test_crash_is_explained_in_one_click_and_rolled_back(page: Page) -> None:
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("stacks/shop", "shop.worker"),
-        ("stacks/shop/history", "Revision 1"),
+        ("stacks/shop", "Rollback of worker"),
+        ("stacks/shop/deployments/2", "+ environment.RELEASE"),
+        ("stacks/shop/overview", "shop.worker"),
         ("services/shop.web", "shop.web.3"),
         ("services/shop.web/logs", MARKUP),
         ("services/shop.web/configuration", MARKUP),

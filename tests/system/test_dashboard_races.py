@@ -71,7 +71,7 @@ def test_new_stack_does_not_replace_one_that_was_deployed_meanwhile(page: Page, 
     expect(page.get_by_text("Somebody has deployed this stack")).to_be_visible()
     button(page, "Show plan").click()
 
-    expect(page.get_by_role("alert")).to_contain_text("is no longer at revision 0")
+    expect(page.get_by_role("alert")).to_contain_text("is no longer at deployment 0")
     button(page, "Discard changes").click()
 
 
@@ -90,7 +90,7 @@ def test_stack_that_follows_git_is_read_only_and_links_to_its_commit(page: Page,
         button(page, "Follow").click()
         expect(page.get_by_role("dialog")).to_contain_text("/v1/stacks/wiki/git/webhook")
         button(page, "Close").click()
-        expect(card(page, "Repository")).to_contain_text("succeeded")
+        expect(state(page)).to_have_text("healthy")
         check_page(page)
 
         visit(page, "stacks/wiki/compose")

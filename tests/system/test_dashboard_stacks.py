@@ -19,7 +19,7 @@ from tests.system.test_dashboard import act, button, card, check_page, deploy, r
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
 
-CHANGES = re.compile("Add|Edit|Remove|Stop|Roll|Restore")
+CHANGES = re.compile("Add|Edit|Remove|Stop|Roll|Restore|Redeploy|Approve|Cancel")
 PASSWORD, INLINE_KEY = "stored-hunter2", "inline-hunter2"
 SHOP = """\
 # The migration appends its version to a file.
@@ -142,14 +142,15 @@ def test_failing_release_is_caught_by_its_rehearsal(page: Page, lab: Cluster) ->
     assert describe(lab) == "hello: 1"
 
 
-def test_leaving_a_rehearsal_removes_its_clone(page: Page, lab: Cluster) -> None:
+def test_cancelling_a_rehearsal_removes_its_clone(page: Page, lab: Cluster) -> None:
     visit(page, "stacks/shop")
     plan(page, release(2))
     page.get_by_label("Check").fill("web echo checking; sleep 600")
     button(page, "Rehearse").click()
-    expect(page.get_by_role("status")).to_contain_text("checking")
+    page.get_by_role("link", name="Log of deployment 3").click()
+    expect(page.get_by_role("log")).to_contain_text("checking")
 
-    open_tab(page, "History")
+    act(page, "Cancel deployment")
 
     eventually("no clone is left", lambda: not lab.agents[0].get("/v1/clones")["items"], 60)
 
@@ -170,7 +171,7 @@ def test_file_and_variable_are_edited_rehearsed_and_deployed(page: Page, lab: Cl
     check_page(page)
     assert describe(lab) == "hello: 1"
     deploy(page)
-    expect(page.get_by_role("link", name="Revision 2")).to_be_visible()
+    expect(page.get_by_role("link", name="Deployment 5")).to_be_visible()
     assert describe(lab) == "welcome: 1 2"
 
 
@@ -195,27 +196,28 @@ def test_earlier_backup_is_restored_beside_production(page: Page, lab: Cluster) 
 
 
 def test_release_is_rolled_back_with_its_data(page: Page, lab: Cluster) -> None:
-    visit(page, "stacks/shop/history")
-    expect(page.get_by_role("article", name="Revision 2")).to_contain_text("+ environment.GREETING")
-    first = page.get_by_role("article", name="Revision 1")
-    first.get_by_text("Source").click()
-    expect(first).to_contain_text("started release 1")
-    button(first, "Roll back").click()
+    visit(page, "stacks/shop/deployments/5")
+    expect(page.locator("main")).to_contain_text("+ environment.GREETING")
+    visit(page, "stacks/shop/deployments/1")
+    expect(card(page, "Deployment 1")).to_be_visible()
+    page.get_by_text("Source", exact=True).click()
+    expect(page.get_by_label("compose.yaml")).to_contain_text("started release 1")
+    button(page, "Roll back").click()
     page.get_by_label("Also restore the data").check()
     expect(page.get_by_role("dialog")).to_contain_text("shop_data loses all writes since")
 
     button(page.get_by_role("dialog"), "Roll back").click()
 
-    expect(page.get_by_role("article", name="Revision 3")).to_contain_text(re.compile("healthy.*current"))
+    expect(card(page, "Deployment 6").locator("header")).to_contain_text(re.compile("healthy.*current"))
     assert describe(lab) == "hello: 1"
     check_page(page)
 
 
-def test_old_logs_are_searched_by_revision(page: Page) -> None:
+def test_old_logs_are_searched_by_deployment(page: Page) -> None:
     visit(page, "stacks/shop/logs")
     button(page, "Search old logs").click()
     page.get_by_label("Regular expression").fill("started rel")
-    page.get_by_label("Stack revision").fill("2")
+    page.get_by_label("Deployment").fill("5")
     button(page, "Search").click()
 
     expect(page.get_by_role("log")).to_contain_text("started release 2")
@@ -263,9 +265,7 @@ def test_no_page_receives_a_secret_value(lab: Cluster, browser: Browser, role: s
             check_page(page)
             assert "hunter2" not in page.content()
             if role == "viewer":
-                expect(page.get_by_role("button", name=re.compile("Add|Edit|Remove|Stop|Roll|Restore"))).to_have_count(
-                    0
-                )
+                expect(page.get_by_role("button", name=CHANGES)).to_have_count(0)
         assert errors == []
     assert "PASSWORD" in str(received) and "hunter2" not in str(received)
 
@@ -273,7 +273,7 @@ def test_no_page_receives_a_secret_value(lab: Cluster, browser: Browser, role: s
 def test_domain_is_added_to_a_stack_with_a_build_a_secret_and_a_mounted_file(page: Page, lab: Cluster) -> None:
     GuestbookProject(lab).deploy()
     tasks = {task["id"] for service in ("app", "db") for task in lab.tasks(f"guestbook.{service}")}
-    visit(page, "stacks/guestbook")
+    visit(page, "stacks/guestbook/overview")
     page.get_by_role("link", name="Add a domain").click()
     page.get_by_label("Host name").fill("guests.test")
     check_page(page)

@@ -29,6 +29,9 @@ FAN_OUT_PAUSE_FACTOR = 12
 """How many times longer a watch pauses if its route sends requests to other nodes."""
 POLL_INTERVAL_S = 5.0
 """Responses also depend on the time and on other nodes, for which there is no change signal."""
+LOG_PATHS = re.compile(r"/v1/stacks/[^/]+/deployments/[^/]+/log")
+LOG_POLL_INTERVAL_S = 1.0
+"""A deployment's log is kept outside Raft, so new lines raise no change signal."""
 LOCK_HOLD_S_MAX = 0.03
 """How long one request may keep the other watches waiting. A slower request continues concurrently with them."""
 REQUEST_TIMEOUT_S = 30.0
@@ -99,6 +102,7 @@ class Watches:
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
         """Repeat the GET request when the cluster changes, and publish each response or error that differs."""
         fan_out_factor = FAN_OUT_PAUSE_FACTOR if FAN_OUT_PATHS.match(path) else 1
+        poll_interval_s = LOG_POLL_INTERVAL_S if LOG_PATHS.match(path) else POLL_INTERVAL_S
         previous_body = b""
         with subscribe_to_signals(self._agent.consensus.applied, self._agent.membership.changed) as changed:
             while True:
@@ -127,7 +131,7 @@ class Watches:
                 # Pause in proportion to the request's duration, so that costly watches run less often.
                 pause_s = fan_out_factor * max(PAUSE_S_MIN, PAUSE_FACTOR * (time.monotonic() - started))
                 await asyncio.sleep(min(pause_s, PAUSE_S_MAX))
-                await wait_for_event(changed, POLL_INTERVAL_S)
+                await wait_for_event(changed, poll_interval_s)
 
 
 async def _fetch(client: SessionClient, path: str) -> bytes:

@@ -8,7 +8,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from swarmlet.api.endpoint import DryRun, Endpoint, in_stack
+from swarmlet.api.endpoint import DryRun, Endpoint, filtered_listing, in_stack
 from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber
 from swarmlet.api.schema import ApiModel, RequestModel, WriteReply
 from swarmlet.api.schema.services import FieldChangeView
@@ -70,6 +70,16 @@ class DeploymentView(ApiModel):
     """For a rollback with data, the time of the restored data."""
     notes: list[str] = Field(default_factory=list)
     """What its rollback does not undo."""
+
+
+class UnsettledDeploymentView(ApiModel):
+    """A deployment that has not ended, or whose failure is still a problem. Its stack need not exist."""
+
+    stack: str
+    number: int
+    status: DeploymentStatus
+    problem: str = ""
+    """The cluster's status lists this same text, if the deployment is held or has failed."""
 
 
 class OpenReply(WriteReply):
@@ -239,6 +249,7 @@ CANCEL_DEPLOYMENT = Endpoint(
     "POST /v1/stacks/{stack}/deployments/{number}/cancel", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN
 )
 LIST_DEPLOYMENTS = Endpoint("GET /v1/stacks/{stack}/deployments", in_stack(Permission.READ), reply=list[DeploymentView])
+LIST_UNSETTLED = filtered_listing("/v1/deployments", UnsettledDeploymentView, lambda view: view.stack)
 GET_DEPLOYMENT = Endpoint(
     "GET /v1/stacks/{stack}/deployments/{number}", in_stack(Permission.READ), reply=DeploymentView
 )

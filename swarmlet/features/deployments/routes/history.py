@@ -28,6 +28,7 @@ from swarmlet.features.deployments.endpoints import (
     StackDiffView,
     StackRollbackReply,
     StackRollbackRequest,
+    UnsettledDeploymentView,
 )
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.routes.requests import parse_number
@@ -39,7 +40,7 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
-from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment, list_services
 from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_service_specs
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback, refuse, require_activated, require_deployment
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source
@@ -57,6 +58,21 @@ def list_deployments(snapshot: ClusterSnapshot, call: Call) -> list[DeploymentVi
         require_stack(snapshot.state, stack)
     newest_first = [stored.value for _, stored in sorted(history.items(), reverse=True)]
     return [build_deployment_view(snapshot, deployment, call.principal) for deployment in newest_first]
+
+
+@routes.view(endpoints.LIST_UNSETTLED)
+def list_unsettled_deployments(snapshot: ClusterSnapshot, _call: Call) -> list[UnsettledDeploymentView]:
+    """List the deployments of all stacks that have not ended, or that have failed without a later success."""
+    views = []
+    for stack, history in sorted(snapshot.state.deployments.items()):
+        troubled = find_troubled_deployment(snapshot.state, stack)
+        for number, stored in sorted(history.items(), reverse=True):
+            status = stored.value.status
+            is_troubled = troubled is not None and troubled.number == number
+            if is_troubled or not status.is_outcome:
+                problem = describe_trouble(stored.value) if is_troubled else ""
+                views.append(UnsettledDeploymentView(stack=stack, number=number, status=status, problem=problem))
+    return views
 
 
 @routes.view(endpoints.GET_DEPLOYMENT)

@@ -1,13 +1,23 @@
 import { deepEqual, equal, throws } from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
-import type { FailureCauseView, GrantView, NodeView, PlanView, ServiceView } from "../src/api/schema";
+import type {
+  DeploymentView,
+  FailureCauseView,
+  LogLine,
+  SentPathView,
+  GrantView,
+  NodeView,
+  PlanView,
+  ServiceView,
+} from "../src/api/schema";
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
-import { nodeHealth, shouldServe } from "../src/logic/health";
+import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { groupBackups } from "../src/logic/backups";
+import { appendLines, countDropped, listStages } from "../src/logic/deployments";
 import { addRoute } from "../src/logic/compose";
-import { isSamePlan } from "../src/logic/plans";
+import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
 import { encodeBase64, mergeLines, stripEscapes } from "../src/logic/text";
 import { fillPath, pageUrl, parseHash, portUrl, repositoryUrl, routeUrl } from "../src/logic/urls";
@@ -69,12 +79,55 @@ test("a finding replaces the status messages that it explains, and no others", (
   const findings = [{ subject: "a.db", verdict: "a.db is full", affects: ["a.web"] }] as FailureCauseView[];
   const services = [{ id: "a.db" }, { id: "a.web" }] as ServiceView[];
   const nodes = [{ id: "1", name: "node1", liveness: "dead" }] as NodeView[];
-  const problems = listProblems(findings, ["a.web: exited", "no leader"], services, nodes);
+  const problems = listProblems(findings, ["a.web: exited", "no leader"], services, nodes, []);
   equal(problems[0]?.verdict, "is full");
   deepEqual(
     problems.map(({ url, verdict }) => url ?? verdict),
     ["#/services/a.db/diagnosis", "#/nodes/1/diagnosis", "no leader"],
   );
+});
+
+test("a held deployment and a service that is down are problems with a link", () => {
+  const held = { stack: "a", number: 2, status: "held", problem: "Deployment 2 of a is held" } as const;
+  const services = [{ id: "a.web", status: "down" }] as ServiceView[];
+  const problems = listProblems([], [held.problem, "a.web is down: no task is ready"], services, [], [held]);
+  deepEqual(
+    problems.map(({ url, tone }) => [url, tone]),
+    [
+      ["#/stacks/a/deployments/2", "warn"],
+      ["#/services/a.web/diagnosis", "bad"],
+    ],
+  );
+});
+
+test("a deployment that is not healthy yet, or has been undone, is not green", () => {
+  deepEqual(["held", "observing", "rolled back", "superseded"].map(toneOf), ["warn", "busy", "bad", "neutral"]);
+});
+
+test("a stage lasts until the next or until now, and an outcome has no duration", () => {
+  const timeline = [{ at: 10 }, { at: 13 }];
+  const durations = (ended_at: number) =>
+    listStages({ timeline, ended_at } as DeploymentView, 20).map((stage) => stage.durationS);
+  deepEqual(durations(0), [3, 7]);
+  deepEqual(durations(13), [3, null]);
+});
+
+test("a long deployment log keeps its beginning and its end, and shows the gap", () => {
+  const numbered = (...numbers: number[]) => numbers.map((number) => ({ number }) as LogLine);
+  const lines = appendLines(numbered(1, 2, 3), numbered(4, 5, 9), 4);
+  deepEqual(lines, numbered(1, 4, 5, 9));
+  deepEqual(
+    lines.map((_line, index) => countDropped(lines, index)),
+    [0, 2, 0, 3],
+  );
+});
+
+test("a plan names the files that it deletes and keeps", () => {
+  const path = { path: "./site", volume: "a_site", deleted: ["x"], deleted_count: 3, kept: ["y"], kept_count: 1 };
+  deepEqual(describeFiles(path as SentPathView), [
+    "./site: deletes 3 files from a_site: x and 2 more",
+    "./site: keeps 1 file of another source: y",
+  ]);
 });
 
 test("log lines are merged by time, bounded and freed of escape sequences", () => {
@@ -84,7 +137,8 @@ test("log lines are merged by time, bounded and freed of escape sequences", () =
 
 test("a plan differs if it changes other services, images or volumes, but not if only its forecast does", () => {
   const web = { id: "a.web", action: "change", image: "web@sha256:1", fields: [] };
-  const plan = (changes: object) => ({ services: [web], volumes: [], ...changes }) as unknown as PlanView;
+  const plan = (changes: object) =>
+    ({ services: [web], volumes: [], risks: [], sent_paths: [], ...changes }) as unknown as PlanView;
   const matches = (changes: object) => isSamePlan(plan({}), plan(changes));
   equal(matches({ revision: 9, services: [{ ...web, tasks_before: 2 }, { action: "unchanged" }] }), true);
   equal(matches({ services: [web, { ...web, id: "a.db", action: "remove" }] }), false);
@@ -92,6 +146,8 @@ test("a plan differs if it changes other services, images or volumes, but not if
   equal(matches({ services: [{ ...web, fields: [{ key: "linked_revisions.db" }] }] }), true);
   equal(matches({ services: [{ ...web, fields: [{ key: "deploy.replicas" }] }] }), false);
   equal(matches({ volumes: [{ name: "data", action: "move" }] }), false);
+  equal(matches({ risks: [{ id: "detaches-data:a_data" }] }), false);
+  equal(matches({ sent_paths: [{ deleted: ["a"], deleted_count: 1 }] }), false);
 });
 
 test("a secret is encoded as UTF-8", () => deepEqual(encodeBase64("ä€\n"), Buffer.from("ä€\n").toString("base64")));

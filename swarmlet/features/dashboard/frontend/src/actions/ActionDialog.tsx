@@ -63,12 +63,13 @@ function ActionDialog({ action }: { action: Action }) {
   useLayoutEffect(() => {
     let isCurrent = true;
     setPreview({});
+    if (!loaded.data) return;
     action.preview?.fetch(call).then(
       (data) => isCurrent && setPreview({ data }),
       (error: Error) => isCurrent && setPreview({ error: error.message }),
     );
     return () => void (isCurrent = false);
-  }, [JSON.stringify(call)]);
+  }, [JSON.stringify(call), !loaded.data]);
 
   const { submit, isBusy, error } = useSubmit(async () => {
     await action.verify?.(...values);
@@ -90,6 +91,7 @@ function ActionDialog({ action }: { action: Action }) {
   const form = (
     <>
       <p class="muted">{action.description}</p>
+      {action.details}
       <Loaded from={loaded}>
         {() =>
           action.fields?.map(
@@ -105,12 +107,12 @@ function ActionDialog({ action }: { action: Action }) {
           )
         }
       </Loaded>
-      {action.preview && <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>}
+      {action.preview && loaded.data && <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>}
       <Command text={call.command} />
       <Notice tone="bad" text={error || readOnlyReason.value} />
       <div class="row end">
         <button type="button" disabled={isBusy} onClick={close}>
-          Cancel
+          {action.dismissLabel ?? "Cancel"}
         </button>
         <button
           class={action.isDestructive ? "danger" : "primary"}

@@ -1,10 +1,10 @@
 /** The result of a dry run. */
 import { request } from "../api/http";
-import type { FieldChangeView, PlanView, TaskPlanView } from "../api/schema";
+import type { FieldChangeView, PlanView, RiskView, TaskPlanView } from "../api/schema";
 import { Notice } from "../components/layout";
 import { Badge } from "../components/values";
 import { formatCount, shortenImage } from "../logic/format";
-import { isDeclared, isSamePlan } from "../logic/plans";
+import { describeFiles, isDeclared, isSamePlan } from "../logic/plans";
 import type { Preview } from "./action";
 
 export const PLAN_CHANGED = "The plan has changed, so nothing was done. Review it and confirm again.";
@@ -19,7 +19,10 @@ export function Plan({ plan }: { plan: PlanView }) {
   return (
     <div class="column">
       {!plan.changes && <p>Nothing would change.</p>}
+      <Risks risks={plan.risks} />
+      {plan.risks.length > 0 && <p>The deployment will be held, and change nothing, until these risks are approved.</p>}
       <Notice text={plan.warnings} />
+      <Notice text={plan.sent_paths.flatMap(describeFiles)} />
       {plan.truncated ? (
         <Notice text="Only the first steps are shown: the rollout is too long to simulate." />
       ) : (
@@ -47,6 +50,22 @@ export function Plan({ plan }: { plan: PlanView }) {
       <TaskChanges tasks={plan.tasks} suffix="" />
       <TaskChanges tasks={plan.other_stacks} suffix="in other stacks" />
     </div>
+  );
+}
+
+export function Risks({ risks }: { risks: RiskView[] }) {
+  return (
+    <>
+      {risks.map(({ id, text, approved_by }) => (
+        <div key={id} class={`notice ${approved_by ? "neutral" : "bad"}`}>
+          <p>
+            <strong>{id}</strong>
+            {approved_by && ` (approved by ${approved_by})`}
+          </p>
+          <p>{text}</p>
+        </div>
+      ))}
+    </>
   );
 }
 

@@ -7,8 +7,12 @@ export interface Action {
   label: string;
   /** The label of the dialog's button, if it differs. */
   confirmLabel?: string;
+  /** The label of the button that closes the dialog, if "Cancel" would be ambiguous. */
+  dismissLabel?: string;
   target: string;
   description: Children;
+  /** What the user must read before confirming. */
+  details?: Children;
   permission: Permission;
   /** The stack in which the permission is needed. Without it, the permission must be cluster-wide. */
   stack?: string;

@@ -4,6 +4,7 @@ import type * as api from "../api/schema";
 import { Command } from "../components/Command";
 import type { Field } from "../components/Input";
 import { Facts, Notice } from "../components/layout";
+import { deploymentUrl } from "../logic/deployments";
 import { formatDate, quote } from "../logic/format";
 import { encodeBase64 } from "../logic/text";
 import { fillPath, pageUrl, type Parameters } from "../logic/urls";
@@ -17,8 +18,8 @@ export const STACK_NAME: Field = {
 };
 const VARIABLE_NAME: Field = { label: "Name", pattern: "[A-Za-z_]\\w*", placeholder: "DATABASE_PASSWORD" };
 
-const onStack = (stack: string) => ({ target: stack, permission: "deploy", stack }) as const;
-const pathOf = (stack: string, rest = "") => `/v1/stacks/${encodeURIComponent(stack)}${rest}`;
+export const onStack = (stack: string) => ({ target: stack, permission: "deploy", stack }) as const;
+export const pathOf = (stack: string, rest = "") => `/v1/stacks/${encodeURIComponent(stack)}${rest}`;
 const option = (name: string, value: string | number | undefined | null) =>
   value ? ` ${name} ${quote(`${value}`)}` : "";
 const flag = (name: string, isSet: unknown) => (isSet ? ` ${name}` : "");
@@ -103,7 +104,7 @@ const ROLLBACK: Preview<api.RollbackPreview> = {
   isSame: (confirmed, current) => JSON.stringify(confirmed) === JSON.stringify(current),
   show: ({ to, changes_services, volumes, notes }) => (
     <>
-      <p>{changes_services ? `All services return to revision ${to}.` : "No service changes."}</p>
+      <p>{changes_services ? `All services return to deployment ${to}.` : "No service changes."}</p>
       <Notice
         tone="bad"
         text={Object.entries(volumes).map(
@@ -119,9 +120,9 @@ const ROLLBACK: Preview<api.RollbackPreview> = {
 export const rollBackStack = (stack: string, to: number): Action => ({
   ...onStack(stack),
   label: "Roll back",
-  description: `Return all services to revision ${to}, in one step.`,
+  description: `Return all services to deployment ${to}, in one step.`,
   isDestructive: true,
-  fields: [{ label: "Also restore the data", kind: "checkbox", hint: "From the snapshot after that revision." }],
+  fields: [{ label: "Also restore the data", kind: "checkbox", hint: "From the snapshot after that deployment." }],
   preview: ROLLBACK,
   build: (withData) => ({
     method: "POST",
@@ -129,6 +130,7 @@ export const rollBackStack = (stack: string, to: number): Action => ({
     body: { to, with_data: withData ? true : undefined } satisfies Partial<api.StackRollbackRequest>,
     command: `swarmlet stack rollback ${stack} --to ${to}${flag("--with-data", withData)}`,
   }),
+  onDone: ({ number }: api.StackRollbackReply) => void (location.hash = deploymentUrl({ stack, number })),
 });
 
 export const restoreInPlace = (stack: string, at: number): Action => ({
@@ -306,7 +308,7 @@ export const approve = (stack: string, commit: string): Action => ({
   build: () => ({
     method: "POST",
     path: pathOf(stack, "/git/approvals"),
-    body: { commit } satisfies api.ApprovalRequest,
+    body: { commit },
     command: `swarmlet stack approve ${stack} ${commit}`,
   }),
 });

@@ -29,34 +29,20 @@ export const CSRF_TOKEN_KEY = `swarmlet-session:${new URL(".", location.href).pa
 
 /** Send a request to a path such as "/v1/stacks", and return its JSON response. Throws `ApiError`. */
 export async function request<T>(method: string, path: string, body?: unknown): Promise<T> {
-  const response = await send(method, path, body, AbortSignal.timeout(TIMEOUT_MS), "application/json");
+  const response = await send(method, path, body);
   return JSON.parse(await response.text().catch(() => failWithoutResponse(method))) as T;
 }
 
-/** Send a POST request, and yield the JSON lines of its response until it ends or breaks. Throws `ApiError`. */
-export async function* streamLines<T>(path: string, body: unknown, signal: AbortSignal): AsyncGenerator<T> {
-  const response = await send("POST", path, body, signal, "application/x-ndjson");
-  const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
-  for (;;) {
-    const { value } = await reader.read().catch(() => ({ value: undefined }));
-    if (value === undefined) return;
-    const lines = (rest + value).split("\n");
-    rest = lines.pop()!;
-    for (const line of lines) yield JSON.parse(line) as T;
-  }
-}
-
-async function send(method: string, path: string, body: unknown, signal: AbortSignal, expectedType: string) {
+async function send(method: string, path: string, body: unknown) {
   const response = await fetch(`..${path}`, {
     method,
     headers: { "Content-Type": "application/json", "Swarmlet-Csrf": localStorage.getItem(CSRF_TOKEN_KEY) ?? "" },
     body: body === undefined ? null : JSON.stringify(body),
     cache: "no-store",
-    signal,
+    signal: AbortSignal.timeout(TIMEOUT_MS),
   }).catch(() => failWithoutResponse(method));
   const type = response.headers.get("Content-Type") ?? "";
-  if (response.ok && type.startsWith(expectedType)) return response;
+  if (response.ok && type.startsWith("application/json")) return response;
   if (type.startsWith("application/problem+json"))
     throw new ApiError((await response.json().catch(() => failWithoutResponse(method))) as Problem);
   const detail = `the response (status ${response.status}) is not from swarmlet: check the proxy and the agent`;

@@ -1,11 +1,11 @@
 /** Inline representations of single values. */
 import { signal } from "@preact/signals";
-import { formatRelative, shortenImage, UNKNOWN } from "../logic/format";
+import { formatDuration, formatRelative, shortenImage, UNKNOWN } from "../logic/format";
 import { toneOf } from "../logic/health";
 import { pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
 
-const now = signal(Date.now() / 1000);
+export const now = signal(Date.now() / 1000);
 setInterval(() => (now.value = Date.now() / 1000), 5000);
 
 export function Badge({ state, count }: { state: string; count?: number }) {
@@ -15,6 +15,12 @@ export function Badge({ state, count }: { state: string; count?: number }) {
 export function Time({ at }: { at?: number | null }) {
   if (!at) return <>{UNKNOWN}</>;
   return <time title={String(new Date(at * 1000))}>{formatRelative(at, now.value)}</time>;
+}
+
+/** Show the time between two Unix times. While `to` is 0, it keeps growing. */
+export function Elapsed({ from, to }: { from: number; to: number }) {
+  const seconds = Math.max(1, Math.round((to || now.value) - from));
+  return <>{formatDuration(seconds)}</>;
 }
 
 /** Link to an object's page. Node pages need cluster-wide permission. */

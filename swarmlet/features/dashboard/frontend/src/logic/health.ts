@@ -3,10 +3,10 @@ import type { NodeView, ServiceView, TaskView, VolumeCopyView, VolumeView } from
 import { formatDuration } from "./format";
 
 const STATES = {
-  bad: "failing,crash loop,failed,down,unhealthy,backoff,unavailable,missing,critical,high,firing,denied,refused,remove,expired,vulnerable",
-  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,partial,stale,warning,medium,unrated,aborted,no backup,waiting,partly stopped",
-  busy: "updating,rolling back,rolling,starting,pending,pulling,running,stopping,draining,requested,testing,restoring,change,progressing,copying,sanitizing,removing",
-  good: "healthy,ready,succeeded,ok,clean,valid,done,resolved,joined,add,tested",
+  bad: "failing,crash loop,failed,down,unhealthy,backoff,unavailable,missing,critical,high,firing,denied,refused,remove,expired,vulnerable,rolled back",
+  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,partial,stale,warning,medium,unrated,aborted,no backup,waiting,partly stopped,held,rolling back",
+  busy: "updating,rolling,starting,pending,pulling,running,stopping,draining,requested,testing,restoring,change,progressing,copying,sanitizing,removing,building,queued,rehearsing,snapshotting,rolling out,observing",
+  good: "healthy,ready,succeeded,ok,clean,valid,done,resolved,joined,add,tested,rehearsed",
 };
 export type Tone = keyof typeof STATES | "neutral";
 const TONES = new Map(

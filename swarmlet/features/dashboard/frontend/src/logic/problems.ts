@@ -1,6 +1,7 @@
 /** Combines the diagnosis, which takes seconds, with the live status, which gives no causes. */
-import type { FailureCauseView, NodeView, ServiceView } from "../api/schema";
-import type { Tone } from "./health";
+import type { FailureCauseView, NodeView, ServiceView, UnsettledDeploymentView } from "../api/schema";
+import { deploymentUrl } from "./deployments";
+import { toneOf, type Tone } from "./health";
 import { pageUrl } from "./urls";
 
 interface Problem {
@@ -18,6 +19,7 @@ export function listProblems(
   messages: string[],
   services: ServiceView[],
   nodes: NodeView[],
+  deployments: UnsettledDeploymentView[],
 ): Problem[] {
   const urls = new Map([
     ...nodes.map(({ name, id }) => [name, pageUrl("nodes", id, "diagnosis")] as const),
@@ -35,9 +37,15 @@ export function listProblems(
     if (liveness === "dead" && !explained.has(name)) problems.push({ subject: name, verdict: "is down", tone: "bad" });
   }
   for (const message of messages) {
-    const [, subject = "", verdict = message] = /^(\S+): (.*)/s.exec(message) ?? [];
+    const deployment = deployments.find(({ problem }) => problem === message);
+    if (deployment) {
+      problems.push({ subject: "", verdict: message, tone: toneOf(deployment.status), url: deploymentUrl(deployment) });
+      continue;
+    }
+    const down = services.find(({ id, status }) => status === "down" && message.startsWith(`${id} `));
+    const [, subject = "", verdict = message] = (down ? /^(\S+) (.*)/s : /^(\S+): (.*)/s).exec(message) ?? [];
     const isRepeated = explained.has(subject) && services.some(({ id }) => id === subject);
-    if (!isRepeated) problems.push({ subject, verdict, tone: "warn" });
+    if (!isRepeated) problems.push({ subject, verdict, tone: down ? "bad" : "warn" });
   }
-  return problems.map((problem) => ({ ...problem, url: urls.get(problem.subject) }));
+  return problems.map((problem) => ({ ...problem, url: problem.url ?? urls.get(problem.subject) }));
 }

@@ -1,13 +1,14 @@
 /** The list of stacks, and one stack: the main page. */
-import { useState } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
 import { cloneStack, controlStack, removeStack, STACK_NAME } from "../actions/stacks";
-import type { CloneView, FollowView, IngressView, StackView } from "../api/schema";
+import type { CloneView, FollowView, IngressView, StackView, UnsettledDeploymentView } from "../api/schema";
 import { Command } from "../components/Command";
 import { Search } from "../components/controls";
 import { Input } from "../components/Input";
 import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { Badge, Bar, Link, Links, Time } from "../components/values";
+import { deploymentUrl } from "../logic/deployments";
 import { formatCount, formatDate } from "../logic/format";
 import { shouldServe, toneOf, urgencyOf } from "../logic/health";
 import { ANY_STACK } from "../logic/permissions";
@@ -15,15 +16,16 @@ import { matchesSearch } from "../logic/text";
 import { pageUrl } from "../logic/urls";
 import { Compose } from "../panels/Compose";
 import { Data, Protection } from "../panels/Data";
+import { Deployments } from "../panels/Deployments";
 import { Diagnosis } from "../panels/Diagnosis";
 import { Feed } from "../panels/Feed";
 import { branchOf, Commit, Git } from "../panels/Git";
-import { History } from "../panels/History";
 import { Logs } from "../panels/Logs";
 import { Metrics } from "../panels/Metrics";
 import { Endpoints, Services } from "../panels/Services";
 import { Variables } from "../panels/Variables";
 import { can } from "../state/cluster";
+import { drafts, setDraft } from "../state/drafts";
 import { useApi } from "../state/resource";
 import { getParameter, route } from "../state/route";
 
@@ -92,6 +94,7 @@ export function StacksPage() {
   const stacks = useApi("/v1/stacks");
   const follows = useApi("/v1/follows").data?.items ?? [];
   const clones = useApi("/v1/clones").data?.items ?? [];
+  const unsettled = useApi("/v1/deployments").data?.items ?? [];
   const ingress = useApi("/v1/ingress").data;
   const actions = (
     <>
@@ -104,7 +107,8 @@ export function StacksPage() {
       <Loaded from={stacks}>
         {({ items }) => {
           const followed = follows.filter((follow) => follow.stack === follow.source).map((follow) => follow.stack);
-          const all = [...new Set([...items.map((stack) => stack.name), ...followed])].sort();
+          const requested = unsettled.map((deployment) => deployment.stack);
+          const all = [...new Set([...items.map((stack) => stack.name), ...followed, ...requested])].sort();
           const names = all.filter((name) => matchesSearch(name, getParameter("q")));
           if (!all.length) return <Welcome title="Nothing is deployed yet" />;
           if (!names.length) return <Empty>Nothing matches “{getParameter("q")}”.</Empty>;
@@ -115,6 +119,7 @@ export function StacksPage() {
                   key={name}
                   name={name}
                   ingress={ingress}
+                  unsettled={unsettled.filter((deployment) => deployment.stack === name)}
                   stack={items.find((stack) => stack.name === name)}
                   follow={follows.find((follow) => follow.stack === name)}
                   clone={clones.find((clone) => clone.name === name)}
@@ -136,7 +141,14 @@ interface Props {
   clone?: CloneView;
 }
 
-function StackCard({ name, stack, follow, clone, ingress }: Props & { ingress?: IngressView }) {
+function StackCard({
+  name,
+  stack,
+  follow,
+  clone,
+  ingress,
+  unsettled,
+}: Props & { ingress?: IngressView; unsettled: UnsettledDeploymentView[] }) {
   const state = stack ? stackHealth(stack, clone) : "not deployed";
   const services = stack?.services.filter(shouldServe) ?? [];
   const sum = (key: "ready" | "desired") => services.reduce((total, service) => total + service[key], 0);
@@ -151,6 +163,13 @@ function StackCard({ name, stack, follow, clone, ingress }: Props & { ingress?: 
         </div>
       </div>
       <Endpoints services={stack?.services ?? []} ingress={ingress} empty="No public address" />
+      {unsettled.map((deployment) => (
+        <div key={deployment.number} class="row">
+          <a href={deploymentUrl(deployment)}>Deployment {deployment.number}</a>
+          <Badge state={deployment.status} />
+        </div>
+      ))}
+      <Notice text={stack?.problem || unsettled.map((deployment) => deployment.problem)} />
       <Bar share={sum("ready") / sum("desired")} tone={toneOf(state)} />
       <p class="muted">
         {stack &&
@@ -159,7 +178,7 @@ function StackCard({ name, stack, follow, clone, ingress }: Props & { ingress?: 
       <small>
         {stack && (
           <>
-            Revision {stack.revision_number}, <Time at={stack.deployed_at} />
+            Runs deployment {stack.deployment}, <Time at={stack.deployed_at} />
           </>
         )}
         {stack?.parent && ` · ${follow ? "preview" : "clone"} of ${stack.parent}`}
@@ -178,19 +197,31 @@ export function StackPage({ id }: { id: string }) {
   const clone = clones.find(({ name }) => name === id);
   const follow = follows.data?.items.find((view) => view.stack === id);
   const props = { name: id, stack, follow, clone };
+
+  const deployments = useApi("/v1/stacks/{stack}/deployments", { stack: id });
+  const sent = deployments.data?.items.find(({ number }) => number === drafts.value[id]?.sentAs);
+  const isDraftApplied = !!sent && (sent.activated_at > 0 || sent.status === "unchanged");
+  useEffect(() => void (isDraftApplied && setDraft(id)), [id, isDraftApplied]);
+  // Until it is known that a new stack has no deployments, its first tab must not be the editor.
+  const hasDeployments = !!stack || deployments.status !== 404;
+
   const tabs = (
     // Without the list of follows, a stack that follows Git would look editable.
     <Loaded from={follows}>
       {({ items }) => (
         <Tabs
           tabs={{
+            Deployments: hasDeployments && (
+              <Deployments {...props} deployments={deployments}>
+                <Notices {...props} />
+              </Deployments>
+            ),
             Overview: stack && (
               <Summary {...props} stack={stack} clones={clones.filter(({ parent }) => parent === id)} />
             ),
             Compose: can("inspect", id) && (stack || !follow) && <Compose {...props} />,
             Git: <Git stack={id} follows={items} />,
             Variables: <Variables stack={id} followsGit={!!follow} />,
-            History: stack && <History stack={id} repository={follow?.repository} />,
             Data: stack && <Data stack={id} />,
             Logs: stack && <Logs stack={id} />,
             Metrics: stack && <Metrics stack={id} />,
@@ -231,29 +262,28 @@ function Actions({ stack, isEditable }: { stack: StackView; isEditable: boolean 
   );
 }
 
-function Summary({ name, stack, follow, clone, clones }: Props & { stack: StackView; clones: CloneView[] }) {
-  const revisions = useApi("/v1/stacks/{stack}/revisions", { stack: name }).data?.items ?? [];
-  const ingress = useApi("/v1/ingress").data;
-  const current = revisions.find((revision) => revision.is_current);
-  // The cluster's own rollback is healthy, but the deploy that the user has made is not.
-  const latest = current?.rollback_to && !current.author ? revisions[revisions.indexOf(current) + 1] : current;
-  const outcome = latest === current ? "" : `, and the stack was rolled back to revision ${current!.rollback_to}`;
-  const isAborted = latest?.outcome === "aborted";
-  const problems = stack.services.map(
+function Notices({ stack, follow, clone }: Props) {
+  const problems = (stack?.services ?? []).map(
     ({ id, verdict, problem }) => (verdict || problem) && `${id}: ${verdict || problem}`,
   );
   return (
     <>
-      <Notice
-        tone={isAborted ? "warn" : "bad"}
-        text={
-          latest?.reason &&
-          `Revision ${latest.number} ${isAborted ? "was aborted" : "has failed"}${outcome}: ${latest.reason}`
-        }
-      />
       <Notice tone="bad" text={clone?.error} />
-      <Notice tone="busy" text={[clone?.progress, ...revisions.map((revision) => revision.progress)]} />
-      <Notice text={[...problems, ...(current?.notes ?? []), ...(clone?.warnings ?? []), ...(follow?.remarks ?? [])]} />
+      <Notice tone="busy" text={clone?.progress} />
+      <Notice text={[stack?.problem, ...problems, ...(clone?.warnings ?? []), ...(follow?.remarks ?? [])]} />
+    </>
+  );
+}
+
+function Summary({ name, stack, follow, clone, clones }: Props & { stack: StackView; clones: CloneView[] }) {
+  const deployments = useApi("/v1/stacks/{stack}/deployments", { stack: name }).data?.items ?? [];
+  const ingress = useApi("/v1/ingress").data;
+  const current = deployments.find((deployment) => deployment.is_current);
+  return (
+    <>
+      <Notices {...{ name, stack, follow, clone }} />
+      <Notice tone="busy" text={deployments.map((deployment) => deployment.progress)} />
+      <Notice text={current?.notes} />
       <Card>
         <Facts
           facts={{
@@ -265,9 +295,9 @@ function Summary({ name, stack, follow, clone, clones }: Props & { stack: StackV
                 )}
               </span>
             ),
-            Revision: (
+            Runs: (
               <>
-                <a href={pageUrl("stacks", name, "history")}>Revision {stack.revision_number}</a>
+                <a href={deploymentUrl({ stack: name, number: stack.deployment })}>Deployment {stack.deployment}</a>
                 {current && (
                   <span class="muted">
                     {" "}

@@ -11,7 +11,7 @@ import { quote } from "../logic/format";
 import type { Remark } from "../logic/remarks";
 import { fillPath, pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
-import { drafts, isEdited, setDraft, type Draft } from "../state/drafts";
+import { drafts, isEdited, setDraft, startDraft, type Draft } from "../state/drafts";
 import { useApi } from "../state/resource";
 import { getParameter, setParameter } from "../state/route";
 import { Editor, useEditorModule } from "./Editor";
@@ -36,15 +36,9 @@ export function Compose(props: Props) {
   return <Files {...props} />;
 }
 
-function startDraft(source: SourceView | undefined, revision: number): Draft {
-  const files = source?.files ?? { "compose.yaml": "" };
-  const base = source ? { edits: source.version } : { based_on: revision };
-  return { base, composeFiles: source?.compose_files ?? ["compose.yaml"], original: files, files };
-}
-
 function Files({ name, stack, follow, source }: Props & { source?: SourceView }) {
-  const revision = stack?.revision_number ?? 0;
-  const deployed = useMemo(() => startDraft(source, revision), [source?.version, revision]);
+  const deployment = stack?.deployment ?? 0;
+  const deployed = useMemo(() => startDraft(source, deployment), [source?.version, deployment]);
   const kept = drafts.value[name];
   const isOutdated = !!kept && JSON.stringify(kept.base) !== JSON.stringify(deployed.base);
   const draft = kept && !follow && (isEdited(kept) || !isOutdated) ? kept : deployed;
@@ -57,12 +51,12 @@ function Files({ name, stack, follow, source }: Props & { source?: SourceView })
   function edit(filename: string, text: string) {
     // The editor has only one kind of line break.
     if (text !== draft.files[filename]!.replace(/\r\n?/g, "\n"))
-      setDraft(name, { ...draft, files: { ...draft.files, [filename]: text } });
+      setDraft(name, { ...draft, sentAs: undefined, files: { ...draft.files, [filename]: text } });
   }
   const reveal = useSubmit(async () => {
     setDraft(
       name,
-      startDraft(await request<SourceView>("GET", fillPath(SOURCE, { stack: name, reveal: 1 })), revision),
+      startDraft(await request<SourceView>("GET", fillPath(SOURCE, { stack: name, reveal: 1 })), deployment),
     );
   });
 

@@ -7,7 +7,7 @@ import { Card, Empty, Facts, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
 import { Badge, ExternalLink, Link, Time } from "../components/values";
 import { UNKNOWN } from "../logic/format";
-import { repositoryUrl } from "../logic/urls";
+import { pageUrl, repositoryUrl } from "../logic/urls";
 import { can } from "../state/cluster";
 import { useApi } from "../state/resource";
 
@@ -22,7 +22,7 @@ export function Commit({ commit, repository }: { commit: string; repository?: st
 
 /** Link to the commit that runs now, which need not be the one that was tried last. */
 export function CommitLink({ stack, repository }: { stack: string; repository: string }) {
-  const current = useApi("/v1/stacks/{stack}/revisions", { stack }).data?.items.find(({ is_current }) => is_current);
+  const current = useApi("/v1/stacks/{stack}/deployments", { stack }).data?.items.find(({ is_current }) => is_current);
   return current?.commit ? <Commit commit={current.commit} repository={repository} /> : <>no commit</>;
 }
 
@@ -62,6 +62,7 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
             "Last commit tried": <Commit {...follow} />,
             State: <Badge state={follow.state} />,
             Started: <Time at={follow.started_at} />,
+            Logs: <a href={pageUrl("stacks", stack, "deployments")}>Deployments</a>,
           }}
         />
         <Notice text={follow.remarks} />
@@ -90,7 +91,7 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
 
 const Details = ({ stack }: { stack: string }) => (
   <Loaded from={useApi("/v1/stacks/{stack}/git", { stack })}>
-    {({ options, deploy_key, output }) => (
+    {({ options, deploy_key }) => (
       <div class="entry column tight">
         <Facts
           facts={{
@@ -104,7 +105,6 @@ const Details = ({ stack }: { stack: string }) => (
           <summary>Deploy key</summary>
           <Command text={deploy_key} isValue />
         </details>
-        {output && <pre class="console">{output}</pre>}
       </div>
     )}
   </Loaded>

@@ -15,7 +15,7 @@ const FIELDS: Record<string, Field> = {
   grep: { label: "Regular expression", placeholder: "(?i)error|timeout", isOptional: true },
   since: { label: "From", kind: "datetime-local", isOptional: true },
   until: { label: "Until", kind: "datetime-local", isOptional: true },
-  revision: { label: "Stack revision", kind: "number", min: 1, placeholder: "any", isOptional: true },
+  revision: { label: "Deployment", kind: "number", min: 1, placeholder: "any", isOptional: true },
 };
 const getTime = (name: string) => new Date(getParameter(name)).getTime() / 1000 || undefined;
 
@@ -52,7 +52,7 @@ export function LogSearch({ stack, service }: { stack: string; service?: string 
             {reply.lines.map((line) => (
               <div class={`line ${line.stream}`}>
                 <time>{formatDate(line.at)}</time>
-                <span class="source" title={`${line.task}, revision ${line.revision}`}>
+                <span class="source" title={`${line.task}, deployment ${line.revision}`}>
                   {line.service.split(".").at(-1)}.{line.slot}@{line.node}
                 </span>
                 <span>{stripEscapes(line.text)}</span>

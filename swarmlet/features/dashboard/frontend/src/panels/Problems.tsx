@@ -6,7 +6,7 @@ import { Prose, Time } from "../components/values";
 import { nodeHealth } from "../logic/health";
 import { listProblems } from "../logic/problems";
 import { status } from "../state/cluster";
-import { useSampledApi } from "../state/resource";
+import { useApi, useSampledApi } from "../state/resource";
 
 const SHOWN_MAX = 5;
 const DIAGNOSIS_INTERVAL_MS = 30_000;
@@ -16,7 +16,9 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
   const symptoms = [...services.map((service) => service.status + !service.verdict), ...nodes.map(nodeHealth)];
   const diagnosis = useSampledApi("/v1/diagnose", DIAGNOSIS_INTERVAL_MS, symptoms.join());
   const [showsAll, setShowsAll] = useState(false);
-  const problems = listProblems(diagnosis.data?.findings ?? [], status.value.data?.problems ?? [], services, nodes);
+  const deployments = useApi("/v1/deployments").data?.items ?? [];
+  const messages = status.value.data?.problems ?? [];
+  const problems = listProblems(diagnosis.data?.findings ?? [], messages, services, nodes, deployments);
   const gap = status.value.error ?? diagnosis.error ?? diagnosis.data?.missing.slice(0, SHOWN_MAX).join("; ");
   if (!problems.length) {
     if (gap) return <Notice text={`The diagnosis is incomplete: ${gap}`} />;
@@ -47,8 +49,8 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
             </span>
           )}
           {url && (
-            <a class="button" href={url} aria-label={`Evidence for ${subject}`}>
-              Evidence
+            <a class="button" href={url} aria-label={subject ? `Evidence for ${subject}` : undefined}>
+              {subject ? "Evidence" : "Open deployment"}
             </a>
           )}
         </article>

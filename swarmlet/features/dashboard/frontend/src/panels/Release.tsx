@@ -1,21 +1,23 @@
-/** Plans, rehearses and deploys a draft. Only the exact input whose plan is shown can be rehearsed or deployed. */
-import { useEffect, useMemo, useState } from "preact/hooks";
-import { toast } from "../actions/ActionDialog";
+/** Plans a draft, and creates its deployment. Only the exact input whose plan is shown can be rehearsed or deployed. */
+import { useState } from "preact/hooks";
+import { ActionButton, toast } from "../actions/ActionDialog";
+import { cancelDeployment, MISSING_FILES, showDeployment } from "../actions/deployments";
 import { Plan, PLAN_CHANGED } from "../actions/Plan";
 import { useSubmit } from "../actions/useSubmit";
-import { ApiError, request, streamLines } from "../api/http";
-import type { DeployReply, DeployRequest, PlanView, RehearsalEvent, RehearsalReport } from "../api/schema";
+import { ApiError, request } from "../api/http";
+import type { DeploymentView, DeployReply, DeployRequest, PlanView } from "../api/schema";
 import { Input } from "../components/Input";
 import { Card, Notice } from "../components/layout";
-import { formatCount, formatDuration } from "../logic/format";
+import { Badge } from "../components/values";
+import { deploymentUrl, isWaiting } from "../logic/deployments";
+import { formatCount } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
 import { listErrors, listWarnings, type Remark } from "../logic/remarks";
 import { fillPath, pageUrl } from "../logic/urls";
 import { can, readOnlyReason } from "../state/cluster";
 import { buildRequest, drafts, isEdited, setDraft, type Draft } from "../state/drafts";
-
-const OUTPUT_LINES_MAX = 200;
-const VERDICTS = { safe: "is safe", unsafe: "is UNSAFE", unknown: "could not be tested" };
+import { useApi } from "../state/resource";
+import { Report } from "./Deployment";
 
 interface Props {
   stack: string;
@@ -49,7 +51,7 @@ export function Release(props: Props) {
   return (
     <Card title="Plan">
       <form class="entry column" onSubmit={submit}>
-        <p class="muted">Nothing changes until you have seen the plan. It includes changed variables and moved tags.</p>
+        <p class="muted">Nothing changes until you have seen the plan. It includes changed variables.</p>
         <Notice tone="bad" text={error && located.length ? located : error} />
         <button class="primary" disabled={isBusy || !!readOnlyReason.value}>
           {isBusy ? "Planning…" : "Show plan"}
@@ -61,48 +63,52 @@ export function Release(props: Props) {
 
 function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: PlanView }) {
   const [plan, setPlan] = useState(firstPlan);
-  const [report, setReport] = useState<RehearsalReport>();
-  const [output, setOutput] = useState<string[]>([]);
   const [check, setCheck] = useState("");
-  const leaving = useMemo(() => new AbortController(), []);
-  useEffect(() => () => leaving.abort(), []);
+  const [number, setNumber] = useState(0);
+  const rehearsed = useApi(number > 0 && "/v1/stacks/{stack}/deployments/{number}", { stack, number }).data;
 
-  const rehearsal = useSubmit(async () => {
-    [setReport(undefined), setOutput([])];
-    const [, service, command] = /^\s*(\S+)\s+(.+)/.exec(check) ?? [];
-    const body = { deploy: buildRequest(draft), check: service ? [service, "sh", "-c", command] : [] };
-    const path = fillPath("/v1/stacks/{stack}/rehearsals", { stack });
-    for await (const event of streamLines<RehearsalEvent>(path, body, leaving.signal)) {
-      setOutput((before) => [...before, ...event.lines].slice(-OUTPUT_LINES_MAX));
-      if (event.error) throw new Error(`The rehearsal could not be completed: ${event.error}`);
-      if (event.report) return setReport(event.report);
-    }
-    throw new Error("The rehearsal was interrupted. Its clone is removed automatically.");
-  });
-
-  const deploy = useSubmit(async () => {
-    // The rehearsed images are deployed, even if their tags have moved since.
-    const digests = Object.entries(report?.images ?? {}).map(([name, image]) => [name, image.split("@")[1]]);
-    const body = { ...buildRequest(draft), digests: Object.fromEntries(digests.filter(([, digest]) => digest)) };
-    const current = await fetchPlan(stack, body);
+  async function createDeployment(rehearsal: DeployRequest["rehearsal"]): Promise<DeployReply> {
+    const current = await fetchPlan(stack, buildRequest(draft));
     setPlan(current);
     if (!isSamePlan(plan, current)) {
-      [setReport(undefined), setOutput([])];
+      setNumber(0);
       throw new Error(PLAN_CHANGED);
     }
+    const [, service, command] = /^\s*(\S+)\s+(.+)/.exec(check) ?? [];
+    const body = {
+      ...buildRequest(draft),
+      rehearsal,
+      check: rehearsal && service ? [service, "sh", "-c", command] : [],
+    };
     const reply = await request<DeployReply>("PUT", fillPath("/v1/stacks/{stack}", { stack }), body);
-    if (Object.keys(reply.missing_bundles).length)
-      throw new Error("Nothing was deployed, because the cluster lacks mounted files: run 'swarmlet deploy'.");
+    if (!reply.status) throw new Error(MISSING_FILES);
+    return reply;
+  }
+
+  async function deployDraft(rehearsal: "first" | null): Promise<void> {
+    const reply = await createDeployment(rehearsal);
+    const waits = isWaiting(reply.status!);
     // The user may have typed on, or left, while the request ran.
-    if (drafts.value[stack] === draft || !isEdited(drafts.value[stack])) setDraft(stack);
-    toast.value = reply.changed.length ? `Deploying revision ${reply.stack_revision}` : "Saved. No service changes.";
-    if (!drafts.value[stack] && location.hash.startsWith(pageUrl("stacks", stack, "compose")))
-      location.hash = pageUrl("stacks", stack);
-  });
+    if (drafts.value[stack] !== draft && isEdited(drafts.value[stack])) {
+      toast.value = `Deployment ${reply.deployment}: ${reply.status}`;
+      return;
+    }
+    setDraft(stack, waits ? { ...draft, sentAs: reply.deployment } : undefined);
+    if (location.hash.startsWith(pageUrl("stacks", stack))) showDeployment(stack, reply);
+  }
+
+  const rehearseOnly = useSubmit(async () => setNumber((await createDeployment("only")).deployment));
+  const rehearseFirst = useSubmit(() => deployDraft("first"));
+  const deploy = useSubmit(() => deployDraft(null));
+  function rehearse(event: SubmitEvent) {
+    const isFirst = (event.submitter as HTMLButtonElement | null)?.value === "first";
+    (isFirst ? rehearseFirst : rehearseOnly).submit(event);
+  }
 
   const removed = plan.services.filter((service) => service.action === "remove").length;
-  const isRisky = !!report && (!!report.failure || report.rollback !== "safe");
-  const isBlocked = deploy.isBusy || rehearsal.isBusy || !!readOnlyReason.value;
+  const isRisky = !!rehearsed && (rehearsed.status === "failed" || rehearsed.rehearsal?.rollback === "unsafe");
+  const isRehearsing = rehearseOnly.isBusy || (number > 0 && !rehearsed?.ended_at);
+  const isBlocked = deploy.isBusy || rehearseFirst.isBusy || isRehearsing || !!readOnlyReason.value;
   const label = removed ? `Deploy and remove ${formatCount(removed, "service")}` : isRisky ? "Deploy anyway" : "Deploy";
   return (
     <Card title="Plan">
@@ -110,11 +116,10 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
         <Plan plan={plan} />
       </div>
       {exists && plan.changes && can("exec", stack) && (
-        <form class="entry column tight" aria-label="Rehearsal" onSubmit={rehearsal.submit}>
+        <form class="entry column tight" aria-label="Rehearsal" onSubmit={rehearse}>
           <h3>Rehearsal</h3>
           <p class="muted">
-            Try this release and its rollback on an isolated copy of the stack with its data. Editing or leaving this
-            tab cancels it.
+            Try this release and its rollback on an isolated copy of the stack with its data. It continues if you leave.
           </p>
           <Input
             field={{
@@ -126,22 +131,18 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
             value={check}
             onInput={setCheck}
           />
-          <button disabled={isBlocked}>{rehearsal.isBusy ? "Rehearsing…" : "Rehearse"}</button>
-          {rehearsal.isBusy && (
-            <p class="notice busy" role="status">
-              {output.at(-1)?.trim() ?? "Starting…"}
-            </p>
-          )}
-          <Notice tone="bad" text={rehearsal.error} />
-          {report && <Report report={report} />}
-          {output.length > 0 && (
-            <details>
-              <summary>Output</summary>
-              <pre class="console">{output.join("\n")}</pre>
-            </details>
-          )}
+          <div class="row">
+            <button value="only" disabled={isBlocked}>
+              Rehearse
+            </button>
+            <button value="first" disabled={isBlocked}>
+              Rehearse, then deploy
+            </button>
+          </div>
+          <Notice tone="bad" text={[rehearseOnly.error, rehearseFirst.error]} />
         </form>
       )}
+      {rehearsed && <Rehearsal deployment={rehearsed} />}
       <form class="entry column" onSubmit={deploy.submit}>
         <Notice tone="bad" text={deploy.error} />
         <button
@@ -155,26 +156,13 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
   );
 }
 
-function Report({ report }: { report: RehearsalReport }) {
-  const facts = [
-    ...Object.entries(report.migrations_s).map(([name, seconds]) => `${name} took ${formatDuration(seconds)}`),
-    ...report.checks.map((check) => `passed: ${check}`),
-  ];
-  return (
-    <div class="column tight" role="status">
-      {report.failure ? (
-        <p class="notice bad">The release FAILED on the copy: {report.failure}</p>
-      ) : (
-        <>
-          <Notice tone="good" text={["The release became healthy on the copy.", ...facts]} />
-          <Notice
-            tone={report.rollback === "safe" ? "good" : "warn"}
-            text={`A rollback without data ${VERDICTS[report.rollback]}: ${report.rollback_reason}`}
-          />
-        </>
-      )}
-      {report.diagnosis.length > 0 && <pre class="console">{report.diagnosis.join("\n")}</pre>}
-      <Notice text={report.warnings} />
+const Rehearsal = ({ deployment }: { deployment: DeploymentView }) => (
+  <div class="entry column tight" role="status">
+    <div class="row">
+      <Badge state={deployment.status} />
+      <a href={deploymentUrl(deployment)}>Log of deployment {deployment.number}</a>
+      <div class="row end">{!deployment.ended_at && <ActionButton action={cancelDeployment(deployment)} />}</div>
     </div>
-  );
-}
+    {deployment.rehearsal ? <Report report={deployment.rehearsal} /> : <Notice text={deployment.reason} />}
+  </div>
+);

@@ -1,20 +1,28 @@
 /** Edits that are not deployed yet. They survive a visit to another page, but are never written to the browser's disk. */
 import { computed, effect, signal } from "@preact/signals";
-import type { DeployRequest } from "../api/schema";
+import type { DeployRequest, SourceView } from "../api/schema";
 import { session } from "../api/session";
 
 export interface Draft {
-  /** What a deploy requires to be unchanged: the edited source, or else the stack's revision. */
+  /** What a deploy requires to be unchanged: the edited source, or else the stack's current deployment. */
   base: { edits: string } | { based_on: number };
   composeFiles: string[];
   original: Record<string, string>;
   files: Record<string, string>;
+  /** The deployment that has these files but still waits. If it fails, the draft is the only editable copy. */
+  sentAs?: number;
 }
 
 export const drafts = signal<Record<string, Draft | undefined>>({});
 
 export const setDraft = (stack: string, draft?: Draft) => void (drafts.value = { ...drafts.value, [stack]: draft });
 export const isEdited = (draft?: Draft) => !!draft && JSON.stringify(draft.files) !== JSON.stringify(draft.original);
+
+export function startDraft(source: SourceView | undefined, deployment: number): Draft {
+  const files = source?.files ?? { "compose.yaml": "" };
+  const base = source ? { edits: source.version } : { based_on: deployment };
+  return { base, composeFiles: source?.compose_files ?? ["compose.yaml"], original: files, files };
+}
 
 export function buildRequest({ base, composeFiles, files }: Draft): Partial<DeployRequest> {
   const [first, ...overrides] = composeFiles.map((filename) => ({ filename, compose: files[filename]! }));

@@ -1,0 +1,98 @@
+/** The actions that create, approve and cancel deployments. */
+import { request } from "../api/http";
+import type * as api from "../api/schema";
+import { deploymentUrl, isWaiting } from "../logic/deployments";
+import { quote } from "../logic/format";
+import { pageUrl } from "../logic/urls";
+import { can } from "../state/cluster";
+import { buildRequest, startDraft } from "../state/drafts";
+import type { Action } from "./action";
+import { toast } from "./ActionDialog";
+import { PLAN, Risks } from "./Plan";
+import { onStack, pathOf } from "./stacks";
+
+export const MISSING_FILES = "Nothing was deployed, because the cluster lacks mounted files: run 'swarmlet deploy'.";
+
+/** Open the deployment that a deploy has created. A deploy that changes no service creates none. */
+export function showDeployment(stack: string, { deployment, status, changed }: api.DeployReply): void {
+  const isCreated = changed.length > 0 || isWaiting(status!);
+  if (!isCreated) toast.value = "Saved. No service changes.";
+  location.hash = isCreated ? deploymentUrl({ stack, number: deployment }) : pageUrl("stacks", stack);
+}
+
+/** Approve the risks that the dialog lists. If the cluster finds another one, the deployment is held again. */
+export function approveDeployment({ stack, number, risks }: api.DeploymentView): Action {
+  const unapproved = risks.filter((risk) => !risk.approved_by);
+  const ids = unapproved.map((risk) => risk.id);
+  const options = ids.map((id) => ` --accept-risk ${quote(id)}`);
+  return {
+    ...onStack(stack),
+    label: "Approve",
+    target: `deployment ${number} of ${stack}`,
+    description: "Accept these risks, and let the deployment continue. The approval counts for no other deployment.",
+    details: <Risks risks={unapproved} />,
+    isDestructive: true,
+    build: () => ({
+      method: "POST",
+      path: pathOf(stack, `/deployments/${number}/approvals`),
+      body: { risks: ids },
+      command: `swarmlet approve ${stack} ${number}${options.join("")}`,
+    }),
+  };
+}
+
+export const cancelDeployment = ({ stack, number }: api.DeploymentView): Action => ({
+  ...onStack(stack),
+  label: "Cancel deployment",
+  dismissLabel: "Let it continue",
+  target: `${number} of ${stack}`,
+  description: "Stop this deployment. If it has begun to roll out, the services are rolled back, without their data.",
+  isDestructive: true,
+  build: () => ({
+    method: "POST",
+    path: pathOf(stack, `/deployments/${number}/cancel`),
+    command: `swarmlet cancel ${stack} ${number}`,
+  }),
+});
+
+/** Deploy the current source again, as an edit that changes nothing. */
+export function redeploy(stack: string): Action {
+  let body: Partial<api.DeployRequest> = {};
+  return {
+    ...onStack(stack),
+    label: "Redeploy",
+    target: stack,
+    description: "Deploy the current files again, with the stored variables. Only services that differ get new tasks.",
+    fields: [{ label: "Pull newer images", kind: "checkbox", hint: "Otherwise each upstream tag keeps its digest." }],
+    preview: PLAN,
+    async load() {
+      let source = await request<api.SourceView>("GET", pathOf(stack, "/source"));
+      if (source.is_masked && !can("read-secrets", stack))
+        throw new Error(
+          "The files contain credentials, so this needs the permission read-secrets. Move them to variables.",
+        );
+      if (source.is_masked) source = await request<api.SourceView>("GET", pathOf(stack, "/source?reveal=1"));
+      body = buildRequest(startDraft(source, source.number));
+      return [""];
+    },
+    build: (pulls) => ({
+      method: "PUT",
+      path: pathOf(stack),
+      body: { ...body, pulls: !!pulls },
+      command: pulls ? `swarmlet deploy ${stack} --pull` : `swarmlet deploy ${stack}`,
+    }),
+    onDone(reply: api.DeployReply) {
+      if (!reply.status) throw new Error(MISSING_FILES);
+      showDeployment(stack, reply);
+    },
+  };
+}
+
+export const redeployBranch = (stack: string): Action => ({
+  ...onStack(stack),
+  label: "Redeploy",
+  target: stack,
+  description: "Deploy the branch's newest commit again. If following is paused, this also resumes it.",
+  build: () => ({ method: "POST", path: pathOf(stack, "/git/resume"), command: `swarmlet stack resume ${stack}` }),
+  onDone: () => void (location.hash = pageUrl("stacks", stack)),
+});

@@ -1,0 +1,44 @@
+/** Describes deployments and their logs. The cluster makes every decision about them. */
+import type { DeploymentStatus, DeploymentView, LogLine } from "../api/schema";
+import { formatDate } from "./format";
+import { pageUrl } from "./urls";
+
+export const deploymentUrl = ({ stack, number }: { stack: string; number: number }) =>
+  pageUrl("stacks", stack, "deployments", String(number));
+
+/** Return whether a deployment with this status has changed nothing so far. */
+export const isWaiting = (status: DeploymentStatus) => ["building", "queued", "rehearsing", "held"].includes(status);
+
+/** Return a deployment's headline: its commit's message, or else what it does. */
+export function describeDeployment(deployment: DeploymentView): string {
+  const { message, rollback_to, rolled_back_service, data_at, is_only_rehearsal, changed } = deployment;
+  if (rolled_back_service) return `Rollback of ${rolled_back_service}`;
+  if (rollback_to)
+    return `Rollback to deployment ${rollback_to}${data_at ? `, with the data of ${formatDate(data_at)}` : ""}`;
+  if (is_only_rehearsal) return message ? `Rehearsal: ${message}` : "Rehearsal";
+  return message || (changed.length ? `New tasks for ${changed.join(", ")}` : "");
+}
+
+export function describeRequester({ origin, author }: DeploymentView): string {
+  if (origin === "git") return "Git";
+  return origin === "mcp" ? `${author} (coding agent)` : author || "the cluster";
+}
+
+/** List the statuses that a deployment has had. Each lasts until the next, and an outcome has no duration. */
+export function listStages({ timeline, ended_at }: DeploymentView, now: number) {
+  return timeline.map(({ status, at }, index) => {
+    const endedAt = timeline[index + 1]?.at ?? (ended_at ? null : now);
+    return { status, at, durationS: endedAt === null ? null : Math.max(0, endedAt - at) };
+  });
+}
+
+/** Append lines to a log. Like the cluster, keep the beginning and the end of a log that is too long. */
+export function appendLines(log: LogLine[], added: LogLine[], countMax: number): LogLine[] {
+  const lines = [...log, ...added];
+  const headCount = Math.floor(countMax / 4);
+  return lines.length > countMax ? [...lines.slice(0, headCount), ...lines.slice(headCount - countMax)] : lines;
+}
+
+/** Count the lines that were dropped just before the line at this index. Lines are numbered from 1. */
+export const countDropped = (lines: LogLine[], index: number) =>
+  lines[index]!.number - (lines[index - 1]?.number ?? 0) - 1;

@@ -1,0 +1,96 @@
+/** A stack's main tab: every attempt to deploy it or to roll it back, or the one that the URL names. */
+import type { ComponentChildren as Children } from "preact";
+import { ActionButton } from "../actions/ActionDialog";
+import { redeploy, redeployBranch } from "../actions/deployments";
+import type { DeploymentView, FollowView, StackView } from "../api/schema";
+import { Card, Empty, Loaded } from "../components/layout";
+import { Badge, Elapsed, Time } from "../components/values";
+import { deploymentUrl, describeDeployment, describeRequester } from "../logic/deployments";
+import { toneOf } from "../logic/health";
+import { useApi, type Resource } from "../state/resource";
+import { route } from "../state/route";
+import { Deployment, DeploymentActions } from "./Deployment";
+import { Commit } from "./Git";
+import { Endpoints } from "./Services";
+
+interface Props {
+  name: string;
+  /** Absent until a deployment has been activated. */
+  stack?: StackView;
+  follow?: FollowView;
+  deployments: Resource<{ items: DeploymentView[] }>;
+  /** Shown above the list. */
+  children: Children;
+}
+
+export function Deployments({ name, stack, follow, deployments, children }: Props) {
+  const ingress = useApi("/v1/ingress").data;
+  const chosen = route.value.segments[3];
+  // A preview is deployed by the pushes to its pull request, and a clone has no source.
+  const action = follow ? follow.source === name && redeployBranch(name) : stack && !stack.parent && redeploy(name);
+  const redeployButton = action && <ActionButton action={action} />;
+  if (chosen)
+    return <Deployment key={`${name}/${chosen}`} stack={name} number={chosen} repository={follow?.repository} />;
+
+  const actions = (
+    <>
+      {stack && <Endpoints services={stack.services} ingress={ingress} empty="" />}
+      {redeployButton}
+    </>
+  );
+  return (
+    <>
+      {children}
+      <Card title="Deployments" actions={actions}>
+        <Loaded from={deployments}>
+          {({ items }) =>
+            items.length ? (
+              items.map((deployment) => (
+                <Row key={deployment.number} deployment={deployment} repository={follow?.repository} />
+              ))
+            ) : (
+              <Empty>Nothing has been deployed yet.</Empty>
+            )
+          }
+        </Loaded>
+      </Card>
+    </>
+  );
+}
+
+function Row({ deployment, repository }: { deployment: DeploymentView; repository?: string }) {
+  const { number, status, commit, commit_author, created_at, ended_at, reason, progress, risks } = deployment;
+  const unapproved = status === "held" ? risks.filter((risk) => !risk.approved_by) : [];
+  const headline = describeDeployment(deployment);
+  return (
+    <article class={`entry deployment ${toneOf(status)}`} aria-label={`Deployment ${number}`}>
+      <div class="status">
+        <Badge state={status} />
+      </div>
+      <div class="subject">
+        <div class="row tight">
+          <a href={deploymentUrl(deployment)}>Deployment {number}</a>
+          {deployment.is_current && <span class="chip">current</span>}
+          {headline && <span>{headline}</span>}
+        </div>
+        <small>
+          {commit && (
+            <>
+              <Commit commit={commit} repository={repository} />
+              {commit_author && ` by ${commit_author}`} ·{" "}
+            </>
+          )}
+          requested by {describeRequester(deployment)} · <Time at={created_at} /> · {ended_at ? "took" : "for"}{" "}
+          <Elapsed from={created_at} to={ended_at} />
+        </small>
+        {(reason || progress) && <p class="reason">{reason || progress}</p>}
+        {unapproved.length > 0 && (
+          <p class="reason">Needs an approval of {unapproved.map(({ id }) => id).join(", ")}</p>
+        )}
+      </div>
+      <div class="row end">
+        <DeploymentActions deployment={deployment} />
+      </div>
+    </article>
+  );
+}

@@ -1,0 +1,205 @@
+"""A stack's deployments in the dashboard, in Chromium on one agent."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+
+from lab.cluster import Cluster, cluster
+from lab.dashboard import launch_browser, open_page
+from lab.forges import TOKEN, StandInForge
+from tests.system.test_dashboard import MARKUP, act, button, card, check_page, deploy, state, type_source, visit
+
+pytestmark = [pytest.mark.full, pytest.mark.root]
+
+COUNTER = "image: swarmlet-demo:latest, command: [counter], stop_grace_period: 0s"
+NEVER_READY = "healthcheck: {test: [CMD, 'false'], interval: 1s, start_period: 30m}"
+
+
+def compose(volume: str = "data", release: int = 1, settings: str = "") -> str:
+    web = f"{COUNTER}, environment: [RELEASE={release}], volumes: ['{volume}:/data'], {settings}"
+    return f"services: {{web: {{deploy: {{update_config: {{monitor: 1s}}}}, {web}}}}}\nvolumes: {{{volume}: {{}}}}"
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Cluster]:
+    with cluster(1, "process") as lab:
+        lab.start(timeout_s=90)
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def tab(lab: Cluster) -> Iterator[tuple[Page, list[str]]]:
+    link = lab.agents[0].request("POST", "/v1/dashboard/links", {})
+    with launch_browser() as browser, open_page(browser) as (page, errors):
+        page.goto(link["local_url"] + link["path"])
+        expect(page.get_by_text("Live", exact=True)).to_be_visible()
+        errors.clear()  # the first request finds no session yet
+        yield page, errors
+
+
+@pytest.fixture
+def page(tab: tuple[Page, list[str]]) -> Iterator[Page]:
+    page, errors = tab
+    yield page
+    print(page.url, page.locator("body").inner_text())  # noqa: T201 (pytest shows it after a failure)
+    page.keyboard.press("Escape")
+    found, errors[:] = list(errors), []
+    assert found == []
+
+
+def entry(page: Page, number: int) -> Locator:
+    """Return a deployment's entry in the list."""
+    return page.get_by_role("article", name=f"Deployment {number}", exact=True)
+
+
+def status(scope: Locator) -> Locator:
+    return scope.locator(".badge").first
+
+
+def deploy_healthy(page: Page, lab: Cluster, stack: str) -> None:
+    lab.deploy(stack, compose())
+    visit(page, f"stacks/{stack}")
+    expect(status(entry(page, 1))).to_have_text("healthy")
+
+
+def test_first_build_is_followed_live_until_it_fails(page: Page, lab: Cluster) -> None:
+    agent = lab.agents[0]
+    intent = {"commit": "3f9a1c7e" * 5, "message": f"Add search {MARKUP}", "commit_author": "Ada Lovelace"}
+    agent.request("POST", "/v1/stacks/blog/deployments", intent)
+    path = "/v1/stacks/blog/deployments/1"
+    agent.request("POST", f"{path}/log", {"offset": 0, "lines": ["STEP 1/2: FROM python"]})
+    visit(page, "stacks")
+    expect(card(page, "blog")).to_contain_text("building")
+    card(page, "blog").get_by_role("link", name="blog").click()
+    expect(entry(page, 1)).to_contain_text("3f9a1c7e by Ada Lovelace")
+    entry(page, 1).get_by_role("link", name="Deployment 1").click()
+    log = page.get_by_role("log")
+    expect(log).to_contain_text("STEP 1/2")
+
+    agent.request("POST", f"{path}/log", {"offset": 1, "lines": [f"ERROR: no package flaks {MARKUP}"]})
+    expect(log).to_contain_text("ERROR: no package flaks")
+    agent.request("POST", f"{path}/end", {"outcome": "failed", "reason": "the build of web has failed"})
+
+    expect(status(card(page, "Deployment 1"))).to_have_text("failed")
+    expect(log).to_contain_text("the build of web has failed")
+    expect(log.get_by_text("STEP 1/2")).to_have_count(1)
+    expect(state(page)).to_have_text("not deployed")
+    check_page(page)
+
+
+def test_long_log_shows_where_lines_were_dropped(page: Page, lab: Cluster) -> None:
+    agent = lab.agents[0]
+    agent.request("POST", "/v1/stacks/docs/deployments", {})
+    lines = [f"line {number} {'x' * 500}" for number in range(1000)]
+    agent.request("POST", "/v1/stacks/docs/deployments/1/log", {"offset": 0, "lines": lines})
+    visit(page, "stacks/docs/deployments/1")
+
+    expect(page.get_by_role("log").locator(".gap")).to_contain_text("lines dropped")
+    button(page, "Cancel deployment").click()
+    button(page.get_by_role("dialog"), "Cancel deployment").click()
+    expect(status(card(page, "Deployment 1"))).to_have_text("cancelled")
+
+
+def test_risky_edit_is_held_until_it_is_approved(page: Page, lab: Cluster) -> None:
+    deploy_healthy(page, lab, "shop")
+    visit(page, "stacks/shop/compose")
+    type_source(page, compose("other"))
+    button(page, "Show plan").click()
+    expect(card(page, "Plan")).to_contain_text("detaches-data:shop_data")
+    check_page(page)
+    button(page, "Deploy").click()
+    expect(status(card(page, "Deployment 2"))).to_have_text("held")
+    check_page(page)
+    visit(page, "stacks")
+    expect(card(page, "shop")).to_contain_text("is held for approval")
+    check_page(page)
+    visit(page, "")
+    expect(card(page, "Problems")).to_contain_text("Deployment 2 of shop is held")
+    check_page(page)
+    page.get_by_role("link", name="Open deployment").click()
+    assert lab.agents[0].get("/v1/stacks/shop")["deployment"] == 1
+
+    button(page, "Approve").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("swarmlet approve shop 2 --accept-risk detaches-data:shop_data")
+    check_page(page)
+    button(dialog, "Approve").click()
+
+    expect(status(card(page, "Deployment 2"))).to_have_text("healthy")
+    expect(card(page, "Deployment 2")).to_contain_text("approved by")
+    visit(page, "stacks/shop/compose")
+    expect(page.get_by_label("Compose file")).to_contain_text("other:/data")
+    expect(button(page, "Discard changes")).to_have_count(0)
+
+
+def test_newer_deployment_supersedes_a_stuck_rollout(page: Page, lab: Cluster) -> None:
+    deploy_healthy(page, lab, "mail")
+    lab.deploy("mail", compose(release=2, settings=NEVER_READY))
+    expect(status(entry(page, 2))).to_have_text("rolling out")
+    check_page(page)
+
+    visit(page, "stacks/mail/compose")
+    type_source(page, compose(release=3))
+    button(page, "Show plan").click()
+    deploy(page)
+
+    visit(page, "stacks/mail")
+    expect(status(entry(page, 2))).to_have_text("superseded")
+    expect(status(entry(page, 3))).to_have_text("healthy")
+    expect(entry(page, 3)).to_contain_text("current")
+    check_page(page)
+
+
+def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page, lab: Cluster) -> None:
+    agent = lab.agents[0]
+    agent.request("PATCH", "/v1/stacks/bank/env", {"values": {"RELEASE": "1"}})
+    lab.deploy("bank", compose().replace("RELEASE=1", "'RELEASE=${RELEASE}'"))
+    visit(page, "stacks/bank")
+    expect(status(entry(page, 1))).to_have_text("healthy")
+    agent.request("PATCH", "/v1/stacks/bank/env", {"values": {"RELEASE": "2"}})
+
+    act(page, "Redeploy")
+    expect(status(card(page, "Deployment 2"))).to_have_text("healthy")
+    expect(page.locator(".diff")).to_contain_text("+ environment.RELEASE")
+    check_page(page)
+    visit(page, "stacks/bank")
+    act(page, "Roll back", entry(page, 1))
+
+    expect(card(page, "Deployment 3")).to_contain_text("Rollback to deployment 1")
+    expect(status(card(page, "Deployment 3"))).to_have_text("healthy")
+
+
+def test_pushes_fail_are_approved_and_supersede_each_other(page: Page, lab: Cluster, tmp_path: Path) -> None:
+    with closing(StandInForge(tmp_path / "server")) as forge:
+        checkout = forge.check_out(tmp_path / "checkout")
+
+        def push(text: str) -> None:
+            checkout.push({"compose.yaml": text})
+            # Do not wait for the next poll.
+            lab.agents[0].request("POST", "/v1/stacks/wiki/git/resume", {})
+
+        checkout.push({"compose.yaml": compose(settings="restrat: always")})
+        lab.agents[0].request("PUT", "/v1/stacks/wiki/git", {"options": {"url": forge.url}, "token": TOKEN})
+        visit(page, "stacks/wiki")
+        newest = page.get_by_role("article").first
+        expect(status(newest)).to_have_text("failed")
+        newest.get_by_role("link", name="Deployment").click()
+        expect(page.get_by_role("log")).to_contain_text("restrat")
+        visit(page, "stacks/wiki")
+        push(compose())
+        expect(status(newest)).to_have_text("healthy")
+
+        push(compose("other"))
+        expect(status(newest)).to_have_text("held")
+        act(page, "Approve", newest)
+        expect(status(newest)).to_have_text("healthy")
+
+        push(compose("other", release=2, settings=NEVER_READY))
+        expect(status(newest)).to_have_text("rolling out")
+        push(compose("other", release=3))
+        expect(status(newest)).to_have_text("healthy")
+        expect(status(page.get_by_role("article").nth(1))).to_have_text("superseded")
+        check_page(page)
