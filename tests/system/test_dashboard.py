@@ -247,7 +247,7 @@ def test_crash_is_explained_in_one_click_and_rolled_back(page: Page) -> None:
         ("jobs", "succeeded"),
         ("metrics", "Cores"),
         ("alerts", "Nothing is silenced"),
-        ("events?q=deployed", "deployed revision 1 of shop"),
+        ("events?q=started", "started deployment 1 of shop"),
         ("audit?q=rollback", "shop.worker"),
     ],
 )

@@ -1,4 +1,4 @@
-"""A stack's deployments in the dashboard, in Chromium on one agent."""
+"""A stack's deployments in the dashboard, in Chromium on one Podman host."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -8,11 +8,11 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from lab.cluster import Cluster, cluster
-from lab.dashboard import launch_browser, open_page
+from lab.dashboard import expose_dashboard, launch_browser, log_in, open_page
 from lab.forges import TOKEN, StandInForge
 from tests.system.test_dashboard import MARKUP, act, button, card, check_page, deploy, state, type_source, visit
 
-pytestmark = [pytest.mark.full, pytest.mark.root]
+pytestmark = pytest.mark.full
 
 COUNTER = "image: swarmlet-demo:latest, command: [counter], stop_grace_period: 0s"
 NEVER_READY = "healthcheck: {test: [CMD, 'false'], interval: 1s, start_period: 30m}"
@@ -25,18 +25,16 @@ def compose(volume: str = "data", release: int = 1, settings: str = "") -> str:
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Cluster]:
-    with cluster(1, "process") as lab:
+    with cluster(1, "podman") as lab:
+        expose_dashboard(lab.agents[0])
         lab.start(timeout_s=90)
         yield lab
 
 
 @pytest.fixture(scope="module")
 def tab(lab: Cluster) -> Iterator[tuple[Page, list[str]]]:
-    link = lab.agents[0].request("POST", "/v1/dashboard/links", {})
     with launch_browser() as browser, open_page(browser) as (page, errors):
-        page.goto(link["local_url"] + link["path"])
-        expect(page.get_by_text("Live", exact=True)).to_be_visible()
-        errors.clear()  # the first request finds no session yet
+        log_in(page, expose_dashboard(lab.agents[0]), lab.token)
         yield page, errors
 
 
@@ -166,7 +164,7 @@ def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page,
     expect(page.locator(".diff")).to_contain_text("+ environment.RELEASE")
     check_page(page)
     visit(page, "stacks/bank")
-    act(page, "Roll back", entry(page, 1))
+    act(page, "Roll back to 1", entry(page, 1))
 
     expect(card(page, "Deployment 3")).to_contain_text("Rollback to deployment 1")
     expect(status(card(page, "Deployment 3"))).to_have_text("healthy")

@@ -202,11 +202,11 @@ def test_release_is_rolled_back_with_its_data(page: Page, lab: Cluster) -> None:
     expect(card(page, "Deployment 1")).to_be_visible()
     page.get_by_text("Source", exact=True).click()
     expect(page.get_by_label("compose.yaml")).to_contain_text("started release 1")
-    button(page, "Roll back").click()
+    button(page, "Roll back to 1").click()
     page.get_by_label("Also restore the data").check()
     expect(page.get_by_role("dialog")).to_contain_text("shop_data loses all writes since")
 
-    button(page.get_by_role("dialog"), "Roll back").click()
+    button(page.get_by_role("dialog"), "Roll back to 1").click()
 
     expect(card(page, "Deployment 6").locator("header")).to_contain_text(re.compile("healthy.*current"))
     assert describe(lab) == "hello: 1"

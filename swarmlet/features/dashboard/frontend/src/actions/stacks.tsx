@@ -119,7 +119,8 @@ const ROLLBACK: Preview<api.RollbackPreview> = {
 
 export const rollBackStack = (stack: string, to: number): Action => ({
   ...onStack(stack),
-  label: "Roll back",
+  label: `Roll back to ${to}`,
+  target: `in ${stack}`,
   description: `Return all services to deployment ${to}, in one step.`,
   isDestructive: true,
   fields: [{ label: "Also restore the data", kind: "checkbox", hint: "From the snapshot after that deployment." }],
