@@ -1,15 +1,16 @@
 """A stack's deployments in the dashboard, in Chromium on one Podman host."""
 
+import subprocess
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from lab import conda_tools
 from lab.cluster import Cluster, cluster
 from lab.dashboard import expose_dashboard, launch_browser, log_in, open_page
-from lab.forges import TOKEN, StandInForge
+from lab.forges import Checkout, Gitea
 from tests.system.test_dashboard import MARKUP, act, button, card, check_page, deploy, state, type_source, visit
 
 pytestmark = pytest.mark.full
@@ -170,34 +171,49 @@ def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page,
     expect(status(card(page, "Deployment 3"))).to_have_text("healthy")
 
 
+def follow_new_repository(lab: Cluster, stack: str, directory: Path, files: dict[str, str]) -> Checkout:
+    """Start Gitea, push a first commit, and let a stack follow it."""
+    gitea = Gitea(lab.workspace, lab.addresses[0].rpartition(".")[0] + ".254")
+    gitea.request("POST", "user/repos", {"name": stack, "private": True, "default_branch": "main"})
+    checkout = Checkout(directory, gitea.url(f"ada/{stack}", "ada"))
+    checkout.push(files)
+    agent = lab.agents[0]
+    options = ("--allow-builds", "--ca-file", str(gitea.ca_file), "--token-stdin")
+    command = [str(agent.release.program), "stack", "follow", stack, gitea.url(f"ada/{stack}"), *options]
+    environment = {"SWARMLET_ADDR": f"unix://{agent.socket}"}
+    subprocess.run(command, input=gitea.tokens["ada"], env=environment, text=True, check=True)
+    return checkout
+
+
+@pytest.mark.timeout(900)
 def test_pushes_fail_are_approved_and_supersede_each_other(page: Page, lab: Cluster, tmp_path: Path) -> None:
-    with closing(StandInForge(tmp_path / "server")) as forge:
-        checkout = forge.check_out(tmp_path / "checkout")
+    if reason := conda_tools.why_unavailable("gitea"):
+        pytest.skip(reason)
+    broken = {"compose.yaml": "services: {web: {build: .}}", "Dockerfile": "FROM scratch\nCOPY absent.txt /\n"}
+    checkout = follow_new_repository(lab, "wiki", tmp_path / "checkout", broken)
+    newest = page.get_by_role("article").first
 
-        def push(text: str) -> None:
-            checkout.push({"compose.yaml": text})
-            # Do not wait for the next poll.
-            lab.agents[0].request("POST", "/v1/stacks/wiki/git/resume", {})
+    def push(text: str) -> None:
+        commit = checkout.push({"compose.yaml": text})
+        act(page, "Redeploy")  # instead of waiting for the next poll
+        expect(newest).to_contain_text(commit[:8])
 
-        checkout.push({"compose.yaml": compose(settings="restrat: always")})
-        lab.agents[0].request("PUT", "/v1/stacks/wiki/git", {"options": {"url": forge.url}, "token": TOKEN})
-        visit(page, "stacks/wiki")
-        newest = page.get_by_role("article").first
-        expect(status(newest)).to_have_text("failed")
-        newest.get_by_role("link", name="Deployment").click()
-        expect(page.get_by_role("log")).to_contain_text("restrat")
-        visit(page, "stacks/wiki")
-        push(compose())
-        expect(status(newest)).to_have_text("healthy")
+    visit(page, "stacks/wiki")
+    expect(status(newest)).to_have_text("failed")
+    newest.get_by_role("link", name="Deployment").click()
+    expect(page.get_by_role("log")).to_contain_text("absent.txt")
+    visit(page, "stacks/wiki")
+    push(compose())
+    expect(status(newest)).to_have_text("healthy")
 
-        push(compose("other"))
-        expect(status(newest)).to_have_text("held")
-        act(page, "Approve", newest)
-        expect(status(newest)).to_have_text("healthy")
+    push(compose("other"))
+    expect(status(newest)).to_have_text("held")
+    act(page, "Approve", newest)
+    expect(status(newest)).to_have_text("healthy")
 
-        push(compose("other", release=2, settings=NEVER_READY))
-        expect(status(newest)).to_have_text("rolling out")
-        push(compose("other", release=3))
-        expect(status(newest)).to_have_text("healthy")
-        expect(status(page.get_by_role("article").nth(1))).to_have_text("superseded")
-        check_page(page)
+    push(compose("other", release=2, settings=NEVER_READY))
+    expect(status(newest)).to_have_text("rolling out")
+    push(compose("other", release=3))
+    expect(status(newest)).to_have_text("healthy")
+    expect(status(page.get_by_role("article").nth(1))).to_have_text("superseded")
+    check_page(page)
