@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
+from enum import Enum, auto
 from ipaddress import IPv4Network
 from typing import TypeVar
 
@@ -29,6 +30,24 @@ def _format_message(place: SourceLocation, key_path: str, message: str) -> str:
     return escape_unprintable(f"{place}: {key_path}: {message}" if key_path else f"{place}: {message}")
 
 
+class InputKind(Enum):
+    """Something that a Compose file takes from its client."""
+
+    VARIABLE = auto()
+    ENV_FILE = auto()
+    CONTENT_FILE = auto()
+    """The file of a config or a secret."""
+    MOUNTED_PATH = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class MissingInput:
+    """An input that the client lacks. How to provide it depends on the client."""
+
+    kind: InputKind
+    name: str
+
+
 class ComposeError(SwarmletError):
     """An error in a Compose file, printed as `compose.yaml:12:5: services.web.foo: problem, fix`."""
 
@@ -37,6 +56,8 @@ class ComposeError(SwarmletError):
         self.place = place
         self.key_path = key_path
         self.message = message
+        self.missing: MissingInput | None = None
+        """Set if the error is a missing input."""
         self.others: tuple[ComposeError, ...] = ()
         """The stack's remaining errors, if parsing reached the end of its files."""
 
@@ -53,9 +74,11 @@ class ComposeWarning:
         return _format_message(self.place, self.key_path, self.message)
 
 
-def compose_error_at(node: Node | MappingEntry, message: str) -> ComposeError:
+def compose_error_at(node: Node | MappingEntry, message: str, missing: MissingInput | None = None) -> ComposeError:
     """Create a `ComposeError` at a YAML node's location."""
-    return ComposeError(node.place, node.path, message)
+    error = ComposeError(node.place, node.path, message)
+    error.missing = missing
+    return error
 
 
 def suggest_closest(word: str, choices: Iterable[str], otherwise: str) -> str:

@@ -38,6 +38,8 @@ from swarmlet.compose.parse_context import (
     VOLUME_NAME_PATTERN,
     DeclaredFile,
     DeclaredVolume,
+    InputKind,
+    MissingInput,
     ParseContext,
     SecretSource,
     compose_error_at,
@@ -306,7 +308,8 @@ def _read_file_content(node: Node, context: ParseContext) -> str | None:
     path = string(node)
     content = context.inputs.contents.get(path) if context.placeholder_content is None else context.placeholder_content
     if content is None:
-        _report_missing_content(node, f"the file {path} is missing, create it before you deploy", context)
+        message = f"the file {path} is missing, create it before you deploy"
+        _report_missing_content(node, message, MissingInput(InputKind.CONTENT_FILE, path), context)
         return None
     try:
         base64.b64decode(content, validate=True)
@@ -324,17 +327,16 @@ def _read_variable_content(node: Node, context: ParseContext) -> str | None:
         return context.placeholder_content  # the real value is encrypted, or no service uses it
     value = context.inputs.variables.get(name)
     if value is None:
-        _report_missing_content(
-            node, f"the variable {quote_for_message(name)} is not set, set it before you deploy", context
-        )
+        message = f"the variable {quote_for_message(name)} is not set, set it before you deploy"
+        _report_missing_content(node, message, MissingInput(InputKind.VARIABLE, name), context)
         return None
     return _encode_base64(value)
 
 
-def _report_missing_content(node: Node, message: str, context: ParseContext) -> None:
+def _report_missing_content(node: Node, message: str, missing: MissingInput, context: ParseContext) -> None:
     """Raise `ComposeError` during a deploy, but only warn during a validation."""
     if context.deploying:
-        raise compose_error_at(node, message)
+        raise compose_error_at(node, message, missing)
     context.warn(node, message)
 
 

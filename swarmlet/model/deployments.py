@@ -282,6 +282,11 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         approved_ids = {approval.risk for approval in self.approvals}
         return [risk for risk in self.risks if risk.id not in approved_ids]
 
+    def with_commit_details(self, message: str, commit_author: str) -> Self:
+        """Return a copy that has these details if it lacked them, as when it was opened before its checkout."""
+        details = {"message": self.message or message, "commit_author": self.commit_author or commit_author}
+        return self.model_copy(update=details)
+
     def with_status(self, status: DeploymentStatus, now: float, /, **fields: FieldOf["Deployment"]) -> Self:
         """Return a copy with a status and other changed fields. A new status is added to the timeline."""
         if self.timeline and status is self.status:

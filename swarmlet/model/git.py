@@ -1,4 +1,4 @@
-"""Records of the stacks that are deployed automatically from ("follow") a Git branch, and of their deploys."""
+"""Records of the stacks that are deployed automatically from ("follow") a Git branch, and of the commits tried."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -8,11 +8,11 @@ from pydantic import Field
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.secrets import Ciphertext
-from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation, PublicName
+from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicName
 
 GIT_SOURCES = "git-sources/"
 GIT_KEYS = "git-keys/"
-GIT_RUNS = "git-runs/"
+GIT_ATTEMPTS = "git-attempts/"
 GIT_PRINCIPAL_PREFIX = "git:"
 COMMIT_PATTERN = r"^([0-9a-f]{40}|[0-9a-f]{64})$"
 Text = Annotated[EncryptedText, Field(max_length=1000, pattern=r"^[^\x00-\x1f]*$")]
@@ -86,8 +86,8 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     author: PublicName
     changed_at: float
     """When the source was last configured or resumed. A change of this time deploys the branch again."""
-    since_revision: int = 0
-    """The stack's revision number at `changed_at`. A rollback after that revision pauses the automatic deploys."""
+    since_deployment: int = 0
+    """The stack's highest deployment number at `changed_at`. A later rollback by hand pauses the automatic deploys."""
     data_from_created: int = 0
     """The store revision that created the stack `PreviewOptions.data_from`.
 
@@ -96,7 +96,7 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     paused: EncryptedText = ""
     """Why nothing is deployed; empty if it is not paused."""
     approved: tuple[PublicName, ...] = ()
-    """The commits that an admin has approved, newest first."""
+    """The commits of forks that an admin has approved for a preview, newest first."""
     problem: EncryptedText = ""
     """Why the repository or its pull requests cannot be read."""
     drift: EncryptedText = ""
@@ -122,45 +122,53 @@ class GitKeys(StoredModel, key=GIT_KEYS + "{stack}"):
     private: Ciphertext
 
 
-class GitRunState(StrEnum):
-    """The state of the deploy of one commit."""
+class CommitState(StrEnum):
+    """The status of a commit, as its forge is told."""
 
-    RUNNING = "running"
-    WAITING = "waiting"
-    """A person must approve the commit, or resume its rollout."""
-    SUCCEEDED = "succeeded"
+    PENDING = "pending"
+    HELD = "held"
+    DEPLOYED = "deployed"
     FAILED = "failed"
+    ROLLED_BACK = "rolled back"
+    SUPERSEDED = "superseded"
     CANCELLED = "cancelled"
 
 
-class GitRun(StoredModel, key=GIT_RUNS + "{stack}"):
-    """The latest deploy of a branch to its stack, or of a pull request to its preview. Times are Unix times."""
+class TriedCommit(FrozenModel):
+    """A commit, and the deployment that holds its outcome."""
+
+    hash: PublicName
+    deployment: int = 0
+    """0 until the deployment is opened, which for a preview follows the creation of its clone."""
+    failure: EncryptedText = ""
+    """Why no deployment could be opened."""
+    reported: CommitState | None = None
+    """The status that the forge has accepted last."""
+
+
+class GitAttempt(StoredModel, key=GIT_ATTEMPTS + "{stack}"):
+    """What was last tried for a branch or a pull request. Times are Unix times."""
 
     stack: StackName
     source: StackName
     """The stack that follows the repository."""
     pull_request: int = 0
     ref: PublicName
-    commit: PublicName
+    commit: TriedCommit
+    earlier_commits: tuple[TriedCommit, ...] = ()
+    """The replaced commits whose status may still have to be posted, oldest first."""
     inputs: EncryptedText
-    """Identifies the options, stored variables and approval that this deploy used, to detect when they change."""
-    state: GitRunState = GitRunState.RUNNING
+    """Identifies the options and stored variables that this attempt used, to detect when they change."""
     credential: PublicName = ""
-    """The name of the API token that the running deploy uses. Deleting that token stops it from changing anything."""
+    """The name of the sandbox's API token, which also identifies the attempt. Empty once the leader's work is done."""
     started_at: float
-    ended_at: float = 0.0
-    attempt: int = 1
+    count: int = 1
+    """How often in a row the same commit has been tried with the same inputs."""
     retry_at: float | None = None
-    summary: EncryptedText = ""
-    """A short result. Everyone who may read the stack sees it, so it never quotes a file."""
-    output: EncryptedText = Field(default="", repr=False)
-    """The end of the deploy's output."""
-    url: PublicLocation = ""
+    pulls: bool = False
+    """Whether this is a scheduled redeploy, which looks up image tags again."""
+    pulled_at: float = 0.0
+    """When the last scheduled redeploy began, or else the first attempt."""
     fingerprint: PublicKeyMaterial = ""
-    """A keyed hash of everything that the last successful deploy sent."""
-    fingerprint_revision: int = 0
-    """The number of the stack revision that resulted from that deploy."""
-    deployed_at: float = 0.0
-    """When image tags were last resolved."""
-    reported: GitRunState | None = None
-    """The state that was last reported to the Git server as the commit's status."""
+    """A keyed hash of the request of the deployment `fingerprint_deployment`."""
+    fingerprint_deployment: int = 0

@@ -32,7 +32,7 @@ from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAcco
 from swarmlet.model.clones import CLONES, Clone
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, SPECS, Deployment, DeploymentInput
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.git import GIT_KEYS, GIT_RUNS, GIT_SOURCES, GitKeys, GitRun, GitSource
+from swarmlet.model.git import GIT_ATTEMPTS, GIT_KEYS, GIT_SOURCES, GitAttempt, GitKeys, GitSource
 from swarmlet.model.identity import IDENTITIES, REGISTRATION_LOCK, NodeIdentity, RegistrationLock
 from swarmlet.model.machines import (
     MACHINES,
@@ -211,7 +211,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(CLONES, Clone, stack=StackField("name"), is_user_data=True),
         ObjectKind(GIT_SOURCES, GitSource, encrypted="token", stack=OF_STACK, is_user_data=True),
         ObjectKind(GIT_KEYS, GitKeys, encrypted="private", stack=OF_STACK, is_user_data=True),
-        ObjectKind(GIT_RUNS, GitRun, (FieldIndex("source"),), stack=StackField("source")),
+        ObjectKind(GIT_ATTEMPTS, GitAttempt, (FieldIndex("source"),), stack=StackField("source")),
         ObjectKind(objects.SERVICES, objects.Service, parts=SPEC_PARTS, stack=OF_STACK),
         ObjectKind(
             objects.TASKS,

@@ -15,7 +15,7 @@ from swarmlet.model.backups import BackupRepository, RestoreTestMode, RestoreTes
 from swarmlet.model.clones import Clone, CloneStep, OriginalService, Restrictions
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.frozen import StoredModel
-from swarmlet.model.git import GitRun
+from swarmlet.model.git import GitAttempt, TriedCommit
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.images import ImageBlob
@@ -84,8 +84,9 @@ async def a_clone_that_is_too_open(leader: Agent, now: float) -> Work:
     return Work(deploy.merge(storing(clone)), "open.web", is_restricted)
 
 
-async def a_run_without_a_source(_leader: Agent, now: float) -> Work:
-    return deletion_of(GitRun(stack="shop", source="shop", ref="refs/heads/main", commit="", inputs="", started_at=now))
+async def an_attempt_without_a_source(_leader: Agent, now: float) -> Work:
+    commit = TriedCommit(hash="")
+    return deletion_of(GitAttempt(stack="shop", source="shop", ref="main", commit=commit, inputs="", started_at=now))
 
 
 async def no_feature_level(_leader: Agent, _now: float) -> Work:
@@ -181,7 +182,7 @@ SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "stack_revisions": a_revision_without_an_outcome,
     "clones": a_removed_clone,
     "clone_restrictions": a_clone_that_is_too_open,
-    "git": a_run_without_a_source,
+    "git": an_attempt_without_a_source,
     "leader": a_new_service,
     "members": no_feature_level,
     "volume_operations": an_old_operation,

@@ -74,11 +74,13 @@ class Shop:
     def start(self, **options: object) -> str:
         commit = self.push({"compose.yaml": compose()})
         self.follow(**options)
-        self.wait_for(commit, "succeeded")
+        self.wait_for(commit, "healthy")
         return commit
 
     def history(self) -> list[dict[str, Any]]:
-        return list(reversed(self.get("stacks/shop/revisions")["items"]))
+        """Return the deployments that the stack has run, oldest first."""
+        deployments = self.get("stacks/shop/deployments")["items"]
+        return [deployment for deployment in reversed(deployments) if deployment["activated_at"]]
 
     def tasks(self) -> list[str]:
         return [task["id"] for task in self.lab.tasks("shop.web")]
@@ -113,7 +115,7 @@ def shop(hosts: Cluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iter
         agent.start(hosts.addresses)
     hosts.wait_formed(WITHIN_S)
     hosts.agents[0].cli("stack", "rm", "shop", "--yes", check=False)
-    kinds = ("stacks", "clones", "git-sources", "git-keys", "git-runs", "credentials", "stack-variables")
+    kinds = ("stacks", "clones", "git-sources", "git-keys", "git-attempts", "credentials", "stack-variables")
     eventually("nothing is left", lambda: not any(shop.get(f"objects/{kind}")["items"] for kind in kinds), WITHIN_S)
 
 
@@ -125,14 +127,14 @@ def test_a_push_deploys_and_only_changed_inputs_restart_tasks(shop: Shop) -> Non
     assert send_webhook(shop.lab.agents[1], "bank", shop.secret) == 403
     assert send_webhook(shop.lab.agents[1], "shop", shop.secret, "X-Gitlab-Token") == 200
 
-    unrelated = shop.wait_for(shop.push({"README.md": "Welcome"}), "succeeded")
+    unrelated = shop.wait_for(shop.push({"README.md": "Welcome"}), "unchanged")
     assert unrelated["remarks"] == ["it changes none of the stack's inputs"]
     invalid = shop.wait_for(shop.push({"compose.yaml": compose(restart="sometimes")}), "failed")
     assert invalid["remarks"] == ["compose.yaml:1 is invalid"] and "sometimes" in invalid["output"]
     assert shop.tasks() == tasks
 
     second = shop.push({"compose.yaml": compose("${SWARMLET_COMMIT}")})
-    shop.wait_for(second, "succeeded")
+    shop.wait_for(second, "healthy")
     assert shop.variables() == {"VERSION": second}
     assert [(entry["commit"], entry["author"]) for entry in shop.history()] == [
         (first, "git:shop"),
@@ -141,6 +143,8 @@ def test_a_push_deploys_and_only_changed_inputs_restart_tasks(shop: Shop) -> Non
     eventually("the forge knows", lambda: shop.statuses(second) == ["pending", "success"])
     assert shop.statuses(invalid["commit"]) == ["pending", "failure"]
     assert shop.count_events(invalid["commit"][:8]) == 1
+    failed = shop.get(f"stacks/shop/deployments/{invalid['deployment']}")
+    assert failed["message"] and failed["commit_author"] and shop.history()[-1]["message"]
 
 
 @pytest.mark.parametrize("token", [None, "wrong"])
@@ -163,29 +167,71 @@ def test_commits_deploy_in_order_through_leader_changes_force_pushes_and_replays
         shop.checkout.git("reset", "--hard", "HEAD~2")
         pushed.append(shop.push({"compose.yaml": compose(f"{round_}c")}))
         leader.start(shop.lab.addresses)
-        shop.wait_for(pushed[-1], "succeeded")
+        shop.wait_for(pushed[-1], "healthy")
         shop.notify()
 
         history = shop.history()
         order = [pushed.index(entry["commit"]) for entry in history]
         assert order == sorted(set(order)) and shop.variables() == {"VERSION": f"{round_}c"}
-        assert {entry["outcome"] for entry in history} == {"healthy"}, "no rollout was overtaken by the next"
+        assert {entry["status"] for entry in history} <= {"healthy", "superseded"}
         shop.lab.wait_formed(WITHIN_S)
+
+
+def test_a_risky_commit_is_held_until_a_person_approves_it(shop: Shop) -> None:
+    def with_volume(name: str) -> dict[str, str]:
+        return {"compose.yaml": json.dumps({**json.loads(compose(volumes=[f"{name}:/data"])), "volumes": {name: {}}})}
+
+    shop.follow()
+    shop.wait_for(shop.push(with_volume("data")), "healthy")
+    renamed = shop.push(with_volume("other"))
+    number = shop.wait_for(renamed, "held")["deployment"]
+    eventually("the forge knows", lambda: f"swarmlet approve shop {number}" in str(shop.forge.statuses))
+    assert "held" in shop.get("stacks/shop")["problem"]
+
+    risks = [risk["id"] for risk in shop.get(f"stacks/shop/deployments/{number}")["risks"]]
+    shop.lab.alive()[0].request("POST", f"/v1/stacks/shop/deployments/{number}/approvals", {"risks": risks})
+
+    shop.wait_for(renamed, "healthy")
+    eventually("the forge knows", lambda: shop.statuses(renamed)[-1] == "success")
+
+
+def test_a_newer_commit_supersedes_a_stuck_rollout(shop: Shop) -> None:
+    shop.start()
+    stuck = shop.push({"compose.yaml": compose(2, healthcheck={"test": ["CMD", "false"], "start_period": "1h"})})
+    shop.wait_for(stuck, "rolling out")
+
+    shop.wait_for(shop.push({"compose.yaml": compose(3)}), "healthy")
+
+    eventually("the forge knows", lambda: shop.statuses(stuck) == ["pending", "error"])
+
+
+def test_what_a_checkout_lacks_is_refused_with_a_remedy_for_git(shop: Shop) -> None:
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n"
+    commit = shop.push({"Dockerfile": "FROM scratch", "art/logo.png": pointer})
+    shop.follow()
+    assert "swarmlet stack follow shop --allow-builds" in shop.wait_for(commit, "failed")["remarks"][0]
+    assert "has failed" in str(shop.get("status"))
+
+    view = shop.wait_for(shop.push({"compose.yaml": compose(env_file=".env.production")}), "failed")
+    assert "swarmlet stack env set shop" in view["remarks"][0] and "create it" not in view["output"]
+    view = shop.wait_for(shop.push({"compose.yaml": compose(volumes=["./art:/art:ro"])}), "failed")
+    assert "is in Git LFS" in view["remarks"][0]
+    shop.wait_for(shop.push({"compose.yaml": compose()}), "healthy")
 
 
 def test_a_bad_commit_is_rolled_back_once_and_a_rollback_by_hand_pauses(shop: Shop) -> None:
     shop.start()
     bad = shop.push({"compose.yaml": compose(command=["sh", "-c", "exit 1"])})
-    assert "rolled back to revision 1" in shop.wait_for(bad, "failed")["remarks"][0]
-    shop.wait_for(fixed := shop.push({"compose.yaml": compose(2)}), "succeeded")
-    assert shop.statuses(bad) == ["pending", "failure"] and len(shop.history()) == 4
+    shop.wait_for(bad, "rolled back")
+    shop.wait_for(fixed := shop.push({"compose.yaml": compose(2)}), "healthy")
+    assert list(dict.fromkeys(shop.statuses(bad))) == ["pending", "failure"] and len(shop.history()) == 4
 
     shop.cli("stack", "rollback", "shop", "--to", "1")
     shop.wait_for(fixed, "paused")
     later = shop.push({"compose.yaml": compose(3)})
     assert shop.variables() == {"VERSION": "1"}
     shop.cli("stack", "resume", "shop")
-    shop.wait_for(later, "succeeded")
+    shop.wait_for(later, "healthy")
     assert shop.variables() == {"VERSION": "3"}
 
 
@@ -194,7 +240,7 @@ def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> N
     assert not shop.get("stacks/shop/git")["remarks"], "a remark outlasts the stack's health"
     shop.cli("service", "scale", "shop.web", "2")
     shop.wait_for_remark("web was scaled from 1 to 2")
-    shop.wait_for(shop.push({"README.md": ""}), "succeeded")
+    shop.wait_for(shop.push({"README.md": ""}), "unchanged")
     shop.forge.is_down = True
     shop.notify()
     shop.wait_for_remark("503")
@@ -205,7 +251,7 @@ def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> N
     commit = shop.push({"compose.yaml": compose(2)})
     shop.wait_for_remark("services are stopped")
     shop.cli("stack", "start", "shop")
-    shop.wait_for(commit, "succeeded")
+    shop.wait_for(commit, "healthy")
 
 
 def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_path: Path) -> None:
@@ -229,7 +275,7 @@ def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_p
         shop.checkout.git("commit", "--message=Settings")
         commit = shop.checkout.push_head()
         shop.notify()
-        shop.wait_for(commit, "succeeded")
+        shop.wait_for(commit, "healthy")
         assert shop.variables() == {"VERSION": "stored", "COLOR": color, "WORD": "quill"}
 
     shop.cli("stack", "env", "set", "shop", "VERSION=changed")
@@ -258,7 +304,7 @@ def test_t13_1_and_t13_3_git_reaches_no_refused_address_and_no_unlisted_reposito
         shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", with_new_ca)
     shop.follow(submodules=["team/private"])
     shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", without_token)
-    shop.wait_for(commit, "succeeded")
+    shop.wait_for(commit, "healthy")
     assert shop.variables()["WORD"] == "theirs"
 
 
@@ -285,7 +331,7 @@ def test_a_hostile_repository_reads_nothing_of_the_host(shop: Shop) -> None:
         ({"compose.yaml": Path("/etc/passwd")}, outside),
         ({"compose.yaml": compose(), ".env": host_file}, outside),
         ({"compose.yaml": compose(), ".env": "COMPOSE_FILE=/etc/passwd"}, outside),
-        ({"compose.yaml": compose("${SWARMLET_TOKEN:?}"), ".env": ""}, "is invalid"),
+        ({"compose.yaml": compose("${SWARMLET_TOKEN:?}"), ".env": ""}, "SWARMLET_TOKEN has no value"),
         ({"compose.yaml": '{"services": {}}'}, "is invalid"),
     ]
     for files, expected in attempts:
@@ -312,8 +358,8 @@ def test_odd_files_fail_their_commit_with_a_cause_and_not_the_duty(shop: Shop) -
     shop.start()
     attempts: list[tuple[dict[str, Any], str]] = [
         ({"compose.yaml": json.dumps({"include": ["a\u2028b"]}), "a\u2028b": "services: 1"}, "a\\u2028b:1 is invalid"),
-        ({"compose.yaml": compose(env_file="a\0b")}, "is invalid"),
-        ({"compose.yaml": compose(env_file="loop"), "loop": Path("loop")}, "is invalid"),
+        ({"compose.yaml": compose(env_file="a\0b")}, "the commit has no"),
+        ({"compose.yaml": compose(env_file="loop"), "loop": Path("loop")}, "the commit has no"),
         ({"compose.yaml": "[" * 100_000}, "is invalid"),
         ({"compose.yaml": compose(), ".env": "COMPOSE_ENV_FILES=a\0b"}, "cannot be processed"),
     ]
@@ -325,13 +371,13 @@ def test_odd_files_fail_their_commit_with_a_cause_and_not_the_duty(shop: Shop) -
 def test_mounted_files_are_inputs_and_their_times_are_not(shop: Shop) -> None:
     shop.start()
     mounts = compose(volumes=["./site:/site:ro", "./app.conf:/app.conf:ro"])
-    shop.wait_for(shop.push({"compose.yaml": mounts, "site/run": "1", "app.conf": "1"}), "succeeded")
+    shop.wait_for(shop.push({"compose.yaml": mounts, "site/run": "1", "app.conf": "1"}), "healthy")
     unchanged = ["it changes none of the stack's inputs"]
-    assert shop.wait_for(shop.push({"README.md": ""}), "succeeded")["remarks"] == unchanged
+    assert shop.wait_for(shop.push({"README.md": ""}), "unchanged")["remarks"] == unchanged
 
     (shop.checkout.directory / "site/run").chmod(0o755)
     for files in ({}, {"site/run": "2"}, {"app.conf": "2"}):
-        assert shop.wait_for(shop.push(files), "succeeded")["remarks"] != unchanged, files
+        assert shop.wait_for(shop.push(files), "healthy")["remarks"] != unchanged, files
 
 
 def test_the_log_of_a_failed_task_is_only_in_the_output(shop: Shop) -> None:
@@ -376,14 +422,14 @@ def test_previews_are_limited_forks_need_approval_and_closing_removes_them(shop:
         describe_pull_request(forge.api, 2, foreign, is_fork=True),
     ]
     shop.notify()
-    shop.wait_for(own, "succeeded", "shop-pr-1")
+    shop.wait_for(own, "healthy", "shop-pr-1")
     assert shop.variables("shop-pr-1") == {"VERSION": "shop-pr-1.preview.test"}
     shop.wait_for_remark(f"swarmlet stack approve shop {foreign}", "shop-pr-2")
     with pytest.raises(ApiFailure):
         shop.get("stacks/shop-pr-2")
 
     shop.cli("stack", "approve", "shop", foreign)
-    shop.wait_for(foreign, "succeeded", "shop-pr-2")
+    shop.wait_for(foreign, "healthy", "shop-pr-2")
     later = shop.push({"compose.yaml": compose("unread")}, f"{refs}/2/head")
     third = shop.push({}, "topic3")
     forge.pull_requests[1:] = [
@@ -391,13 +437,13 @@ def test_previews_are_limited_forks_need_approval_and_closing_removes_them(shop:
         describe_pull_request(forge.api, 3, third),
     ]
     updated = shop.push({"compose.yaml": compose("updated")}, "topic1")
-    shop.wait_for(updated, "succeeded", "shop-pr-1")
+    shop.wait_for(updated, "healthy", "shop-pr-1")
     shop.wait_for_remark("there are 2 previews already", "shop-pr-3")
     assert shop.variables("shop-pr-2") == {"VERSION": "fork"} and shop.variables() == {"VERSION": "1"}
 
     del forge.pull_requests[:2]
     shop.notify()
-    shop.wait_for(third, "succeeded", "shop-pr-3")
+    shop.wait_for(third, "healthy", "shop-pr-3")
     assert [stack["name"] for stack in shop.get("stacks")["items"]] == ["shop", "shop-pr-3"]
 
 
@@ -415,15 +461,15 @@ def test_a_status_that_the_forge_refuses_delays_no_other_and_ends_with_its_pull_
     eventually("the forge knows", lambda: shop.statuses(commits[1]) == ["pending", "success"], WITHIN_S)
     shop.forge.pull_requests = requests[1:]
     shop.notify()
-    eventually("the problem has ended", lambda: shop.get("stacks/shop/git")["state"] == "succeeded", WITHIN_S)
+    eventually("the problem has ended", lambda: shop.get("stacks/shop/git")["state"] == "healthy", WITHIN_S)
     assert shop.count_events("status 404") == 1
 
 
 def test_a_pull_request_that_is_closed_during_its_deploy_leaves_nothing(shop: Shop) -> None:
     shop.start(previews={})
     commit = shop.push({"compose.yaml": compose(volumes=["/data"])}, "topic1")
-    kinds = ("stacks", "services", "clones", "git-runs", "credentials", "volumes")
-    for kind in ("git-runs", "clones", "volumes"):
+    kinds = ("stacks", "services", "clones", "git-attempts", "credentials", "volumes")
+    for kind in ("git-attempts", "clones", "volumes"):
         shop.forge.pull_requests = [describe_pull_request(shop.forge.api, 1, commit)]
         shop.notify()
         eventually(f"it has {kind}", lambda kind=kind: "shop-pr-1" in str(shop.get(f"objects/{kind}")), WITHIN_S, 0.02)

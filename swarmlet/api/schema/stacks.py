@@ -112,7 +112,8 @@ class DeployRequest(DeploymentIntent):
     """The `version` of the source that these files were edited from. The deploy is refused if that is no longer
     current. Otherwise it keeps the variables, secrets, configs, mounted files and built images that it lacks."""
     deployment: int | None = Field(default=None, ge=1)
-    """The deployment that the caller has opened for its build. It keeps the intent with which it was opened."""
+    """The deployment that the caller has opened for its build. It keeps the intent with which it was opened, and
+    gets `message` and `commit_author` if it has none."""
     check: list[Annotated[str, Field(max_length=65_536)]] = Field(default_factory=list, max_length=256, repr=False)
     """For a rehearsal: a service and a command that must succeed."""
     accepted_risks: list[RiskId] = Field(default_factory=list, max_length=100)

@@ -28,7 +28,7 @@ from swarmlet.compose.normalization import (
     short_or_long_syntax_getter,
     wrap_in_list,
 )
-from swarmlet.compose.parse_context import CachingLookup, ParseContext, compose_error_at
+from swarmlet.compose.parse_context import CachingLookup, InputKind, MissingInput, ParseContext, compose_error_at
 from swarmlet.compose.scalars import (
     boolean,
     name_value_pairs,
@@ -155,7 +155,8 @@ def _load_env_files(
             if content is None:
                 if file.required and not context.is_inactive:
                     remedy = "create it beside the Compose file or write 'required: false'"
-                    raise compose_error_at(file.node, f"the file {file.path} is missing, {remedy}")
+                    missing = MissingInput(InputKind.ENV_FILE, file.path)
+                    raise compose_error_at(file.node, f"the file {file.path} is missing, {remedy}", missing)
                 continue
             # Charge the budget before parsing, because many services may name the same large file.
             context.env_text_budget.consume(len(content), place, key_path)

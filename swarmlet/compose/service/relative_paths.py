@@ -15,7 +15,14 @@ from posixpath import join, relpath
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.compose.parse_context import ParseContext, RelativeMount, RelativePath, compose_error_at
+from swarmlet.compose.parse_context import (
+    InputKind,
+    MissingInput,
+    ParseContext,
+    RelativeMount,
+    RelativePath,
+    compose_error_at,
+)
 from swarmlet.compose.service.mounts import ParsedMount
 from swarmlet.model.bundles import BUNDLE_NAME_MARK, STACK_BUNDLES_BYTES_MAX, Bundle, BundleRequest, PathKind
 from swarmlet.model.quantities import format_size
@@ -156,7 +163,7 @@ class RelativePaths:
         if kind is None or (kind is PathKind.MISSING and not self._list_data_directories_below(path)):
             message = f"{path} is missing, create it before you deploy"
             if context.deploying:
-                raise compose_error_at(parsed.node, message)
+                raise compose_error_at(parsed.node, message, MissingInput(InputKind.MOUNTED_PATH, path))
             context.warn(parsed.node, message)
             return None
         bundle = self._register_path(

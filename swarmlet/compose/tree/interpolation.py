@@ -15,7 +15,7 @@ from typing import cast
 
 from msgspec import Struct
 
-from swarmlet.compose.parse_context import ParseBudget, ParseDiagnostics, compose_error_at
+from swarmlet.compose.parse_context import InputKind, MissingInput, ParseBudget, ParseDiagnostics, compose_error_at
 from swarmlet.compose.yaml_nodes import Node, Scalar, map_children
 from swarmlet.errors import SwarmletError, quote_for_message
 
@@ -31,6 +31,8 @@ _OPERATORS = (":-", ":?", ":+", "-", "?", "+", "")
 
 class TemplateError(SwarmletError):
     """An interpolation template cannot be parsed or rendered. The message ends with a suggested fix."""
+
+    missing: MissingInput | None = None
 
 
 class VariableReference(Struct, frozen=True):
@@ -89,7 +91,9 @@ def _evaluate(variable: VariableReference, variables: Mapping[str, str], on_unse
         return value or ""
     reason = " ".join(render_template(variable.operand, variables, on_unset).split()) or "it is required"
     state = "empty" if value is not None else "not set"
-    raise TemplateError(f"the variable {variable.name} is {state}: {reason}, set {variable.name} and deploy again")
+    error = TemplateError(f"the variable {variable.name} is {state}: {reason}, set {variable.name} and deploy again")
+    error.missing = MissingInput(InputKind.VARIABLE, variable.name)
+    raise error
 
 
 def _split_template(text: str, depth: int) -> Iterator[str | VariableReference]:
@@ -175,7 +179,7 @@ def interpolate(
             parse_template(text), variables, lambda name: diagnostics.warn_unset_variable(node.place, name, node.path)
         )
     except TemplateError as error:
-        diagnostics.report_root_cause(compose_error_at(node, str(error)))
+        diagnostics.report_root_cause(compose_error_at(node, str(error), error.missing))
     with diagnostics.collect_errors():
         text_budget.consume(len(text), node.place, node.path)
     return Scalar(node.place, node.path, text, plain=False, tag=node.tag)

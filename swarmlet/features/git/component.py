@@ -13,8 +13,9 @@ from swarmlet.cluster.raft.leader_calls import NoLeader
 from swarmlet.cluster.transport import EMPTY, Rpc, TrustLevel
 from swarmlet.features.git.follower import Follower
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.git import GIT_RUNS, GIT_SOURCES
+from swarmlet.model.git import GIT_ATTEMPTS, GIT_SOURCES
 from swarmlet.model.ids import NodeId
+from swarmlet.model.state import ClusterState
 
 
 class PollRequest(FrozenModel):
@@ -24,15 +25,20 @@ class PollRequest(FrozenModel):
 
 
 REQUEST_POLL = Rpc("git.poll", PollRequest, EMPTY, TrustLevel.VOTER, timeout_s=5.0)
-PAUSE_S, INTERVAL_S = 0.1, 60.0
+PAUSE_S = 0.1
+INTERVAL_S = 60.0
 
 
 class GitComponent(AgentComponent):
     """Runs a `Follower` while this node leads."""
 
     def __init__(self, agent: AgentContext) -> None:
-        self._agent, self._network = agent, agent.get(ClusterComponent).network
-        self._requested, self._woken, self._counters = set[str](), ChangeSignal(), Counter[str]()
+        self._agent = agent
+        self._network = agent.get(ClusterComponent).network
+        self._requested = set[str]()
+        """The stacks for which a webhook has arrived."""
+        self._woken = ChangeSignal()
+        self._counters = Counter[str]()
         self._network.serve(REQUEST_POLL, self._note_request)
 
     async def request_poll(self, stack: str) -> None:
@@ -52,9 +58,7 @@ class GitComponent(AgentComponent):
             name="git",
             purpose="follow Git repositories",
             begin=lambda term: Follower(self._agent, self._requested, self._counters, term).step,
-            has_work=lambda state: (
-                (state.tables[GIT_SOURCES].objects or state.tables[GIT_RUNS].objects) and not state.unreadable
-            ),
+            has_work=_has_work,
             signals=[self._woken],
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
@@ -64,3 +68,9 @@ class GitComponent(AgentComponent):
     @override
     def counters(self) -> CounterGroups:
         return {"git_follower": self._counters}
+
+
+def _has_work(state: ClusterState) -> bool:
+    # Attempts outlast their source until the duty has removed them with their previews.
+    has_records = state.tables[GIT_SOURCES].objects or state.tables[GIT_ATTEMPTS].objects
+    return bool(has_records) and not state.unreadable

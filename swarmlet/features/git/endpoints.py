@@ -3,6 +3,8 @@
 Following gives a repository a lasting right to deploy, so, like issuing a token, it needs an admin of the stack.
 """
 
+from typing import Literal
+
 from pydantic import Field
 
 from swarmlet.api.endpoint import ANONYMOUS, DryRun, Endpoint, filtered_listing, in_stack
@@ -11,10 +13,38 @@ from swarmlet.model.access import Permission
 from swarmlet.model.git import COMMIT_PATTERN, FollowOptions
 
 
-class FollowRequest(RequestModel):
-    """A request to follow a repository. It replaces all earlier options."""
+class PreviewChanges(RequestModel):
+    """Changes to `PreviewOptions`. Null keeps an option, and an empty value restores its default."""
 
-    options: FollowOptions
+    enables: bool = True
+    """False refuses the request if previews are off, instead of switching them on."""
+    count_max: int | None = None
+    ttl_s: float | None = None
+    data_from: str | None = None
+    sanitizer: list[str] | None = None
+
+
+class OptionChanges(RequestModel):
+    """Changes to `FollowOptions`. Null keeps an option, and an empty value (false, 0, "", []) restores its default."""
+
+    url: str | None = None
+    """Required at first, and with a token."""
+    branch: str | None = None
+    path: str | None = None
+    files: list[str] | None = None
+    submodules: list[str] | None = None
+    builds: bool | None = None
+    rehearses: bool | None = None
+    check: list[str] | None = None
+    redeploy_interval_s: float | None = None
+    previews: PreviewChanges | Literal[False] | None = None
+    ca: str | None = None
+
+
+class FollowRequest(RequestModel):
+    """A request to follow a repository, or to change some of the options."""
+
+    options: OptionChanges
     token: str | None = Field(default=None, pattern=r"^[!-~]{0,1000}$", repr=False)
     """`TOKEN` or `USER:TOKEN`, for HTTPS and the forge's API. Null keeps the present one, if the URL is the same."""
     forge_url: str | None = Field(default=None, max_length=1000)
@@ -26,9 +56,13 @@ class FollowRequest(RequestModel):
 class FollowReply(WriteReply):
     """What the repository's owner must set up."""
 
+    options: FollowOptions
+    """All options as they are now."""
     deploy_key: str
     age_recipient: str
     webhook_path: str
+    webhook_url: str
+    """Empty if the API of the node that has answered cannot be reached from other machines."""
     webhook_secret: str = Field(repr=False)
     host_keys: list[str]
     """The fingerprints of the SSH server's keys, which are trusted from now on."""
@@ -37,7 +71,7 @@ class FollowReply(WriteReply):
 
 
 class ApprovalRequest(RequestModel):
-    """A request to let a commit run."""
+    """A request to let a fork's commit run as a preview."""
 
     commit: str = Field(pattern=COMMIT_PATTERN)
     """The whole hash, since a prefix can be forged."""
@@ -53,8 +87,10 @@ class FollowView(ApiModel):
     ref: str = ""
     commit: str = ""
     """The commit that was tried last."""
+    deployment: int = 0
+    """The number of that commit's deployment in the history of `stack`; 0 if it has none."""
     state: str
-    """That of the last run, or `paused`, `failing` (to reach the server), `waiting` or `expired`."""
+    """That deployment's status, or `paused`, `failing` (to reach the server), `waiting` or `expired`."""
     remarks: list[str] = Field(default_factory=list)
     started_at: float | None = None
     url: str = ""
@@ -66,12 +102,13 @@ class FollowView(ApiModel):
 
 
 class FollowDetails(FollowView):
-    """The options, the public keys and the output of the last run."""
+    """The options, the public keys and the log of the last deployment."""
 
     options: FollowOptions
     deploy_key: str
     age_recipient: str
     output: str
+    """The end of that log."""
 
 
 LIST_FOLLOWS = filtered_listing("/v1/follows", FollowView, lambda view: view.source)

@@ -17,24 +17,31 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from swarmlet.features.git.core.remotes import GitFailed, PullRequest, Remote, split_login
-from swarmlet.model.git import COMMIT_PATTERN, Forge, ForgeKind, GitRun, GitRunState
+from swarmlet.features.git.core.statuses import CommitStatus
+from swarmlet.model.git import COMMIT_PATTERN, CommitState, Forge, ForgeKind
 from swarmlet.outbound.errors import AddressRefused, RequestFailed
 from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
 
-PAGES_MAX, PAGE_SIZE, PAGE_BYTES_MAX, TIMEOUT_S = 20, 50, 8 << 20, 20.0
+PAGES_MAX = 20
+PAGE_SIZE = 50
+PAGE_BYTES_MAX = 8 << 20
+TIMEOUT_S = 20.0
 PULL_REQUESTS_MAX = PAGES_MAX * PAGE_SIZE
 LISTING_TIMEOUT_S = 180.0
 BRANCH_CHARACTERS_MAX = 1000
-GITHUB_HOSTS, GITHUB_API = ("github.com", "ssh.github.com"), "https://api.github.com"
-STATUSES = {
-    GitRunState.RUNNING: ("pending", "running", "Deploying"),
-    GitRunState.WAITING: ("pending", "running", "Waiting for a person"),
-    GitRunState.SUCCEEDED: ("success", "success", "Deployed"),
-    GitRunState.FAILED: ("failure", "failed", "Failed"),
-    GitRunState.CANCELLED: ("error", "canceled", "Cancelled"),
+GITHUB_HOSTS = ("github.com", "ssh.github.com")
+GITHUB_API = "https://api.github.com"
+FORGE_STATES = {
+    CommitState.PENDING: ("pending", "running"),
+    CommitState.HELD: ("pending", "running"),
+    CommitState.DEPLOYED: ("success", "success"),
+    CommitState.FAILED: ("failure", "failed"),
+    CommitState.ROLLED_BACK: ("failure", "failed"),
+    CommitState.SUPERSEDED: ("error", "canceled"),
+    CommitState.CANCELLED: ("error", "canceled"),
 }
-"""The states on GitHub or Gitea and on GitLab, and the description. A status may be public, so it names no cause."""
+"""The word for a state on GitHub and Gitea, and the one on GitLab."""
 
 
 T = TypeVar("T")
@@ -128,29 +135,29 @@ class ForgeClient(NamedTuple):
         query = f"per_page={PAGE_SIZE}&limit={PAGE_SIZE}&page={page}"
         expectation = "list of pull requests"
         if self.forge.kind is ForgeKind.GITLAB:
-            return _decode(
-                await self.request(f"/merge_requests?state=opened&{query}"), list[_MergeRequest], expectation
-            )
-        return _decode(await self.request(f"/pulls?state=open&{query}"), list[_PullRequest], expectation)
+            body = await self.request(f"/merge_requests?state=opened&{query}")
+            return _decode(body, list[_MergeRequest], expectation)
+        body = await self.request(f"/pulls?state=open&{query}")
+        return _decode(body, list[_PullRequest], expectation)
 
-    async def post_status(self, run: GitRun) -> None:
-        """Set the status of a run's commit."""
-        state, gitlab_state, description = STATUSES[run.state]
-        is_gitlab, is_live = self.forge.kind is ForgeKind.GITLAB, run.state is GitRunState.SUCCEEDED
-        status = {
-            "state": gitlab_state if is_gitlab else state,
-            "context": f"swarmlet/{run.stack}",
-            "description": description if is_live else f"{description}: see 'swarmlet stack git {run.stack}'",
-            **({"target_url": run.url} if run.url and is_live else {}),
-        }
+    async def post_status(self, status: CommitStatus, url: str) -> None:
+        """Set the status of a commit. `url` is the address of its stack, or empty."""
+        github_state, gitlab_state = FORGE_STATES[status.state]
+        state = gitlab_state if self.forge.kind is ForgeKind.GITLAB else github_state
+        document = {"state": state, "context": f"swarmlet/{status.stack}", "description": status.describe()}
+        if url and status.state is CommitState.DEPLOYED:
+            document["target_url"] = url
+
         # GitLab refuses to change "running" to "running".
-        accepted = HTTPStatus.BAD_REQUEST if status["state"] == "running" else None
-        _decode(await self.request(f"/statuses/{run.commit}", status, accepted), Raw, "response to a status")
+        accepted = HTTPStatus.BAD_REQUEST if state == "running" else None
+        body = await self.request(f"/statuses/{status.commit}", document, accepted)
+        _decode(body, Raw, "response to a status")
 
     async def request(self, path: str, document: object = None, accepted: int | None = None) -> bytes:
         """Send a GET, or a POST of a document, and return the response's body."""
         headers = {"Authorization": f"Bearer {split_login(self.token)[1]}", "Content-Type": "application/json"}
-        content, url = None if document is None else json.dumps(document).encode(), self.forge.url + path
+        content = None if document is None else json.dumps(document).encode()
+        url = self.forge.url + path
         try:
             status, body = await fetch(
                 self.outbound,
@@ -172,7 +179,8 @@ class ForgeClient(NamedTuple):
 
 async def detect_forge(outbound: OutboundRules, remote: Remote, token: str, ca: str) -> Forge | None:
     """Return the API that knows a repository and accepts the token, or None."""
-    origin, project = remote.origin, remote.project
+    origin = remote.origin
+    project = remote.project
     prefix, _, name = project.rpartition("/")
     root, _, owner = f"/{prefix}".rpartition("/")  # Gitea may be served under a path
     candidates = [
@@ -184,7 +192,8 @@ async def detect_forge(outbound: OutboundRules, remote: Remote, token: str, ca: 
         candidates = [Forge(kind=ForgeKind.GITHUB, url=f"{GITHUB_API}/repos/{project}")]
     for forge in candidates:
         try:
-            _decode(await ForgeClient(outbound, forge, token, ca).request(""), _Project, "repository")
+            body = await ForgeClient(outbound, forge, token, ca).request("")
+            _decode(body, _Project, "repository")
         except ForgeRefused:
             raise
         except GitFailed:

@@ -27,8 +27,9 @@ from swarmlet.features.git.forge import ForgeClient, is_forge_of
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE, PYTHON
 from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import decode
-from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitRunState, GitSource, PrivateGitKeys
+from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitSource, PrivateGitKeys
 from swarmlet.model.redaction import redact
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.errors import ConnectionFailed
@@ -37,7 +38,9 @@ from swarmlet.outbound.rules import OutboundRules
 from swarmlet.outbound.ssh import SshServer, pin_ssh_server
 
 RUNNER = "swarmlet.features.git.commands.runner"
-LISTING_TIMEOUT_S, LISTING_BYTES_MAX, OUTPUT_BYTES_MAX = 30.0, 8 << 20, 4096
+LISTING_TIMEOUT_S = 30.0
+LISTING_BYTES_MAX = 8 << 20
+OUTPUT_BYTES_MAX = 16 << 10
 SSH = (
     f"ssh -F none -i {PRIVATE}/ssh_key -o IdentitiesOnly=yes -o BatchMode=yes -o ConnectTimeout=10 "
     f"-o StrictHostKeyChecking=yes -o UserKnownHostsFile={PRIVATE}/known_hosts -o UpdateHostKeys=no"
@@ -52,6 +55,8 @@ class _Setup(NamedTuple):
     environment: dict[str, str]
     files: dict[str, str]
     guard: Guard | None = None
+    stack: str = ""
+    """The stack that messages name."""
 
 
 def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:
@@ -60,7 +65,8 @@ def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-    ssh, age = Ed25519PrivateKey.generate(), pyrage.x25519.Identity.generate()
+    ssh = Ed25519PrivateKey.generate()
+    age = pyrage.x25519.Identity.generate()
     public = ssh.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
     private = ssh.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()
     keys = PrivateGitKeys(ssh_key=private, age_identity=str(age), webhook_secret=secrets.token_hex(24))
@@ -79,11 +85,13 @@ async def scan_host_keys(store: VolumeStore, outbound: OutboundRules, remote: Re
     return "".join(f"{server.host_key_alias} {key}\n" for key in sorted(keys))
 
 
-async def check_access(store: VolumeStore, outbound: OutboundRules, options: FollowOptions, token: str) -> None:
+async def check_access(
+    store: VolumeStore, outbound: OutboundRules, stack: str, options: FollowOptions, token: str
+) -> None:
     """Raise `GitFailed` unless a repository can be read over HTTP. It may still be empty."""
     command = ["git", "ls-remote", options.url, "HEAD"]
     try:
-        async with _set_up_git(outbound, options, token) as setup:
+        async with _set_up_git(outbound, stack, options, token) as setup:
             await _run(store, command, setup, LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
     except GitFailed as error:
         raise GitFailed(f"the repository cannot be read: {error}") from error
@@ -106,7 +114,8 @@ class Repository(NamedTuple):
         """Decrypt a source's credentials. Raises `SecretUndecryptable`."""
         keys = state.tables[GIT_KEYS].objects[source.stack].value
         private = decode(PrivateGitKeys, vault.decrypt(state, keys.private))
-        return cls(store, outbound, source, keys, private, vault.decrypt(state, source.token).decode())
+        token = vault.decrypt(state, source.token).decode()
+        return cls(store, outbound, source, keys, private, token)
 
     @property
     def forge(self) -> ForgeClient | None:
@@ -117,25 +126,28 @@ class Repository(NamedTuple):
     async def list_branches(self) -> RemoteState:
         """Return the repository's branches."""
         options = self.source.options
-        patterns = ["HEAD", "refs/heads/*" if options.previews or not options.branch else options.branch]
-        command = ["git", "ls-remote", "--symref", options.url, *patterns]
+        needs_all_branches = options.previews or not options.branch
+        pattern = "refs/heads/*" if needs_all_branches else options.branch
+        command = ["git", "ls-remote", "--symref", options.url, "HEAD", pattern]
         async with self._set_up() as setup:
             listing = await _run(self.store, command, setup, LISTING_TIMEOUT_S, LISTING_BYTES_MAX)
         if len(listing.encode()) >= LISTING_BYTES_MAX:
             raise GitFailed(TOO_MANY_BRANCHES)
         return parse_refs(listing, options.branch)
 
-    async def deploy(self, request: RunRequest) -> tuple[RunResult, str]:
-        """Check out and deploy a commit. Return the result and the end of the output."""
+    async def deploy(self, request: RunRequest) -> tuple[RunResult, list[str]]:
+        """Check out, build and submit a commit. Return the result, and the lines that have not reached the log."""
         async with self._set_up() as setup:
             setup.files.update(age_key=self.private.age_identity, request=request.model_dump_json())
             output = await _run(self.store, [PYTHON, "-P", "-m", RUNNER], setup, RUN_TIMEOUT_S, OUTPUT_BYTES_MAX)
-        *lines, last = output.splitlines()
-        result = RunResult.model_validate_json(last)
-        if result.state is GitRunState.FAILED and setup.guard and setup.guard.failure:
+        *lines, last_line = output.rstrip("\n").split("\n")
+        result = RunResult.model_validate_json(last_line)
+
+        # git sees only a closed connection where the guard has refused an address.
+        if result.outcome is DeploymentStatus.FAILED and setup.guard and setup.guard.failure:
             summary = f"the repository or a submodule cannot be fetched: {setup.guard.failure}"
             result = result.model_copy(update={"summary": summary})
-        return result, "\n".join(map(escape_unprintable, lines))
+        return result, lines
 
     def _set_up(self) -> AbstractAsyncContextManager[_Setup]:
         source = self.source
@@ -143,24 +155,28 @@ class Repository(NamedTuple):
         # With SSH the token is the forge's, and that may be another server than the one that git would give it to.
         is_for_server = remote.scheme != "ssh" or (source.forge is not None and is_forge_of(source.forge, remote))
         token = self.token if is_for_server else ""
-        return _set_up_git(self.outbound, source.options, token, self.private.ssh_key, source.known_hosts)
+        return _set_up_git(self.outbound, source.stack, source.options, token, self.private.ssh_key, source.known_hosts)
 
 
 @asynccontextmanager
 async def _set_up_git(
-    outbound: OutboundRules, options: FollowOptions, token: str, ssh_key: str = "", known_hosts: str = ""
+    outbound: OutboundRules, stack: str, options: FollowOptions, token: str, ssh_key: str = "", known_hosts: str = ""
 ) -> AsyncIterator[_Setup]:
     """Yield git's environment and files, and run the guard that they name."""
     remote = Remote.parse(options.url)
     projects = list_projects(remote, options.submodules)
-    token_config, credentials = "", ""
+
+    token_config = ""
+    credentials = ""
     if token:
         token_config, credentials = format_token_files(remote, projects, token, f"{PRIVATE}/credentials")
+
     ssh_wrapper = REFUSING_SSH_WRAPPER
     if remote.scheme == "ssh":
         server = await _pin_server(outbound, remote)
         pin = ["-o", f"HostName={server.address.host}", "-o", f"HostKeyAlias={server.host_key_alias}"]
         ssh_wrapper = format_ssh_wrapper(remote, projects, [*SSH.split(), *pin])
+
     environment = {
         "GIT_ALLOW_PROTOCOL": f"https:ssh:{remote.scheme}",
         "GIT_CONFIG_GLOBAL": f"{PRIVATE}/config",
@@ -179,7 +195,7 @@ async def _set_up_git(
             "known_hosts": known_hosts,
             "ca": options.ca,
         }
-        yield _Setup(environment, files, guard)
+        yield _Setup(environment, files, guard, stack)
 
 
 async def _pin_server(outbound: OutboundRules, remote: Remote) -> SshServer:
@@ -210,6 +226,7 @@ async def _run(store: VolumeStore, command: Sequence[str], setup: _Setup, timeou
     if setup.guard and setup.guard.failure:
         raise GitFailed(str(setup.guard.failure))
     if command[0] == "git" and status > HELPER_FAILURE_STATUS:
-        raise GitFailed(describe_git_failure(errors))
-    cause = escape_unprintable("; ".join(redact(errors).strip().splitlines())) or f"exit status {status}"
+        raise GitFailed(describe_git_failure(errors, setup.stack))
+    error_lines = redact(errors).strip().splitlines()
+    cause = escape_unprintable("; ".join(error_lines)) or f"exit status {status}"
     raise GitFailed(cause[:SUMMARY_CHARACTERS_MAX].rstrip("."))

@@ -5,80 +5,109 @@ import hashlib
 import hmac
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 from aiohttp import web
 
 from swarmlet.api.access.forwarding import format_voter_hint
-from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
+from swarmlet.errors import SwarmletError
+from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.component import GitComponent
+from swarmlet.features.git.core.attempts import build_cancellations, find_deployment
 from swarmlet.features.git.core.credentials import check_submodules
+from swarmlet.features.git.core.options import merge_options
 from swarmlet.features.git.core.planning import name_preview
 from swarmlet.features.git.core.remotes import GitFailed, Remote
-from swarmlet.features.git.core.runs import build_cancellations, list_runs
 from swarmlet.features.git.endpoints import ApprovalRequest, FollowDetails, FollowReply, FollowRequest, FollowView
 from swarmlet.features.git.forge import detect_forge
+from swarmlet.features.git.previews import NO_DOMAIN
 from swarmlet.features.git.repository import check_access, generate_keys, scan_host_keys
+from swarmlet.features.git.views import build_follow_views
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.model.access import Permission
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.git import (
+    GIT_ATTEMPTS,
     GIT_KEYS,
-    GIT_RUNS,
     GIT_SOURCES,
     FollowOptions,
     Forge,
     GitKeys,
-    GitRun,
-    GitRunState,
     GitSource,
     PrivateGitKeys,
 )
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.node.config.rules import is_loopback, is_wildcard
 from swarmlet.outbound.http import create_tls_client_context
 from swarmlet.workloads.admission.clones import check_git_stack_names
 from swarmlet.workloads.admission.refusals import require_stack
 
 APPROVALS_MAX = 50
 WEBHOOK_TIMEOUT_S = 10.0
+OUTPUT_LINES_MAX = 200
+
 routes = Routes()
+
+
+class _Server(NamedTuple):
+    """What a source stores about its repository's server."""
+
+    token: str
+    forge: Forge | None
+    known_hosts: str
 
 
 @routes.view(endpoints.LIST_FOLLOWS)
 def list_follows(snapshot: ClusterSnapshot, _call: Call) -> list[FollowView]:
     """List the stacks that follow a repository, and their previews."""
-    sources = sorted(snapshot.state.tables[GIT_SOURCES].objects.items())
-    return [view for _, stored in sources for view in _build_views(snapshot.state, stored.value)]
+    views = []
+    for _, stored in sorted(snapshot.state.tables[GIT_SOURCES].objects.items()):
+        views += build_follow_views(snapshot, stored.value)
+    return views
 
 
-@routes.view(endpoints.GET_FOLLOW)
-def get_follow(snapshot: ClusterSnapshot, call: Call) -> FollowDetails:
-    """Return the repository of a stack or a preview, and the output of its last deploy."""
-    state, stack = snapshot.state, call.path["stack"]
-    run = state.tables[GIT_RUNS].objects.get(stack)
-    source = _require_source(state, run.value.source if run else stack).value
-    view = next(view for view in _build_views(state, source) if view.stack == stack)
+@routes.handle(endpoints.GET_FOLLOW, by_voter=True)
+async def get_follow(call: Call) -> FollowDetails:
+    """Return the repository of a stack or a preview, and the end of the log of its last commit."""
+    snapshot = await call.read_snapshot()
+    state = snapshot.state
+    stack = StackName(call.path["stack"])
+    attempt = state.tables[GIT_ATTEMPTS].objects.get(stack)
+    source = _require_source(state, attempt.value.source if attempt else stack).value
+    view = next(view for view in build_follow_views(snapshot, source) if view.stack == stack)
     keys = state.tables[GIT_KEYS].objects[source.stack].value
-    return FollowDetails.from_sources(view, keys, options=source.options, output=run.value.output if run else "")
+
+    output = ""
+    deployment = find_deployment(state, stack, attempt.value.commit) if attempt else None
+    if deployment is not None:
+        with suppress(SwarmletError):  # only the log needs a leader
+            lines = await call.agent.get(DeploymentLogs).read(deployment.value, after=0)
+            output = "\n".join(line.text for line in lines[-OUTPUT_LINES_MAX:])
+    return FollowDetails.from_sources(view, keys, options=source.options, output=output)
 
 
 @routes.handle(endpoints.FOLLOW)
 async def follow(call: Call[FollowRequest]) -> FollowReply:
-    """Deploy a branch now and after each push. The stack need not exist."""
-    stack, options, vault = StackName(call.path["stack"]), call.body.options, call.agent.vault
+    """Deploy a branch now and after each push. The stack need not exist. Options that are not given are kept."""
+    stack = StackName(call.path["stack"])
+    vault = call.agent.vault
     await call.catch_up()
+    stored = call.state.tables[GIT_SOURCES].objects.get(stack)
+    present = stored.value if stored else None
     try:
+        options = merge_options(present.options if present else None, call.body.options)
         _check_options(call, stack, options)
-        token, forge, known_hosts = await _contact_server(call, stack)
+        server = await _contact_server(call, stack, present, options)
     except GitFailed as error:
         raise web.HTTPUnprocessableEntity(text=str(error)) from error
     deploy_key, recipient, private = await asyncio.to_thread(generate_keys, stack)
@@ -86,44 +115,53 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
     def build(state: ClusterState) -> Transaction:
         check_git_stack_names(state, stack, has_previews=options.previews is not None)
         data_key, encrypt = vault.prepare_encryption(state)
-        before, keys = state.tables[GIT_SOURCES].objects.get(stack), state.tables[GIT_KEYS].objects.get(stack)
+        before = state.tables[GIT_SOURCES].objects.get(stack)
+        if before and (present is None or before.value.options not in (present.options, options)):
+            raise web.HTTPConflict(text=f"the options of {stack} have just been changed: try again")
+
+        has_new_options = before is not None and before.value.options != options
         approved = before.value.approved if before else ()
-        if before and options.builds and options != before.value.options:
+        if has_new_options and options.builds:
             approved = ()  # they may come from an admin who may not build
         source = GitSource(
             stack=stack,
             options=options,
-            token=encrypt(token.encode()),
-            forge=forge,
-            known_hosts=known_hosts,
+            token=encrypt(server.token.encode()),
+            forge=server.forge,
+            known_hosts=server.known_hosts,
             author=call.principal.name,
-            changed_at=call.agent.take_snapshot().now,
-            since_revision=max(state.deployments.get(stack, ()), default=0),
+            changed_at=call.now(),
+            since_deployment=max(state.deployments.get(stack, ()), default=0),
             data_from_created=_identify_data_source(state, stack, options),
             approved=approved,
             paused=before.value.paused if before else "",
         )
         steps = [build_write(source, before), data_key]
-        if before and before.value.options != options:
-            steps += build_cancellations(state, stack, source.changed_at)
+        if has_new_options:
+            steps += build_cancellations(state, stack, source.changed_at, "the options for Git have changed")
+
+        # The keys are made once, since the repository and its SOPS files know them.
+        keys = state.tables[GIT_KEYS].objects.get(stack)
         if keys is None or vault.is_data_key_missing(state, keys.value.private):
             new = GitKeys(stack=stack, deploy_key=deploy_key, age_recipient=recipient, private=encrypt(encode(private)))
             steps.append(build_write(new, keys))
-        return merge_all(steps, f"{stack} follows {options.url}").with_preconditions(
-            *([keys.unchanged_precondition] if keys else ())
-        )
+        transaction = merge_all(steps, f"{stack} follows {options.url}")
+        return transaction.with_preconditions(keys.unchanged_precondition) if keys else transaction
 
     await call.commit(build)
     await call.catch_up()
     _require_source(call.state, stack)
     keys = call.state.tables[GIT_KEYS].objects[stack].value
+    webhook_path = endpoints.WEBHOOK.path.format(stack=stack)
     return FollowReply.from_sources(
         keys,
         revision=call.revision,
-        webhook_path=endpoints.WEBHOOK.path.format(stack=stack),
+        options=options,
+        webhook_path=webhook_path,
+        webhook_url=_format_api_url(call.agent, webhook_path),
         webhook_secret=decode(PrivateGitKeys, vault.decrypt(call.state, keys.private)).webhook_secret,
-        host_keys=list(map(_format_host_key, known_hosts.splitlines())),
-        forge=forge.kind if forge else "",
+        host_keys=[_format_host_key(line) for line in server.known_hosts.splitlines()],
+        forge=server.forge.kind if server.forge else "",
     )
 
 
@@ -134,8 +172,9 @@ async def unfollow(call: Call) -> WriteReply:
 
     def build(state: ClusterState) -> Transaction:
         steps = [_require_source(state, stack).build_delete()]
-        steps += build_cancellations(state, stack, call.agent.take_snapshot().now)
-        steps += [] if stack in state.stacks else [state.tables[GIT_KEYS].objects[stack].build_delete()]
+        steps += build_cancellations(state, stack, call.now(), f"{call.principal.name} has ended deploys from Git")
+        if stack not in state.stacks:
+            steps.append(state.tables[GIT_KEYS].objects[stack].build_delete())
         return merge_all(steps, f"{stack} no longer follows a repository")
 
     return await call.commit(build)
@@ -145,11 +184,12 @@ async def unfollow(call: Call) -> WriteReply:
 async def pause_following(call: Call) -> WriteReply:
     """Deploy nothing more from Git until it is resumed. A rollout that has begun continues."""
     stack = call.path["stack"]
+    author = call.principal.name
 
     def build(state: ClusterState) -> Transaction:
-        pause = _require_source(state, stack).build_update(paused=f"{call.principal.name} has paused it")
-        cancellations = build_cancellations(state, stack, call.agent.take_snapshot().now)
-        return merge_all([pause, *cancellations], f"git {stack}: paused")
+        steps = [_require_source(state, stack).build_update(paused=f"{author} has paused it")]
+        steps += build_cancellations(state, stack, call.now(), f"{author} has paused deploys from Git")
+        return merge_all(steps, f"git {stack}: paused")
 
     return await call.commit(build)
 
@@ -160,17 +200,18 @@ async def resume_following(call: Call) -> WriteReply:
     stack = StackName(call.path["stack"])
 
     def build(state: ClusterState) -> Transaction:
-        now, number = call.agent.take_snapshot().now, max(state.deployments.get(stack, ()), default=0)
-        reason = f"git {stack}: resumed"
-        return _require_source(state, stack).build_update(reason, paused="", changed_at=now, since_revision=number)
+        stored = _require_source(state, stack)
+        number = max(state.deployments.get(stack, ()), default=0)
+        return stored.build_update(f"git {stack}: resumed", paused="", changed_at=call.now(), since_deployment=number)
 
     return await call.commit(build)
 
 
 @routes.handle(endpoints.APPROVE)
 async def approve_commit(call: Call[ApprovalRequest]) -> WriteReply:
-    """Let a fork's commit run as a preview, or deploy a commit whose rehearsal found a rollback unsafe."""
-    stack, commit = call.path["stack"], call.body.commit
+    """Let a fork's commit run as a preview. This approves no risk of a deployment."""
+    stack = call.path["stack"]
+    commit = call.body.commit
 
     def build(state: ClusterState) -> Transaction:
         stored = _require_source(state, stack)
@@ -185,7 +226,8 @@ async def approve_commit(call: Call[ApprovalRequest]) -> WriteReply:
 @routes.handle(endpoints.WEBHOOK)
 async def receive_webhook(call: Call) -> WriteReply:
     """Read the repository now. The request needs `X-Hub-Signature-256` or `X-Gitlab-Token`; its body means nothing."""
-    stack, request, state = call.path["stack"], call.request, call.state
+    stack = call.path["stack"]
+    state = call.state
     if call.agent.is_worker():
         raise web.HTTPMisdirectedRequest(text=format_voter_hint(call.agent))
     is_valid = False
@@ -193,7 +235,7 @@ async def receive_webhook(call: Call) -> WriteReply:
         encrypted = state.tables[GIT_KEYS].objects[stack].value.private
         secret = decode(PrivateGitKeys, call.agent.vault.decrypt(state, encrypted)).webhook_secret
         with suppress(TimeoutError):
-            is_valid = await asyncio.wait_for(_is_signed(request, secret), WEBHOOK_TIMEOUT_S)
+            is_valid = await asyncio.wait_for(_is_signed(call.request, secret), WEBHOOK_TIMEOUT_S)
     if not is_valid:
         raise web.HTTPForbidden(text="the signature is wrong or missing: use the secret from 'swarmlet stack follow'")
     await call.agent.get(GitComponent).request_poll(stack)
@@ -201,18 +243,21 @@ async def receive_webhook(call: Call) -> WriteReply:
 
 
 async def _is_signed(request: web.Request, secret: str) -> bool:
-    given, expected = request.headers.get("X-Gitlab-Token", ""), secret
+    given = request.headers.get("X-Gitlab-Token", "")
+    expected = secret
     if signature := request.headers.get("X-Hub-Signature-256"):
         digest = hmac.new(secret.encode(), digestmod="sha256")
         async for chunk in request.content.iter_any():  # an anonymous body is never buffered
             digest.update(chunk)
-        given, expected = signature, f"sha256={digest.hexdigest()}"
+        given = signature
+        expected = f"sha256={digest.hexdigest()}"
     return given.isascii() and hmac.compare_digest(given, expected)
 
 
 def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None:
     """Raise `GitFailed` for options that cannot work, and `HTTPForbidden` for those beyond the caller's rights."""
-    previews, clone = options.previews, call.state.clones.get(stack)
+    previews = options.previews
+    clone = call.state.clones.get(stack)
     longest = name_preview(stack, 9_999_999) if previews else stack
     is_reserved = is_rehearsal(stack) or is_test_copy(stack) or (clone and clone.value.preview_of)
     if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest)):
@@ -225,13 +270,14 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
         check_permission(call.principal, Permission.ADMINISTER, name_preview(stack, "*"))
         check_permission(call.principal, Permission.ADMINISTER, previews.data_from or stack)
         if not call.agent.config.current.ingress.domain:
-            raise GitFailed("previews need a domain: run 'swarmlet cluster settings set ingress.domain=DOMAIN'")
+            raise GitFailed(NO_DOMAIN)
         if previews.sanitizer and not previews.data_from:
-            raise GitFailed("a preview starts empty, so it needs no sanitizer: pass --preview-data STACK")
-    try:
-        create_tls_client_context(options.ca) if options.ca else None
-    except (OSError, ValueError) as error:
-        raise GitFailed("the CA file holds no certificate in PEM") from error
+            raise GitFailed("a preview starts empty, so it needs no sanitizer: name a stack with --preview-data")
+    if options.ca:
+        try:
+            create_tls_client_context(options.ca)
+        except (OSError, ValueError) as error:
+            raise GitFailed("the CA file holds no certificate in PEM") from error
 
 
 def _check_may_build(call: Call, stack: str, options: FollowOptions) -> None:
@@ -250,27 +296,40 @@ def _identify_data_source(state: ClusterState, stack: StackName, options: Follow
     return require_stack(state, StackName(data_from)).created
 
 
-async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, Forge | None, str]:
-    """Return the token, the forge and the SSH host keys. What is stored is reused only for the same server."""
-    request, stored = call.body, call.state.tables[GIT_SOURCES].objects.get(stack)
-    remote, token, forge, known_hosts = Remote.parse(request.options.url), request.token, None, ""
-    if stored and stored.value.options.url == request.options.url:
-        known_hosts = stored.value.known_hosts
-        if token is None and request.forge_url is None:
-            token, forge = call.agent.vault.decrypt(call.state, stored.value.token).decode(), stored.value.forge
+async def _contact_server(
+    call: Call[FollowRequest], stack: str, present: GitSource | None, options: FollowOptions
+) -> _Server:
+    """Check a repository, and find its forge and SSH keys. What is stored is reused only for the same server."""
+    request = call.body
+    remote = Remote.parse(options.url)
+    outbound = call.agent.outbound
+    if request.token and request.options.url is None:
+        # Another admin may have changed the stored URL to a server of their own.
+        raise GitFailed("a token goes only to a server that you name: pass the repository's URL too")
+
+    token = request.token or ""
+    forge = None
+    known_hosts = ""
+    if present is not None and present.options.url == options.url:
+        known_hosts = present.known_hosts
+        if request.token is None and request.forge_url is None:
+            token = call.agent.vault.decrypt(call.state, present.token).decode()
+            forge = present.forge
             if token:
-                _check_token_scope(stored.value.options, request.options)
+                _check_token_scope(present.options, options)
+
     if request.checks_access and remote.scheme != "ssh":  # a deploy key can be added only once it is known
-        await check_access(call.agent.get(VolumesComponent).store, call.agent.outbound, request.options, token or "")
+        await check_access(call.agent.get(VolumesComponent).store, outbound, stack, options, token)
     if token and forge is None:
-        web_address = Remote.parse(request.forge_url or request.options.url)
-        forge = await detect_forge(call.agent.outbound, web_address, token, request.options.ca)
-    if forge is None and (request.options.previews or request.forge_url or (token and remote.scheme == "ssh")):
+        web_address = Remote.parse(request.forge_url or options.url)
+        forge = await detect_forge(outbound, web_address, token, options.ca)
+    needs_forge = options.previews or request.forge_url or (token and remote.scheme == "ssh")
+    if needs_forge and forge is None:
         cause = "no GitHub, GitLab or Gitea API accepts the token for that repository" if token else "there is no token"
         raise GitFailed(f"previews and commit statuses need the forge, but {cause}: see --token-stdin and --forge-url")
     if remote.scheme == "ssh" and not known_hosts:
-        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, call.agent.outbound, remote)
-    return token or "", forge, known_hosts
+        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, outbound, remote)
+    return _Server(token, forge, known_hosts)
 
 
 def _check_token_scope(stored: FollowOptions, requested: FollowOptions) -> None:
@@ -284,39 +343,24 @@ def _check_token_scope(stored: FollowOptions, requested: FollowOptions) -> None:
 
 def _format_host_key(line: str) -> str:
     _, kind, key = line.split()
-    return f"{kind} SHA256:{b64encode(hashlib.sha256(b64decode(key)).digest()).decode().rstrip('=')}"
+    digest = hashlib.sha256(b64decode(key)).digest()
+    fingerprint = b64encode(digest).decode().rstrip("=")
+    return f"{kind} SHA256:{fingerprint}"
+
+
+def _format_api_url(agent: AgentContext, path: str) -> str:
+    """Return the URL of a path in this node's API; empty if the API listens only on loopback."""
+    config = agent.config.current
+    address = config.api.listen
+    if is_loopback(address.host):
+        return ""
+    host = address.host
+    if is_wildcard(host):
+        host = agent.name if is_wildcard(config.address.host) else config.address.host
+    return f"https://[{host}]:{address.port}{path}" if ":" in host else f"https://{host}:{address.port}{path}"
 
 
 def _require_source(state: ClusterState, stack: str) -> Versioned[GitSource]:
     if (stored := state.tables[GIT_SOURCES].objects.get(stack)) is None:
         raise NotFound(f"{stack!r} follows no repository: see 'swarmlet stack follows'")
     return stored
-
-
-def _build_views(state: ClusterState, source: GitSource) -> Iterator[FollowView]:
-    runs = {str(stored.value.stack): stored.value for stored in list_runs(state, source.stack)}
-    for stack in sorted({source.stack, *runs, *source.waiting}):
-        run, waiting = runs.get(stack), "" if source.paused else source.waiting.get(stack, "")
-        remarks = [f"the newest commit waits: {waiting}"] if waiting else []
-        remarks += (
-            [run.summary] if run and run.summary and run.state is not GitRunState.RUNNING and not source.paused else []
-        )
-        if stack == source.stack:
-            remarks = [source.paused, source.problem, *remarks, source.drift and f"differs from Git: {source.drift}"]
-        elif run and run.state is GitRunState.FAILED and stack in state.stacks:
-            remarks.append("its URL may serve other code than this commit")
-        word = "paused" if source.paused else "failing" if source.problem else "waiting" if waiting else ""
-        view = FollowView(
-            stack=stack,
-            source=source.stack,
-            repository=source.options.url,
-            state=word or _describe_state(state, run),
-            remarks=list(filter(None, remarks)),
-        )
-        yield view.model_copy(update=run.model_dump(include={"ref", "commit", "started_at", "url"}) if run else {})
-
-
-def _describe_state(state: ClusterState, run: GitRun | None) -> str:
-    if run is None:
-        return GitRunState.WAITING
-    return "expired" if run.state is GitRunState.SUCCEEDED and run.stack not in state.stacks else run.state

@@ -95,6 +95,11 @@ class BuildLog:
                 self._sent_count += len(lines)
                 self._sent_at = time.monotonic()
 
+    def list_unsent(self) -> list[str]:
+        """Return the lines that the cluster has not acknowledged."""
+        with self._sending:
+            return list(self._unsent)
+
     def end(self, outcome: BuildOutcome, reason: str) -> None:
         """End the deployment without sending its files. If this fails, the cluster notices the client's silence."""
         self.flush()

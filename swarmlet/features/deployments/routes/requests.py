@@ -102,7 +102,8 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
             planner.describe_repetition(deployment)  # the client has missed the reply to this same request
             return Transaction((), ())
         _require_building(deployment)
-        return await planner.build(deployment, stored)
+        described = deployment.with_commit_details(request.message, request.commit_author)
+        return await planner.build(described, stored)
 
     call.revision, _ = await commit_change(call.agent, build, partial(note_for_audit, call.request))
     reply = planner.reply

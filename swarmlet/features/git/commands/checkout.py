@@ -9,19 +9,23 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
-from swarmlet.compose import ComposeInputs, ParsedStack
+from swarmlet.compose import BuildSpec, ComposeInputs
 from swarmlet.compose.service.build import IMAGE_CONTEXT, SERVICE_CONTEXT
-from swarmlet.errors import SwarmletError, quote_for_message
+from swarmlet.errors import SwarmletError, escape_unprintable, quote_for_message
 from swarmlet.features.git.commands.no_network import forbid_sockets
 from swarmlet.features.git.core.failures import describe_git_failure, is_access_denied
 from swarmlet.features.git.core.runs import RunRequest
 from swarmlet.features.images.building.context import IGNORE_FILES
 from swarmlet.features.volumes.storage.helper.jail import DATA, SANDBOX_DATA_MIB, SANDBOX_FILES_MAX
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE
+from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX
 
 ROOT = Path(DATA, "repository")
 COMMAND_TIMEOUT_S = 300.0
+SHA1_CHARACTERS = 40
+LFS_POINTER_START = "version https://git-lfs.github.com/spec/v1"
 SOPS_MARK = "ENC[AES256_GCM,"
 SOPS_ENVIRONMENT = {
     "SOPS_AGE_KEY_FILE": f"{PRIVATE}/age_key",
@@ -42,56 +46,106 @@ class CommitRejected(SwarmletError):
     """The commit cannot be deployed. The message names at most a path, so every reader of the stack may see it."""
 
 
-def check_out(request: RunRequest) -> None:
-    """Fill `ROOT` with the commit's files, and delete all credentials."""
+class CommitDetails(NamedTuple):
+    """What the history shows of a commit."""
+
+    author: str = ""
+    message: str = ""
+
+
+def fetch_commit(request: RunRequest) -> CommitDetails:
+    """Fetch the commit into a new repository in `ROOT`."""
     ROOT.mkdir()
-    _git("init", "--quiet", f"--object-format={'sha1' if len(request.commit) == 40 else 'sha256'}")
-    _git("remote", "add", "origin", request.options.url)
+    object_format = "sha1" if len(request.commit) == SHA1_CHARACTERS else "sha256"
+    _git(request, "init", "--quiet", f"--object-format={object_format}")
+    _git(request, "remote", "add", "origin", request.options.url)
     # By name and not by hash, so that a run never deploys what has been replaced since the poll.
-    _git("fetch", "--quiet", "--depth=1", "--no-tags", "origin", request.ref)
-    if _git("rev-parse", "FETCH_HEAD").strip() != request.commit:
+    _git(request, "fetch", "--quiet", "--depth=1", "--no-tags", "origin", request.ref)
+    if _git(request, "rev-parse", "FETCH_HEAD").strip() != request.commit:
         raise BranchMoved("a newer commit has replaced it")
-    _git("checkout", "--quiet", "--detach", "FETCH_HEAD")
+
+    shown = _git(request, "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", "FETCH_HEAD", "--")
+    author, _, message = shown.rstrip("\n").partition("\n")
+    return CommitDetails(_shorten(author), _shorten(message))
+
+
+def check_out(request: RunRequest) -> list[Path]:
+    """Fill `ROOT` with the fetched files, delete all credentials, and return the files that are Git LFS pointers."""
+    _git(request, "checkout", "--quiet", "--detach", "FETCH_HEAD")
     if (ROOT / ".gitmodules").exists():
-        _git("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
-    if _list_files_with("filter=lfs", "*.gitattributes"):
-        print("warning: files in Git LFS are not fetched, and hold only their pointers")
+        _git(request, "submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
+    candidates = [ROOT / name for name in _list_files_with(LFS_POINTER_START)]
+    lfs_pointers = [path for path in candidates if _is_lfs_pointer(path)]
     for name in _list_files_with(request.age_recipient):
         _decrypt(ROOT / name, name)
+
     shutil.rmtree(PRIVATE)
     for path in list(ROOT.rglob(".git")):  # it would change each build's sources
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    return lfs_pointers
 
 
-def require_inside(folder: Path, names: Iterable[str | Path]) -> None:
+def require_inside(folder: Path, names: Iterable[str | Path], stack: str) -> None:
     """Raise `CommitRejected` if a path, relative to a folder, leads out of the checkout."""
     for name in names:
-        path = folder / os.path.expanduser(name)  # noqa: PTH111 - `Path.expanduser` fails for an unknown user
-        if name != os.devnull and not Path(os.path.realpath(path)).is_relative_to(ROOT):
+        if name != os.devnull and not resolve_path(folder, name).is_relative_to(ROOT):
             cause = f"{quote_for_message(str(name))} leads outside the repository"
-            raise CommitRejected(f"{cause}: commit the file itself, or use 'swarmlet stack env' or an external secret")
+            remedy = f"name a path inside it, or for secrets use 'swarmlet stack env set {stack}' or an external secret"
+            raise CommitRejected(f"{cause}: {remedy}")
 
 
-def list_build_paths(parsed: ParsedStack) -> Iterator[Path]:
-    """Yield the paths that builds open, relative to the project. Links inside a context are never followed."""
-    for build in parsed.all_builds.values():
-        others = (
-            source for source in build.contexts.values() if not source.startswith((IMAGE_CONTEXT, SERVICE_CONTEXT))
-        )
-        dockerfiles = [build.dockerfile] if build.dockerfile else ["Dockerfile", "Containerfile"]
-        names = (".", *dockerfiles, *(f"{name}.dockerignore" for name in dockerfiles), *IGNORE_FILES)
-        yield from (Path(context, name) for context in (build.context, *others) for name in names)
-        yield from (Path(secret.file) for secret in build.secrets.values() if secret.file)
+def resolve_path(folder: Path, name: str | Path) -> Path:
+    """Return the file that a project's path leads to, through all links."""
+    path = folder / os.path.expanduser(name)  # noqa: PTH111 - `Path.expanduser` fails for an unknown user
+    return Path(os.path.realpath(path))
+
+
+def list_build_contexts(build: BuildSpec) -> list[str]:
+    """Return the directories that a build reads: its context first, and then the additional ones."""
+    other_kinds = (IMAGE_CONTEXT, SERVICE_CONTEXT)
+    additional = [source for source in build.contexts.values() if not source.startswith(other_kinds)]
+    return [build.context, *additional]
+
+
+def list_build_files(build: BuildSpec) -> Iterator[Path]:
+    """Yield the files that a build may open by name, relative to the project. Links in a context are not followed."""
+    dockerfiles = [build.dockerfile] if build.dockerfile else ["Dockerfile", "Containerfile"]
+    own_ignore_files = [f"{name}.dockerignore" for name in dockerfiles]
+    for context in list_build_contexts(build):
+        for name in (*dockerfiles, *own_ignore_files, *IGNORE_FILES):
+            yield Path(context, name)
+    for secret in build.secrets.values():
+        if secret.file:
+            yield Path(secret.file)
+
+
+def list_project_files(given: ComposeInputs) -> list[str]:
+    """Return the names of the Compose files, and of the files whose content the parser has taken."""
+    compose_files = [source.filename for source in given.sources]
+    return [".env", *compose_files, *given.files, *given.contents]
 
 
 def require_decrypted(given: ComposeInputs, recipient: str) -> None:
     """Raise `CommitRejected` if the project uses a SOPS file that is not for this stack."""
-    for name in (".env", *(source.filename for source in given.sources), *given.files, *given.contents):
+    for name in list_project_files(given):
         path = Path(given.folder, name)
         if path.is_file() and _is_sops_file(path):
             raise CommitRejected(
                 f"{quote_for_message(name)} is encrypted for other keys: add the recipient {recipient}"
             )
+
+
+def _shorten(text: str) -> str:
+    return escape_unprintable(text[:MESSAGE_CHARACTERS_MAX])[:MESSAGE_CHARACTERS_MAX]
+
+
+def _is_lfs_pointer(path: Path) -> bool:
+    """Return whether a file begins as https://github.com/git-lfs/git-lfs/blob/main/docs/spec.md requires."""
+    with path.open("rb") as file:
+        return file.read(len(LFS_POINTER_START)) == LFS_POINTER_START.encode()
 
 
 def _is_sops_file(path: Path) -> bool:
@@ -115,13 +169,13 @@ def _decrypt(path: Path, name: str) -> None:
         raise CommitRejected(f"sops cannot decrypt {quote_for_message(name)}: edit it only with sops")
 
 
-def _list_files_with(text: str, pattern: str = ".") -> list[str]:
+def _list_files_with(text: str) -> list[str]:
     """Return the tracked files that contain a text. git leaves out symbolic links."""
-    done = _run("git", "grep", "--recurse-submodules", "-lzF", "-e", text, "--", pattern)
+    done = _run("git", "grep", "--recurse-submodules", "-lzF", "-e", text, "--", ".")
     return done.stdout.split("\0")[:-1]
 
 
-def _git(*arguments: str) -> str:
+def _git(request: RunRequest, *arguments: str) -> str:
     done = _run("git", *arguments)
     if done.returncode == 0:
         return done.stdout
@@ -135,11 +189,13 @@ def _git(*arguments: str) -> str:
     if "transport '" in done.stderr:
         raise CommitRejected("a submodule's URL is not allowed: use HTTPS, SSH or a relative URL")
     if arguments[0] == "submodule":
-        raise _describe_submodule_failure(done.stderr)
-    raise FetchFailed(describe_git_failure(done.stderr) if has_called_out else f"'git {arguments[0]}' has failed")
+        raise _describe_submodule_failure(done.stderr, request.source)
+    if has_called_out:
+        raise FetchFailed(describe_git_failure(done.stderr, request.source))
+    raise FetchFailed(f"'git {arguments[0]}' has failed")
 
 
-def _describe_submodule_failure(errors: str) -> SwarmletError:
+def _describe_submodule_failure(errors: str, source: str) -> SwarmletError:
     path = re.search(rf"(?m)^fatal: clone of .* into submodule path '{ROOT}/(.*)' failed$", errors)
     subject = f"the submodule {quote_for_message(path[1])}" if path else "a submodule"
     if is_access_denied(errors):
@@ -147,7 +203,7 @@ def _describe_submodule_failure(errors: str) -> SwarmletError:
         return CommitRejected(
             f"{subject} cannot be read. The token and the key go only to listed repositories: {remedy}"
         )
-    return FetchFailed(f"{subject} cannot be fetched: {describe_git_failure(errors)}")
+    return FetchFailed(f"{subject} cannot be fetched: {describe_git_failure(errors, source)}")
 
 
 def _run(

@@ -1,9 +1,10 @@
 """`swarmlet stack follow`, and the commands that show and control following."""
 
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -16,9 +17,17 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_age, print_result
 from swarmlet.features.clones.commands.clone import split_service_command
 from swarmlet.features.git import endpoints
-from swarmlet.features.git.endpoints import ApprovalRequest, FollowDetails, FollowReply, FollowRequest
+from swarmlet.features.git.endpoints import (
+    ApprovalRequest,
+    FollowDetails,
+    FollowReply,
+    FollowRequest,
+    OptionChanges,
+    PreviewChanges,
+)
 from swarmlet.features.projects.commands.compose_files import StackArgument, read_text
 from swarmlet.model.git import FollowOptions, PreviewOptions
+from swarmlet.model.quantities import format_duration
 
 app = typer.Typer()
 COMMAND = "'SERVICE COMMAND'"
@@ -27,7 +36,9 @@ COMMAND = "'SERVICE COMMAND'"
 @app.command()
 def follow(
     stack: StackArgument,
-    url: Annotated[str, typer.Argument(metavar="URL", help="The repository, over HTTPS or SSH.")],
+    url: Annotated[
+        str | None, typer.Argument(metavar="URL", help="The repository, over HTTPS or SSH. Default: the present one.")
+    ] = None,
     branch: Annotated[
         str | None, typer.Option(metavar="NAME", help="Default: the repository's default branch.")
     ] = None,
@@ -49,18 +60,28 @@ def follow(
     forge_url: Annotated[
         str | None, typer.Option(metavar="URL", help="The repository's web address, if URL does not imply it.")
     ] = None,
-    ca_file: Annotated[Path | None, typer.Option(metavar="FILE", help="The server's private CA, in PEM.")] = None,
+    ca_file: Annotated[str | None, typer.Option(metavar="FILE", help="The server's private CA, in PEM.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Follow it even if it cannot be read now.")] = False,
     allow_builds: Annotated[
-        bool,
-        typer.Option("--allow-builds", help="Build on a node, which amounts to root. Needs the permission 'build'."),
-    ] = False,
-    rehearse: Annotated[bool, typer.Option("--rehearse", help="Try each commit on a clone first.")] = False,
+        bool | None,
+        typer.Option(
+            "--allow-builds/--no-allow-builds",
+            show_default=False,
+            help="Build on a node, which amounts to root. Needs the permission 'build'.",
+        ),
+    ] = None,
+    rehearse: Annotated[
+        bool | None,
+        typer.Option("--rehearse/--no-rehearse", show_default=False, help="Try each commit on a clone first."),
+    ] = None,
     check: Annotated[str | None, typer.Option(metavar=COMMAND, help="With --rehearse: it must succeed.")] = None,
     redeploy_every: Annotated[
         str | None, typer.Option(metavar="DURATION", help="Also deploy this often, to pick up moved image tags.")
     ] = None,
-    previews: Annotated[bool, typer.Option("--previews", help="Deploy each pull request as STACK-pr-N.")] = False,
+    previews: Annotated[
+        bool | None,
+        typer.Option("--previews/--no-previews", show_default=False, help="Deploy each pull request as STACK-pr-N."),
+    ] = None,
     previews_max: Annotated[int | None, typer.Option(min=1, help="The most previews at a time. Default: 5.")] = None,
     preview_ttl: Annotated[
         str | None,
@@ -81,41 +102,42 @@ def follow(
 ) -> None:
     """Deploy a Git branch now, and after each push.
 
-    The cluster polls the repository, so it needs no open port. Running this again replaces all options, and keeps the
-    keys and the token.
+    The cluster polls the repository, so it needs no open port. Running this again changes only the given options, and
+    keeps the keys and the token. An empty value, as in --check '', restores an option's default.
     """
-    if not previews and (previews_max or preview_ttl or preview_data or preview_sanitize):
-        raise typer.BadParameter("the options for previews need --previews")
-    preview_options = build_validated_request(
-        PreviewOptions,
+    preview_changes = PreviewChanges(
+        enables=previews is True,
         count_max=previews_max,
-        ttl_s=preview_ttl and parse_duration_s(preview_ttl),
+        ttl_s=_parse_duration_change(preview_ttl),
         data_from=preview_data,
-        sanitizer=tuple(split_service_command(preview_sanitize)),
+        sanitizer=_parse_command_change(preview_sanitize),
     )
-    options = build_validated_request(
-        FollowOptions,
+    changes = OptionChanges(
         url=url,
         branch=branch,
         path=path,
-        files=tuple(files or ()),
-        submodules=tuple(submodules or ()),
+        files=_parse_list_change(files),
+        submodules=_parse_list_change(submodules),
         builds=allow_builds,
         rehearses=rehearse,
-        check=tuple(split_service_command(check)),
-        redeploy_interval_s=redeploy_every and parse_duration_s(redeploy_every),
-        previews=preview_options if previews else None,
-        ca=ca_file and read_text(ca_file),
+        check=_parse_command_change(check),
+        redeploy_interval_s=_parse_duration_change(redeploy_every),
+        previews=_choose_preview_change(previews, preview_changes),
+        ca=read_text(Path(ca_file)) if ca_file else ca_file,
     )
     token = sys.stdin.read().strip() if token_stdin else None
     request = build_validated_request(
-        FollowRequest, options=options, token=token, forge_url=forge_url, checks_access=not force
+        FollowRequest, options=changes, token=token, forge_url=forge_url, checks_access=not force
     )
     reply = connect().call(endpoints.FOLLOW, stack, body=request)
-    if previews:
-        exposed = f"the variables and secrets of {preview_data or stack}" + (", and its data" if preview_data else "")
+
+    if reply.options.previews is not None:
+        data_from = reply.options.previews.data_from
+        exposed = f"the variables and secrets of {data_from or stack}"
+        if data_from:
+            exposed += ", and its data"
         print(f"warning: anyone who can push a branch can read {exposed}; preview URLs are public", file=sys.stderr)
-    print_result(reply, _format_setup(stack, url, reply))
+    print_result(reply, _format_setup(stack, reply))
 
 
 @app.command()
@@ -144,7 +166,10 @@ def approve(
     commit: Annotated[str, typer.Argument(metavar="COMMIT", help="The commit's whole hash.")],
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Preview a fork's commit, which can then read the stack's secrets, or deploy one that is unsafe to roll back."""
+    """Preview a fork's commit, which can then read the stack's secrets.
+
+    A deployment that is held for its risks needs 'swarmlet approve' instead.
+    """
     reply = connect().call(endpoints.APPROVE, stack, body=build_validated_request(ApprovalRequest, commit=commit))
     print_result(reply, f"{stack}: {commit} is approved; see 'swarmlet stack follows'")
 
@@ -155,7 +180,7 @@ def follows() -> None:
     """List the stacks that follow a Git branch, and their previews."""
     show_table(
         connect().call(endpoints.LIST_FOLLOWS),
-        "stack branch=ref commit state age=started_at url remarks | repository",
+        "stack branch=ref commit state age=started_at url remarks | deployment repository",
         empty="no stack follows a repository: run 'swarmlet stack follow STACK URL'",
         branch=lambda view: view.ref.removeprefix("refs/heads/"),
         commit=lambda view: view.commit[:8],
@@ -166,40 +191,106 @@ def follows() -> None:
 
 @app.command("git")
 def show_git(stack: StackArgument) -> None:
-    """Show the repository of a stack or a preview, and the output of its last deploy."""
+    """Show the repository of a stack or a preview, and the log of its last commit."""
     view = connect().call(endpoints.GET_FOLLOW, stack)
     print_result(view, _format_details(view))
 
 
-def _format_setup(stack: str, url: str, reply: FollowReply) -> Iterator[str]:
-    yield f"{stack}: follows {url}; see 'swarmlet stack git {stack}'"
+def _parse_duration_change(argument: str | None) -> float | None:
+    if argument is None:
+        return None
+    return parse_duration_s(argument) if argument else 0.0
+
+
+def _parse_command_change(argument: str | None) -> list[str] | None:
+    if argument is None:
+        return None
+    return split_service_command(argument) if argument else []
+
+
+def _parse_list_change(arguments: list[str] | None) -> list[str] | None:
+    if not arguments:
+        return None
+    return [argument for argument in arguments if argument]
+
+
+def _choose_preview_change(previews: bool | None, changes: PreviewChanges) -> PreviewChanges | Literal[False] | None:
+    """Return what to send, given the flag --previews and the other options for previews."""
+    if changes == PreviewChanges(enables=False):
+        return False if previews is False else None
+    if previews is False:
+        raise typer.BadParameter("--no-previews excludes the other options for previews")
+    return changes
+
+
+def _format_setup(stack: str, reply: FollowReply) -> Iterator[str]:
+    yield f"{stack}: follows {reply.options.url}; see 'swarmlet stack git {stack}'"
+    for line in _format_options(reply.options):
+        yield f"  {line}"
     if reply.host_keys:
-        yield from ("The repository needs this deploy key, read-only:", f"  {reply.deploy_key}")
+        yield "The repository needs this deploy key, read-only:"
+        yield f"  {reply.deploy_key}"
         yield "These keys of the server are trusted from now on. Compare them with those that it publishes:"
-        yield from (f"  {key}" for key in reply.host_keys)
+        for key in reply.host_keys:
+            yield f"  {key}"
+
     if reply.forge:
         yield f"Commit statuses go to {reply.forge}."
     else:
         yield "No commit statuses are posted: they need a token for the API of GitHub, GitLab or Gitea."
-    yield f"To deploy without delay, add a webhook to https://VOTER:8420{reply.webhook_path}"
+    if reply.webhook_url:
+        yield f"To deploy without delay, add a webhook to {reply.webhook_url}"
+    else:
+        yield f"To deploy without delay, open the API with 'api.listen', and add a webhook to its {reply.webhook_path}"
     yield f"  with the secret {reply.webhook_secret}"
     yield f"Encrypt SOPS files for {reply.age_recipient}"
 
 
 def _format_details(view: FollowDetails) -> Iterator[str]:
     yield f"{view.stack}: {view.state}"
-    yield from (f"  {remark}" for remark in view.remarks)
-    options = view.options.model_dump(exclude_defaults=True, exclude={"url", "ca", "previews"})
-    if view.options.previews:
-        options["previews"] = ", ".join(f"{name}={value}" for name, value in view.options.previews if value)
-    fields = {
-        "repository": view.repository,
-        **options,
-        "commit": view.commit and f"{view.commit} of {view.ref}",
-        "url": view.url,
-        "deploy key": view.deploy_key,
-        "SOPS recipient": view.age_recipient,
-    }
-    yield from (f"{name}: {value}" for name, value in fields.items() if value)
-    if view.output:
-        yield from ("output:", *(f"  {line}" for line in view.output.splitlines()))
+    for remark in view.remarks:
+        yield f"  {remark}"
+    yield f"repository: {view.repository}"
+    yield from _format_options(view.options)
+    if view.commit:
+        yield f"commit: {view.commit} of {view.ref}"
+    if view.url:
+        yield f"url: {view.url}"
+    yield f"deploy key: {view.deploy_key}"
+    yield f"SOPS recipient: {view.age_recipient}"
+    if view.deployment:
+        yield f"deployment {view.deployment} (see 'swarmlet history {view.stack} {view.deployment}'):"
+    for line in view.output.splitlines():
+        yield f"  {line}"
+
+
+def _format_options(options: FollowOptions) -> Iterator[str]:
+    """Yield a line for each option that differs from its default."""
+    if options.branch:
+        yield f"branch: {options.branch}"
+    if options.path != ".":
+        yield f"path: {options.path}"
+    if options.files:
+        yield f"files: {', '.join(options.files)}"
+    if options.submodules:
+        yield f"submodules that get the token and the key: {', '.join(options.submodules)}"
+    if options.ca:
+        yield "CA: a private one"
+    if options.builds:
+        yield "builds: allowed"
+    if options.rehearses:
+        yield "rehearsal: before each deploy"
+    if options.check:
+        yield f"check: {shlex.join(options.check)}"
+    if options.redeploy_interval_s:
+        yield f"redeploy: every {format_duration(options.redeploy_interval_s)}"
+    if options.previews is not None:
+        yield from _format_preview_options(options.previews)
+
+
+def _format_preview_options(previews: PreviewOptions) -> Iterator[str]:
+    yield f"previews: at most {previews.count_max}, kept for {format_duration(previews.ttl_s)} after their last push"
+    if previews.data_from:
+        yield f"preview data: a copy of {previews.data_from}"
+    if previews.sanitizer:
+        yield f"preview sanitizer: {shlex.join(previews.sanitizer)}"

@@ -13,11 +13,18 @@ import struct
 
 from swarmlet.features.volumes.storage.helper.linux import call
 
-PR_SET_NO_NEW_PRIVS, PR_SET_SECCOMP, SECCOMP_MODE_FILTER = 38, 22, 2
+PR_SET_NO_NEW_PRIVS = 38
+PR_SET_SECCOMP = 22
+SECCOMP_MODE_FILTER = 2
 SOCKET_CALLS = {"x86_64": 41, "aarch64": 198}
 """The number of socket(2) by architecture."""
-LOAD_WORD, JUMP_IF_EQUAL, RETURN = 0x20, 0x15, 0x06
-FAIL_WITH_ERRNO, ALLOW = 0x0005_0000, 0x7FFF_0000
+
+# The BPF operations, and the results of a filter.
+LOAD_WORD = 0x20
+JUMP_IF_EQUAL = 0x15
+RETURN = 0x06
+FAIL_WITH_ERRNO = 0x0005_0000
+ALLOW = 0x7FFF_0000
 INSTRUCTION = struct.Struct("HBBI")
 
 

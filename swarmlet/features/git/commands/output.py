@@ -1,8 +1,7 @@
-"""The output of the program that deploys a commit. The cluster stores it, so it is redacted as it is written."""
+"""The output of the program that deploys a commit. It goes to a stored log, so it is redacted as it is written."""
 
 import io
-from collections.abc import Mapping
-from typing import TextIO
+from collections.abc import Callable, Mapping
 
 from typing_extensions import override
 
@@ -12,11 +11,12 @@ from swarmlet.model.redaction import LineBuffer, Redactor, label_variables
 class RunOutput(io.TextIOBase):
     """A stream that passes on whole lines, without credentials and without the values of the project's variables."""
 
-    def __init__(self, destination: TextIO) -> None:
+    def __init__(self, add_line: Callable[[str], None]) -> None:
         self.redactor = Redactor()
-        self._destination = destination
+        self._add_line = add_line
         self._lines = LineBuffer()
         self._labels: dict[str, str] = {}
+        self._has_open_line = False
 
     def hide_variables(self, variables: Mapping[str, str], stack: str) -> None:
         """Replace the values of these variables with their names from now on."""
@@ -26,8 +26,15 @@ class RunOutput(io.TextIOBase):
                 self._labels |= label_variables([(name, value)])
         self.redactor = Redactor(self._labels)
 
+    def end_line(self) -> None:
+        """Pass on the last line, if it is unfinished."""
+        if self._has_open_line:
+            self.write("\n")
+
     @override
     def write(self, text: str) -> int:
+        if text:
+            self._has_open_line = not text.endswith("\n")
         for line in self._lines.feed(text.encode(errors="replace")):
-            print(self.redactor.redact(line), file=self._destination, flush=True)
+            self._add_line(self.redactor.redact(line))
         return len(text)

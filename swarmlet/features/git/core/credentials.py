@@ -45,7 +45,8 @@ def format_token_files(remote: Remote, projects: Sequence[str], token: str, stor
     """Return the sections of git's configuration for a token, and the content of the file at `store_path`."""
     user, password = split_login(token)
     origin_with_login = remote.origin.replace("://", f"://{quote(user, safe='')}:{quote(password, safe='')}@")
-    config, store = "[credential]\nuseHttpPath = true\n", ""
+    config = "[credential]\nuseHttpPath = true\n"
+    store = ""
     for path in _spell_paths(projects):
         url = f"{remote.origin}/{path}"
         # The section also matches longer paths, and the store also an empty one. Together they match only this one.

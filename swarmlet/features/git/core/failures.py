@@ -14,7 +14,7 @@ _NEEDS_KEY = r"Permission denied \("
 _NOT_FOUND = "repository '.*' not found|does not appear to be a git repository|(?i:repository not found)"
 _CAUSES = {
     _NEEDS_TOKEN: "the server asks for a login: follow it with --token-stdin and a token that may read it",
-    _NEEDS_KEY: "the server has refused the key: add the deploy key from 'swarmlet stack git STACK'",
+    _NEEDS_KEY: "the server has refused the key: add the deploy key from 'swarmlet stack git {stack}'",
     "certificate (verification failed|problem)|certificate subject name": (
         "the server's certificate is not trusted: for a private CA, follow it with --ca-file"
     ),
@@ -35,11 +35,11 @@ _CAUSES = {
 _DENIAL = re.compile(f"{UNLISTED_MARK}|{_NEEDS_TOKEN}|{_NEEDS_KEY}|{_NOT_FOUND}|returned error: 40[134]")
 
 
-def describe_git_failure(errors: str) -> str:
+def describe_git_failure(errors: str, stack: str) -> str:
     """Return the cause of a failed git command that has contacted a server, given its standard error."""
     for pattern, cause in _CAUSES.items():
         if re.search(pattern, errors):
-            return cause
+            return cause.format(stack=stack)
     if status := _STATUS.search(errors):
         return f"the server responds with status {status[1]}"
     return "git has failed: try the URL with 'git clone --recurse-submodules' to see why"

@@ -1,64 +1,65 @@
 """Decide what a followed stack and its previews need next.
 
 Invariants:
-- A stack has one run at a time. The record of a new run replaces the old one, and revokes its token, atomically.
+- A newer commit waits for no earlier one.
 - A commit is tried once for the same options and variables, unless its failure was transient.
 - A preview is removed only if the forge has listed the open pull requests, and only if it was made as a preview.
 """
 
 from collections.abc import Collection, Iterator
 from math import inf
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from swarmlet.features.git.core.remotes import BRANCHES, PullRequest, RemoteState
-from swarmlet.features.git.core.runs import (
+from swarmlet.features.git.core.attempts import (
     ATTEMPTS_MAX,
-    FAILED_OUTCOMES,
-    RunResult,
     build_cancellations,
-    build_end,
-    build_late_outcome,
+    build_finish,
     build_revocation,
-    find_last_git_revision,
-    is_outcome_of,
-    list_runs,
+    find_manual_rollback,
+    is_preview,
+    list_attempts,
+    list_git_deployments,
 )
+from swarmlet.features.git.core.remotes import BRANCHES, PullRequest, RemoteState
+from swarmlet.features.git.core.runs import RunResult
+from swarmlet.features.git.core.statuses import find_deciding_deployment, judge_commit, list_unsettled_commits
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.clones import CLONES
-from swarmlet.model.git import GIT_PRINCIPAL_PREFIX, GIT_RUNS, GitRun, GitRunState, GitSource, PreviewOptions
+from swarmlet.model.deployments import DeploymentStatus, Origin
+from swarmlet.model.git import GIT_ATTEMPTS, CommitState, GitAttempt, GitSource, PreviewOptions, TriedCommit
 from swarmlet.model.ids import StackName
-from swarmlet.model.revisions import RevisionOutcome
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, merge_all
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import judge_rollouts, list_services
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 
-ROLLOUT_WAIT_S = 900.0
-"""How long a rollout delays the next commit. One that takes longer is stuck, and that commit may be its fix."""
 WAITING_MAX = 20
-GIVEN_UP = (GitRunState.FAILED, GitRunState.WAITING)
-"""The states in which nothing waits for a run's rollout."""
 
 
 class SourcePlan(Struct):
     """The next steps for one followed stack."""
 
     transactions: list[Transaction] = field(default_factory=list)
-    starts: list[GitRun] = field(default_factory=list)
-    """The runs that are due, without their credentials."""
+    starts: list[GitAttempt] = field(default_factory=list)
+    """The attempts that are due, without their credentials."""
     wake_at: float = inf
+
+
+class _Head(NamedTuple):
+    """The newest commit of the branch or of a pull request, and the stack that should run it."""
+
+    stack: StackName
+    ref: str
+    commit: str
+    pull_request: int = 0
 
 
 def name_preview(stack: str, number: int | str) -> StackName:
     """Return the name of a pull request's stack."""
     return StackName(f"{stack}-pr-{number}")
-
-
-def is_preview(state: ClusterState, stack: str, source: str) -> bool:
-    """Return whether a stack, or what is left of it, was made as a preview for a source."""
-    return stack in state.clones and state.clones[stack].value.preview_of == source
 
 
 def is_data_source_unchanged(state: ClusterState, source: GitSource) -> bool:
@@ -70,26 +71,35 @@ def is_data_source_unchanged(state: ClusterState, source: GitSource) -> bool:
     return stored is not None and stored.created == source.data_from_created
 
 
-def build_run_removal(state: ClusterState, stored: Versioned[GitRun]) -> Transaction:
-    """Delete a run, and its stack if that is a preview. The clones' duty then deletes the volumes."""
-    run, steps = stored.value, [stored.build_delete(), build_revocation(state, stored.value)]
-    if is_preview(state, run.stack, run.source) and run.stack in state.stacks:
-        steps.append(build_stack_removal(state, run.stack))
-    # The run may be creating its clone at this moment.
-    unchanged_clone = RevisionPrecondition(CLONES + run.stack, state.revision_of(CLONES + run.stack))
-    return merge_all(steps, f"git {run.stack}: no longer followed").with_preconditions(unchanged_clone)
+def build_attempt_removal(state: ClusterState, stored: Versioned[GitAttempt]) -> Transaction:
+    """Delete an attempt, and its stack if that is a preview. The clones' duty then deletes the volumes."""
+    stack = stored.value.stack
+    steps = [stored.build_delete(), build_revocation(state, stored.value)]
+    if is_preview(state, stack, stored.value.source) and stack in state.stacks:
+        steps.append(build_stack_removal(state, stack))
+    # The attempt may be creating its clone at this moment.
+    unchanged_clone = RevisionPrecondition(CLONES + stack, state.revision_of(CLONES + stack))
+    return merge_all(steps, f"git {stack}: no longer followed").with_preconditions(unchanged_clone)
 
 
 def describe_drift(state: ClusterState, stack: StackName) -> str:
     """Describe how a stack differs from what was last deployed from Git; empty if it does not."""
     stored = state.current_deployment(stack)
-    if stored is None or find_last_git_revision(state, stack) is None:
+    if stored is None:
         return ""
-    revision = stored.value
-    if revision.author and not revision.author.startswith(GIT_PRINCIPAL_PREFIX):
-        return f"revision {revision.number} was deployed by {revision.author}"
-    for service in list_services(state, stack) if revision.outcome is RevisionOutcome.HEALTHY else ():
-        spec, deployed = service.spec, revision.services[service.spec.name]
+    current = stored.value
+
+    if current.origin not in (Origin.GIT, Origin.CLUSTER):
+        git_deployments = list_git_deployments(state, stack)
+        if not any(other.value.is_planned for other in git_deployments):
+            return ""  # there is nothing to differ from
+        return f"deployment {current.number} was made by {current.author}"
+    if current.status is not DeploymentStatus.HEALTHY:
+        return ""
+
+    for service in list_services(state, stack):
+        spec = service.spec
+        deployed = current.services[spec.name]
         if spec.template.image != deployed.template.image:
             return f"{spec.name} runs another image"
         if spec.replicas != deployed.replicas and not spec.autoscale:
@@ -97,184 +107,245 @@ def describe_drift(state: ClusterState, stack: StackName) -> str:
     return ""
 
 
+def is_fingerprint_current(state: ClusterState, attempt: GitAttempt) -> bool:
+    """Return whether an attempt's fingerprint describes the last commit that was submitted, and that has succeeded."""
+    stored = state.deployments.get(attempt.stack, {}).get(attempt.fingerprint_deployment)
+    if stored is None or stored.value.origin is not Origin.GIT:
+        return False
+    status = find_deciding_deployment(state, stored.value).status
+    if status not in (DeploymentStatus.HEALTHY, DeploymentStatus.UNCHANGED):
+        return False
+
+    # A later run may have submitted its commit, and then have been stopped before it could report a fingerprint.
+    for other in list_git_deployments(state, attempt.stack):
+        if other.value.number > attempt.fingerprint_deployment and other.value.is_planned:
+            return False
+    return True
+
+
 class SourcePlanner:
     """One round of decisions about one followed stack."""
 
     def __init__(self, state: ClusterState, stored: Versioned[GitSource], active: Collection[str], now: float) -> None:
-        """`active` holds the credentials of the runs that this leader is carrying out."""
-        self._state, self._stored, self._source, self._active, self._now = state, stored, stored.value, active, now
-        self._plan, self._waiting = SourcePlan(), dict[str, str]()
+        """`active` holds the credentials of the attempts that this leader is carrying out."""
+        self._state = state
+        self._stored = stored
+        self._source = stored.value
+        self._active = active
+        self._now = now
+        self._plan = SourcePlan()
+        self._waiting: dict[str, str] = {}
         self._drift = describe_drift(state, self._source.stack)
 
     def plan(self, remote: RemoteState | None, problem: str) -> SourcePlan:
         """Return the next steps. `remote` is the last poll's result, or None if that is unknown."""
-        state, source, plan = self._state, self._source, self._plan
+        source = self._source
+        plan = self._plan
         if source.paused:
             return plan
-        history = (stored.value for stored in state.deployments.get(source.stack, {}).values())
-        for revision in history:
-            if revision.rollback_to and revision.author and revision.number > source.since_revision:
-                plan.transactions.append(self._build_pause(f"{revision.author} has rolled it back"))
-                return plan
-        for stored in list_runs(state, source.stack):
-            plan.transactions += build_late_outcome(state, stored)
+        if rollback := find_manual_rollback(self._state, source):
+            plan.transactions.append(self._build_pause(f"{rollback.author} has rolled it back"))
+            return plan
+
+        # What a former leader has left is ended first. The next round decides on the resulting state.
+        plan.transactions += self._end_interrupted_attempts()
+        if plan.transactions:
+            return plan
+
         if remote is not None:
-            self._consider(source.stack, 0, BRANCHES + remote.branch, remote.heads[remote.branch])
+            self._consider(_Head(source.stack, BRANCHES + remote.branch, remote.heads[remote.branch]))
             self._plan_previews(remote)
-        own = state.tables[GIT_RUNS].objects.get(source.stack)
-        is_deploying = any(run.stack == source.stack for run in plan.starts) or (own and own.value.credential)
-        if remote is None or is_deploying:  # the drift may be about to end
-            self._drift = self._drift and source.drift
-        plan.transactions += self._build_status(problem, self._waiting if remote else source.waiting)
+
+        # New drift is not reported while a commit may be about to end it.
+        may_deploy = remote is None or self._is_deploying()
+        drift = source.drift if self._drift and may_deploy else self._drift
+        waiting = source.waiting if remote is None else self._waiting
+        plan.transactions += self._build_status(problem, drift, waiting)
         return plan
 
-    def _build_pause(self, reason: str) -> Transaction:
-        stack, now = self._source.stack, self._now
-        text = f"{stack} no longer deploys from Git, because {reason}: see 'swarmlet stack resume'"
-        steps = [self._stored.build_update(paused=reason), *build_cancellations(self._state, stack, now)]
-        return merge_all([*steps, build_activity(now, stack, text, kind=ActivityKind.ROLLOUT)], f"git {stack}: paused")
+    def _is_deploying(self) -> bool:
+        stack = self._source.stack
+        if any(attempt.stack == stack for attempt in self._plan.starts):
+            return True
+        stored = self._state.tables[GIT_ATTEMPTS].objects.get(stack)
+        if stored is None:
+            return False
+        return judge_commit(self._state, stored.value, stored.value.commit) is CommitState.PENDING
 
-    def _build_status(self, problem: str, waiting: dict[str, str]) -> Iterator[Transaction]:
-        source, steps = self._source, []
-        # The texts of one outage vary, so the first one stays.
-        problem = problem and (source.problem or problem)
+    def _end_interrupted_attempts(self) -> Iterator[Transaction]:
+        for stored in list_attempts(self._state, self._source.stack):
+            attempt = stored.value
+            if not attempt.credential or attempt.credential in self._active:
+                continue
+            # Only the last attempt counts as a failure, which is a standing problem.
+            outcome = DeploymentStatus.CANCELLED if attempt.count < ATTEMPTS_MAX else DeploymentStatus.FAILED
+            result = RunResult(outcome=outcome, summary="a change of leader has interrupted it", is_transient=True)
+            yield build_finish(self._state, stored, result, self._now)
+
+    def _build_pause(self, reason: str) -> Transaction:
+        stack = self._source.stack
+        text = f"{stack} no longer deploys from Git, because {reason}: see 'swarmlet stack resume {stack}'"
+        steps = [self._stored.build_update(paused=reason)]
+        steps += build_cancellations(self._state, stack, self._now, "a rollback has paused deploys from Git")
+        steps.append(build_activity(self._now, stack, text, kind=ActivityKind.ROLLOUT))
+        return merge_all(steps, f"git {stack}: paused")
+
+    def _build_status(self, problem: str, drift: str, waiting: dict[str, str]) -> Iterator[Transaction]:
+        source = self._source
+        if problem and source.problem:
+            problem = source.problem  # the texts of one outage vary, so the first one stays
+        if (problem, drift, waiting) == (source.problem, source.drift, source.waiting):
+            return
+
+        steps = [self._stored.build_update(problem=problem, drift=drift, waiting=waiting)]
         if problem and not source.problem:
             text = f"{source.stack} cannot read its repository: {problem}"
             steps.append(build_activity(self._now, source.stack, text, is_failure=True))
-        if self._drift and not source.drift:
-            text = f"{source.stack} differs from Git: {self._drift}"
+        if drift and not source.drift:
+            text = f"{source.stack} differs from Git: {drift}"
             steps.append(build_activity(self._now, source.stack, text, kind=ActivityKind.ROLLOUT))
-        if (problem, self._drift, waiting) != (source.problem, source.drift, source.waiting):
-            update = self._stored.build_update(problem=problem, drift=self._drift, waiting=waiting)
-            yield merge_all([update, *steps], f"git {source.stack}: new status")
+        yield merge_all(steps, f"git {source.stack}: new status")
 
     def _plan_previews(self, remote: RemoteState) -> None:
-        state, source, options = self._state, self._source, self._source.options.previews
+        state = self._state
+        source = self._source
+        options = source.options.previews
         if options is not None and remote.pull_requests is None:
+            # The forge has not answered, so everything about previews stays as it is.
             self._waiting |= {name: reason for name, reason in source.waiting.items() if name != source.stack}
             return
-        requests = [request for request in remote.pull_requests or () if options and request.base == remote.branch]
-        numbers, used = {request.number for request in requests}, set[str]()
-        for stored in list_runs(state, source.stack):
-            run = stored.value
-            if run.pull_request and run.pull_request not in numbers:
-                self._plan.transactions.append(build_run_removal(state, stored))
-            elif run.pull_request and (is_preview(state, run.stack, source.stack) or run.state is GitRunState.RUNNING):
-                used.add(run.stack)
+        requests = []
+        if options is not None and remote.pull_requests is not None:
+            requests = [request for request in remote.pull_requests if request.base == remote.branch]
+
+        # Remove the previews of closed pull requests, and count the others.
+        open_numbers = {request.number for request in requests}
+        previews: set[str] = set()
+        for stored in list_attempts(state, source.stack):
+            attempt = stored.value
+            if not attempt.pull_request:
+                continue
+            if attempt.pull_request not in open_numbers:
+                self._plan.transactions.append(build_attempt_removal(state, stored))
+            elif attempt.credential or is_preview(state, attempt.stack, source.stack):
+                previews.add(attempt.stack)
+
         for request in sorted(requests, reverse=True):
             assert options is not None
-            self._consider_preview(request, remote, options, used)
+            self._consider_preview(request, remote, options, previews)
 
     def _consider_preview(
-        self, request: PullRequest, remote: RemoteState, options: PreviewOptions, used: set[str]
+        self, request: PullRequest, remote: RemoteState, options: PreviewOptions, previews: set[str]
     ) -> None:
-        source, name = self._source, name_preview(self._source.stack, request.number)
+        """Plan a pull request's attempt if one is due, and then add its stack to `previews`."""
+        source = self._source
+        name = name_preview(source.stack, request.number)
+        parent = options.data_from or source.stack
+
         # Only a commit on one of the repository's branches proves write access. On Gitea, anyone may push a pull
         # request to the repository itself.
         is_trusted = request.branch in remote.heads
-        ref = BRANCHES + request.branch if is_trusted else request.ref
-        commit, parent = remote.heads.get(request.branch, request.commit), options.data_from or source.stack
+        if is_trusted:
+            head = _Head(name, BRANCHES + request.branch, remote.heads[request.branch], request.number)
+        else:
+            head = _Head(name, request.ref, request.commit, request.number)
+
         obstacle = ""
-        if not is_trusted and commit not in source.approved:
-            obstacle = f"it is from a fork: read it, then run 'swarmlet stack approve {source.stack} {commit}'"
-        elif name not in used and len(used) >= options.count_max:
+        if not is_trusted and head.commit not in source.approved:
+            obstacle = f"it is from a fork: read it, then run 'swarmlet stack approve {source.stack} {head.commit}'"
+        elif name not in previews and len(previews) >= options.count_max:
             obstacle = f"there are {options.count_max} previews already: see --previews-max"
         elif parent not in self._state.stacks:
             obstacle = f"{parent} has not been deployed yet"
         elif name not in self._state.clones and not is_data_source_unchanged(self._state, source):
-            obstacle = f"{parent} has been replaced by another stack: run 'swarmlet stack follow' again to copy that"
-        if self._consider(name, request.number, ref, commit, obstacle):
-            used.add(name)
+            remedy = f"run 'swarmlet stack follow {source.stack}' to copy that"
+            obstacle = f"{parent} has been replaced by another stack: {remedy}"
+        if self._consider(head, obstacle):
+            previews.add(name)
 
-    def _consider(self, stack: StackName, number: int, ref: str, commit: str, obstacle: str = "") -> bool:
-        """Plan a run if one is due, and return whether it starts."""
-        stored = self._state.tables[GIT_RUNS].objects.get(stack)
-        last, inputs = stored.value if stored else None, self._describe_inputs(stack, commit, number)
-        if last and last.source != self._source.stack:
-            self._wait(stack, f"its name is in use by {last.source}")
+    def _consider(self, head: _Head, obstacle: str = "") -> bool:
+        """Plan an attempt if one is due, and return whether it starts."""
+        stored = self._state.tables[GIT_ATTEMPTS].objects.get(head.stack)
+        last = stored.value if stored else None
+        if last is not None and last.source != self._source.stack:
+            self._wait(head.stack, f"its name is in use by {last.source}")
             return False
-        if last and last.credential in self._active:
+
+        inputs = self._describe_inputs(head, last)
+        if last is not None and _is_repetition(last, head.commit, inputs) and not self._is_due_again(last):
             return False
-        is_repeated = last is not None and (last.commit, last.inputs) == (commit, inputs)
-        is_interrupted = last is not None and last.state is GitRunState.RUNNING
-        if (
-            stored
-            and is_interrupted
-            and (result := self._judge_interrupted(stored.value, is_repeated and not obstacle))
-        ):
-            self._plan.transactions.append(build_end(self._state, stored, result, self._now))
+        if obstacle := obstacle or self._find_obstacle(head.stack):
+            self._wait(head.stack, obstacle)
             return False
-        if last and is_repeated and not self._is_due_again(last):
-            return False
-        if obstacle := obstacle or self._find_obstacle(stack, last, commit):
-            self._wait(stack, obstacle)
-            return False
-        fields = {"stack": stack, "source": self._source.stack, "pull_request": number, "ref": ref, "commit": commit}
-        run = GitRun(**fields, inputs=inputs, started_at=self._now)  # type: ignore[arg-type]
-        self._plan.starts.append(self._continue_from(last, run, is_repeated) if last else run)
+
+        attempt = GitAttempt(
+            stack=head.stack,
+            source=self._source.stack,
+            pull_request=head.pull_request,
+            ref=head.ref,
+            commit=TriedCommit(hash=head.commit),
+            inputs=inputs,
+            started_at=self._now,
+            pulled_at=self._now,
+        )
+        self._plan.starts.append(attempt if last is None else self._continue_from(last, attempt))
         return True
 
-    def _judge_interrupted(self, run: GitRun, is_due: bool) -> RunResult | None:
-        """Return the result of a run that a former leader has begun, or None if it is repeated."""
-        revision = find_last_git_revision(self._state, run.stack)
-        if revision and revision.outcome in FAILED_OUTCOMES and is_outcome_of(revision, run):
-            return RunResult(state=GitRunState.FAILED, summary=revision.reason)
-        if is_due and run.attempt < ATTEMPTS_MAX:
-            return None
-        return RunResult(state=GitRunState.CANCELLED, summary="it was interrupted")
+    def _continue_from(self, last: GitAttempt, attempt: GitAttempt) -> GitAttempt:
+        """Return a new attempt with what it inherits from the previous one."""
+        commit = attempt.commit
+        earlier_commits = []
+        if self._source.forge is not None:
+            unsettled = list_unsettled_commits(self._state, last)
+            earlier_commits = [earlier for earlier in unsettled if earlier.hash != commit.hash]
+        if last.commit.hash == commit.hash:
+            commit = commit.model_copy(update={"reported": last.commit.reported})
+        fields = {"commit": commit, "earlier_commits": tuple(earlier_commits), "pulled_at": last.pulled_at}
 
-    def _continue_from(self, last: GitRun, run: GitRun, is_repeated: bool) -> GitRun:
-        revision = find_last_git_revision(self._state, run.stack, last.fingerprint_revision)
-        fields = {"url", "deployed_at"}
-        is_current = (
-            revision and revision.number == last.fingerprint_revision and revision.outcome not in FAILED_OUTCOMES
-        )
-        if last.inputs == run.inputs and is_current and not is_repeated:
-            fields |= {"fingerprint", "fingerprint_revision"}
-        if is_repeated:  # so that neither the feed nor the forge is told the same again
-            fields |= {"summary", "reported"}
-        attempt = last.attempt + 1 if is_repeated and last.state is not GitRunState.SUCCEEDED else 1
-        return run.model_copy(update={**last.model_dump(include=fields), "attempt": attempt})
+        is_repetition = _is_repetition(last, commit.hash, attempt.inputs)
+        if is_repetition and last.retry_at is not None:
+            fields |= {"count": last.count + 1, "pulls": last.pulls}
+        elif is_repetition:
+            fields |= {"pulls": True, "pulled_at": self._now}
+        elif last.inputs == attempt.inputs and is_fingerprint_current(self._state, last):
+            fields |= {"fingerprint": last.fingerprint, "fingerprint_deployment": last.fingerprint_deployment}
+        return attempt.model_copy(update=fields)
 
-    def _describe_inputs(self, stack: StackName, commit: str, number: int) -> str:
-        source, previews = self._source, self._source.options.previews
+    def _describe_inputs(self, head: _Head, last: GitAttempt | None) -> str:
         # A preview is not brought back from its expiry by a change of the source's options or variables.
-        if number and previews and stack not in self._state.stacks:
-            stored = self._state.tables[GIT_RUNS].objects.get(stack)
-            if stored and stored.value.commit == commit and stored.value.state is GitRunState.SUCCEEDED:
-                return str(stored.value.inputs)
-        variables = self._state.tables[STACK_VARIABLES].objects.get(stack)
-        changed_at = max(source.changed_at, variables.value.changed_at if variables else 0.0)
-        return f"{changed_at} {commit in source.approved}"
+        if last is not None and has_expired(self._state, last) and last.commit.hash == head.commit:
+            return last.inputs
+        changed_at = self._source.changed_at
+        if variables := self._state.tables[STACK_VARIABLES].objects.get(head.stack):
+            changed_at = max(changed_at, variables.value.changed_at)
+        return str(changed_at)
 
-    def _is_due_again(self, last: GitRun) -> bool:
-        due_at, interval_s = last.retry_at, self._source.options.redeploy_interval_s
-        if last.state is GitRunState.RUNNING:
-            return True
-        if last.state is GitRunState.SUCCEEDED and interval_s and not last.pull_request and not self._drift:
-            due_at = last.deployed_at + interval_s
-        return due_at is not None and self._has_passed(due_at)
+    def _is_due_again(self, last: GitAttempt) -> bool:
+        """Return whether it is time for a retry or for a scheduled redeploy of the same commit."""
+        if last.credential:
+            return False
+        if last.retry_at is not None:
+            return self._has_passed(last.retry_at)
+        interval_s = self._source.options.redeploy_interval_s
+        if not interval_s or last.pull_request or self._drift:
+            return False
+        is_deployed = judge_commit(self._state, last, last.commit) is CommitState.DEPLOYED
+        return is_deployed and self._has_passed(last.pulled_at + interval_s)
 
-    def _find_obstacle(self, stack: StackName, last: GitRun | None, commit: str) -> str:
-        state, current = self._state, self._state.current_deployment(stack)
+    def _find_obstacle(self, stack: StackName) -> str:
+        state = self._state
         if stack in state.clones and stack not in state.stacks:
             return "it is still being removed"
-        is_new_preview = is_preview(state, stack, self._source.stack) and not (current and current.value.number > 1)
-        if current is None or is_new_preview:
-            return ""
-        if any(service.is_stopped for service in list_services(state, stack)):
+
+        # A new preview's services are stopped only because those of the copied stack were.
+        current = state.current_deployment(stack)
+        is_new_preview = is_preview(state, stack, self._source.stack) and current and current.value.position == 1
+        if not is_new_preview and any(service.is_stopped for service in list_services(state, stack)):
             return f"services are stopped: run 'swarmlet stack start {stack}'"
-        revision = current.value
-        if any(stored.value.pending for stored in state.deployments[stack].values()):
-            return "a snapshot or a restore is in progress"
-        has_given_up = last is not None and last.state in GIVEN_UP and last.commit == revision.commit
-        is_awaited = revision.commit != commit and not has_given_up
-        is_rolling = is_awaited and judge_rollouts(state, revision).outcome is RevisionOutcome.ROLLING
-        if is_rolling and not self._has_passed(revision.created_at + ROLLOUT_WAIT_S):
-            return f"revision {revision.number} is being rolled out"
         return ""
 
     def _has_passed(self, at: float) -> bool:
+        """Return whether a time has passed, and otherwise ask for a round at that time."""
         if at > self._now:
             self._plan.wake_at = min(self._plan.wake_at, at)
         return at <= self._now
@@ -282,3 +353,12 @@ class SourcePlanner:
     def _wait(self, stack: str, reason: str) -> None:
         if len(self._waiting) < WAITING_MAX:
             self._waiting[stack] = reason
+
+
+def has_expired(state: ClusterState, attempt: GitAttempt) -> bool:
+    """Return whether an attempt's preview has existed, and was removed while its pull request was open."""
+    return bool(attempt.pull_request and attempt.commit.deployment) and attempt.stack not in state.stacks
+
+
+def _is_repetition(last: GitAttempt, commit: str, inputs: str) -> bool:
+    return last.commit.hash == commit and last.inputs == inputs

@@ -10,7 +10,9 @@ from swarmlet.model.ids import is_ip_address, is_metadata_address, is_private_ad
 BRANCHES = "refs/heads/"
 BRANCHES_MAX = 20_000
 TOO_MANY_BRANCHES = "the repository has too many branches: delete some, or follow one with --branch and no previews"
-_USER, _HOST, _PATH = r"(?P<user>\w[\w.-]*)@", r"(?P<host>\w[\w.-]*|\[[0-9a-f:]+\])", r"(?P<path>[\w~/][\w./~+%-]*)"
+_USER = r"(?P<user>\w[\w.-]*)@"
+_HOST = r"(?P<host>\w[\w.-]*|\[[0-9a-f:]+\])"
+_PATH = r"(?P<path>[\w~/][\w./~+%-]*)"
 _URL = re.compile(rf"(?P<scheme>https?|ssh)://({_USER})?{_HOST}(:(?P<port>\d{{1,5}}))?/{_PATH}", re.ASCII)
 _SCP_LIKE = re.compile(rf"{_USER}{_HOST}:{_PATH}", re.ASCII)
 
@@ -50,7 +52,8 @@ class Remote(NamedTuple):
         """The server's web address. For SSH it is a guess."""
         if self.scheme == "ssh":
             return f"https://{self.host}"
-        return f"{self.scheme}://{self.host}{self.port and ':'}{self.port}"
+        port_suffix = f":{self.port}" if self.port else ""
+        return f"{self.scheme}://{self.host}{port_suffix}"
 
     @property
     def project(self) -> str:
@@ -90,9 +93,12 @@ def parse_refs(listing: str, branch: str) -> RemoteState:
     # Counted before they are parsed, which would stall the event loop. Two lines are about HEAD.
     if listing.count("\n") > BRANCHES_MAX + 2:
         raise GitFailed(TOO_MANY_BRANCHES)
-    heads = {name: commit for commit, name in re.findall(rf"(?m)^([0-9a-f]{{40,64}})\t{BRANCHES}(\S+)$", listing)}
+
+    commits_and_names = re.findall(rf"(?m)^([0-9a-f]{{40,64}})\t{BRANCHES}(\S+)$", listing)
+    heads = {name: commit for commit, name in commits_and_names}
     default = re.search(rf"(?m)^ref: {BRANCHES}(\S+)\tHEAD$", listing)
-    branch = branch or (default[1] if default else "")
+    if not branch and default:
+        branch = default[1]
     if branch not in heads:
         missing = f"branch {branch}" if branch else "default branch"
         raise GitFailed(f"the repository has no {missing}: push it, or follow another with --branch")

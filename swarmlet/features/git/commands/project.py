@@ -1,0 +1,156 @@
+"""Read the Compose project of a checkout, and refuse one that cannot be deployed from Git."""
+
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+
+import typer
+
+from swarmlet.client import ApiClient
+from swarmlet.compose import BuildSpec, CachingLookup, ComposeInputs, ParsedStack, check_stack, parse_stack
+from swarmlet.errors import quote_for_message
+from swarmlet.features.git.commands import checkout
+from swarmlet.features.git.commands.checkout import ROOT, CommitRejected, require_inside, resolve_path
+from swarmlet.features.git.commands.output import RunOutput
+from swarmlet.features.git.core import web_service
+from swarmlet.features.git.core.runs import RunRequest
+from swarmlet.features.images.building.context import BuildContext
+from swarmlet.features.projects.commands import compose_files
+from swarmlet.features.stacks.commands.variables import fetch_stored_variables
+
+DOCKERFILES = ("Dockerfile", "Containerfile")
+GENERATED_FILE = Path("compose.yaml")
+
+FetchStored = Callable[[str], Mapping[str, str]]
+
+
+def read_project(
+    client: ApiClient, request: RunRequest, output: RunOutput, lfs_pointers: Sequence[Path]
+) -> ComposeInputs:
+    """Enter the project's directory, and return its inputs. Raises `CommitRejected` or `ComposeError`."""
+    options = request.options
+    stack = request.stack
+
+    @cache
+    def fetch_stored(name: str) -> Mapping[str, str]:
+        variables = fetch_stored_variables(client, name)
+        output.hide_variables(variables, name)
+        return variables
+
+    require_inside(ROOT, [options.path], stack)
+    folder = ROOT / options.path
+    if not folder.is_dir():
+        raise CommitRejected(f"it has no directory {options.path}: see --path")
+    os.chdir(folder)
+    os.environ.clear()  # Compose files and builds can read all of it
+    os.environ.update(request.variables, PWD=str(Path.cwd()))
+    given = _read_files(folder, request, fetch_stored)
+    parsed = check_stack(stack, given)
+
+    # These include the variables of env files, which SOPS may have decrypted.
+    private_variables = {name: value for name, value in given.variables.items() if name not in os.environ}
+    output.hide_variables(private_variables, stack)
+
+    require_inside(Path(given.folder), _list_opened_paths(given, parsed), stack)
+    checkout.require_decrypted(given, request.age_recipient)
+    _require_no_lfs_pointer(given, parsed, lfs_pointers)
+    parse_stack(stack, given)
+    if parsed.builds and not options.builds:
+        raise _refuse_build(f"{min(parsed.builds)} has 'build'", request)
+    return given
+
+
+def _read_files(folder: Path, request: RunRequest, fetch_stored: FetchStored) -> ComposeInputs:
+    """Read the Compose files, or make one up for a Dockerfile. Each file is checked before it is opened."""
+    stack = request.stack
+    require_inside(folder, [".env"], stack)
+    is_generated = False
+    try:
+        paths = [Path(name) for name in request.options.files] or compose_files.find_default_compose_files()
+    except typer.BadParameter:
+        _write_web_service(folder, request, fetch_stored)
+        paths = [GENERATED_FILE]
+        is_generated = True
+
+    require_inside(folder, [*paths, paths[0].parent / ".env"], stack)
+    env_files = compose_files.load_variables(Path(), {}).get(compose_files.ENV_FILES_VARIABLE, "")
+    require_inside(folder, env_files.split(","), stack)
+    project = compose_files.read_compose_files(paths, stack=stack, is_commit=True, fetch_stored=fetch_stored)
+    if is_generated:
+        GENERATED_FILE.unlink()  # it is not one of the image's sources
+    return project.given
+
+
+def _write_web_service(folder: Path, request: RunRequest, fetch_stored: FetchStored) -> None:
+    """Write the Compose file for a project that has only a Dockerfile."""
+    require_inside(folder, DOCKERFILES, request.stack)
+    dockerfile = next((name for name in DOCKERFILES if Path(name).is_file()), None)
+    if dockerfile is None:
+        raise CommitRejected(f"it has no compose.yaml or Dockerfile in {request.options.path}: see --path and --file")
+    if not request.options.builds:
+        raise _refuse_build(f"it has only a {dockerfile}", request)
+
+    stage = web_service.read_last_stage(Path(dockerfile).read_text("utf-8-sig", "replace"))
+    if any("$" in path for path in stage.volumes):
+        raise CommitRejected("a VOLUME depends on a variable of the base image: write its path, or add a compose.yaml")
+    stored_variables = fetch_stored(request.stack)
+    document = web_service.build_compose_document(stage, stored_variables, request.default_host)
+    with GENERATED_FILE.open("x") as file:  # which follows no link
+        json.dump(document, file, indent=2)
+
+    port = web_service.choose_port(stage, stored_variables)
+    print(f"There is no compose.yaml, so the {dockerfile} is deployed as the service web, with PORT={port}.")
+    if not stage.ports:
+        print(f"It has no EXPOSE. If the program does not listen on port {port}, add one.")
+    if not request.default_host:
+        print("It gets no route until the cluster has a domain: see 'swarmlet cluster settings set ingress.domain'.")
+
+
+def _refuse_build(cause: str, request: RunRequest) -> CommitRejected:
+    remedy = f"run 'swarmlet stack follow {request.source} --allow-builds', or use images from CI"
+    return CommitRejected(f"{cause}, and a build can become root on a node: {remedy}")
+
+
+def _list_opened_paths(given: ComposeInputs, parsed: ParsedStack) -> Iterator[str | Path]:
+    """Yield the paths that the parser has asked for, also in vain, and those that builds will open."""
+    for lookup in (given.files, given.contents, given.paths):
+        if isinstance(lookup, CachingLookup):
+            yield from sorted(lookup.requested)
+    for build in parsed.all_builds.values():
+        yield from checkout.list_build_contexts(build)
+        yield from checkout.list_build_files(build)
+
+
+def _require_no_lfs_pointer(given: ComposeInputs, parsed: ParsedStack, pointers: Sequence[Path]) -> None:
+    """Raise `CommitRejected` if a pointer would be deployed in place of its file."""
+    if not pointers:
+        return
+    folder = Path(given.folder)
+    used_paths: list[str | Path] = [*checkout.list_project_files(given), *given.paths]
+    deployed = []
+    for build in parsed.all_builds.values():
+        used_paths += checkout.list_build_files(build)
+        deployed += _list_pointers_in_contexts(given, build, pointers)
+    for name in used_paths:
+        path = resolve_path(folder, name)
+        deployed += [pointer for pointer in pointers if pointer.is_relative_to(path)]
+
+    if deployed:
+        name = quote_for_message(str(min(deployed).relative_to(ROOT)))
+        remedy = "move it out of LFS, list it in .dockerignore if no image needs it, or deploy from CI"
+        raise CommitRejected(f"{name} is in Git LFS, whose files are not fetched: {remedy}")
+
+
+def _list_pointers_in_contexts(given: ComposeInputs, build: BuildSpec, pointers: Sequence[Path]) -> list[Path]:
+    """Return the pointers that a build would get. Those that its ignore file excludes do no harm."""
+    folder = Path(given.folder)
+    main_context, *other_contexts = [resolve_path(folder, name) for name in checkout.list_build_contexts(build)]
+    included = []
+    for other_context in other_contexts:
+        included += [pointer for pointer in pointers if pointer.is_relative_to(other_context)]
+    if any(pointer.is_relative_to(main_context) for pointer in pointers):
+        context = BuildContext(build, folder, given.variables, secret_files=())
+        included += [pointer for pointer in pointers if context.contains(pointer)]
+    return included
