@@ -79,6 +79,9 @@ class Team:
 
         return dict(eventually(f"{commit[:8]} is marked {expected}", find, WITHIN_S, 0.5))
 
+    def get_view(self) -> Any:
+        return self.agent.get("/v1/stacks/guestbook/git")
+
     def visit(self, **form: str) -> str:
         return fetch_body(self.lab.addresses[0], GUESTBOOK_PORT, timeout_s=30, form=form or None)
 
@@ -120,10 +123,33 @@ def test_a_push_deploys_and_a_bad_commit_is_rolled_back_and_marked_failed(team: 
 
     team.wait_for_status(team.push_crashing_release(), "failure")
 
-    assert "rolled back" in team.agent.cli("stack", "git", "guestbook").stdout
+    eventually("it is rolled back", lambda: team.get_view()["state"] == "rolled back", WITHIN_S)
     assert "Ada" in team.visit()
     team.checkout.git("reset", "--hard", commit)
     team.wait_for_status(team.checkout.push({}), "success")
+
+
+def test_a_failed_build_a_held_commit_and_a_stuck_rollout_each_end_in_their_status(team: Team) -> None:
+    compose_text = (team.checkout.directory / "compose.yaml").read_text()
+    dockerfile = (team.checkout.directory / "app/Dockerfile").read_text()
+    noisy_failure = "RUN echo error: $((6 * 7)) widgets; seq 900; false\n"
+    team.wait_for_status(team.checkout.push({"app/Dockerfile": dockerfile + noisy_failure}), "failure")
+    assert "error: 42 widgets" in team.agent.cli("history", "guestbook", str(team.get_view()["deployment"])).stdout
+
+    compose = yaml.safe_load(compose_text)
+    compose["services"]["app"]["healthcheck"] = {"test": ["CMD", "false"], "start_period": "1h"}
+    stuck = team.checkout.push({"app/Dockerfile": dockerfile, "compose.yaml": yaml.safe_dump(compose)})
+    eventually("it is stuck", lambda: team.get_view()["state"] == "rolling out", WITHIN_S)
+    compose = yaml.safe_load(compose_text)
+    compose["services"]["extra"] = {**compose["services"]["app"], "volumes": ["/data"]}
+    team.wait_for_status(team.checkout.push({"compose.yaml": yaml.safe_dump(compose)}), "success")
+    team.wait_for_status(stuck, "error")
+
+    removal = team.checkout.push({"compose.yaml": compose_text})
+    eventually("it is held", lambda: team.get_view()["state"] == "held", WITHIN_S)
+    path = f"/v1/stacks/guestbook/deployments/{team.get_view()['deployment']}"
+    team.agent.request("POST", f"{path}/approvals", {"risks": [risk["id"] for risk in team.agent.get(path)["risks"]]})
+    team.wait_for_status(removal, "success")
 
 
 def test_a_pull_request_gets_a_url_with_its_own_database_and_leaves_nothing(team: Team) -> None:
@@ -152,10 +178,9 @@ def test_a_pull_request_gets_a_url_with_its_own_database_and_leaves_nothing(team
 
 def test_over_https_a_rehearsal_guards_production_and_a_fork_waits_for_a_copy_of_its_data(team: Team) -> None:
     team.follow(team.gitea.url("ada/guestbook"), "--rehearse", "--preview-data", "guestbook")
-    revision = team.agent.get("/v1/stacks/guestbook")["revision_number"]
     team.wait_for_status(team.push_crashing_release(), "failure")
-    assert "its rehearsal has failed" in team.agent.cli("stack", "follows").stdout
-    assert team.agent.get("/v1/stacks/guestbook")["revision_number"] == revision
+    deployment = team.agent.get(f"/v1/stacks/guestbook/deployments/{team.get_view()['deployment']}")
+    assert deployment["rehearsal"]["failure"] and not deployment["activated_at"]
 
     # A reader needs no fork on Gitea: a push to refs/for/ opens a pull request in the repository itself.
     team.gitea.request("PUT", f"{REPOSITORY}/collaborators/eve", {"permission": "read"})

@@ -4,17 +4,21 @@ from typing import Any
 
 import pytest
 
-from swarmlet.features.git.core.planning import ROLLOUT_WAIT_S, SourcePlan, SourcePlanner, build_run_removal
+from swarmlet.features.git.core import attempts
+from swarmlet.features.git.core.attempts import ATTEMPTS_MAX, AttemptEnded
+from swarmlet.features.git.core.planning import SourcePlan, SourcePlanner, build_attempt_removal
 from swarmlet.features.git.core.remotes import PullRequest, RemoteState
-from swarmlet.features.git.core.runs import ATTEMPTS_MAX, RunResult, build_end
+from swarmlet.features.git.core.runs import RunResult
+from swarmlet.features.git.core.statuses import build_report, list_unreported
 from swarmlet.features.stacks.deploy.release import require_credential
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential
 from swarmlet.model.activity import ACTIVITY
 from swarmlet.model.clones import Clone
+from swarmlet.model.deployments import Deployment
+from swarmlet.model.deployments import DeploymentStatus as Status
 from swarmlet.model.frozen import StoredModel
-from swarmlet.model.git import GIT_RUNS, GIT_SOURCES, FollowOptions, GitRun, GitRunState, GitSource, PreviewOptions
+from swarmlet.model.git import GIT_ATTEMPTS, GIT_SOURCES, FollowOptions, Forge, GitAttempt, GitSource, PreviewOptions
 from swarmlet.model.ids import StackName
-from swarmlet.model.revisions import RevisionOutcome
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import (
@@ -28,11 +32,11 @@ from tests.workloads.controllers.controllers_builders import FakeCluster, a_serv
 A, B, C = "a" * 40, "b" * 40, "c" * 40
 STACK = StackName(a_stack(a_service()).name)
 PREVIEW = StackName(f"{STACK}-pr-1")
-HEALTHY = RunResult(state=GitRunState.SUCCEEDED, summary="healthy", is_deployed=True, fingerprint="inputs")
-INVALID = RunResult(state=GitRunState.FAILED, summary="invalid")
-UNCHANGED = RunResult(state=GitRunState.SUCCEEDED, summary="unchanged")
-HELD = RunResult(state=GitRunState.WAITING, summary="it needs a person")
-UNREACHABLE = RunResult(state=GitRunState.FAILED, summary="unreachable", is_transient=True)
+SUBMITTED = RunResult(outcome=None, fingerprint="inputs")
+INVALID = RunResult(outcome=Status.FAILED, summary="invalid", message="Fix it")
+UNCHANGED = RunResult(outcome=Status.UNCHANGED, fingerprint="inputs")
+UNREACHABLE = RunResult(outcome=Status.FAILED, summary="unreachable", is_transient=True)
+FORGE = Forge(kind="gitea", url="https://git.example/api")
 
 
 class Followed:
@@ -40,8 +44,9 @@ class Followed:
 
     def __init__(self, **options: Any) -> None:
         self.cluster = FakeCluster.of("a")
+        self.active: set[str] = set()
         followed = FollowOptions(url="https://git.example/shop", **options)
-        self.store(GitSource(stack=STACK, options=followed, token=SEALED, author="ada", changed_at=0))
+        self.store(GitSource(stack=STACK, options=followed, token=SEALED, forge=FORGE, author="ada", changed_at=0))
 
     def store(self, *objects: StoredModel) -> None:
         self.cluster.commit(Transaction((), tuple(put(stored.key, stored) for stored in objects)))
@@ -55,41 +60,55 @@ class Followed:
         cluster = self.cluster
         remote = RemoteState("main", {"main": head, "topic": B}, requests if is_listed else None) if head else None
         stored = cluster.state.tables[GIT_SOURCES].objects[STACK]
-        plan = SourcePlanner(cluster.state, stored, {"active"}, cluster.now).plan(remote, problem)
+        plan = SourcePlanner(cluster.state, stored, self.active, cluster.now).plan(remote, problem)
         for transaction in plan.transactions:
             cluster.commit(transaction)
         return plan
 
-    def start(self, head: str, credential: str = "active") -> GitRun:
-        (run,) = self.plan(head).starts
-        self.store(run.model_copy(update={"credential": credential}))
-        return run
+    def start(self, head: str) -> GitAttempt:
+        (planned,) = self.plan(head).starts
+        attempt = planned.model_copy(update={"credential": f"git-{len(self.active)}"})
+        self.active.add(attempt.credential)
+        self.cluster.commit(attempts.build_start(self.cluster.state, attempt))
+        self.cluster.commit(attempts.build_opening(self.cluster.state, attempt, attempt.credential, self.cluster.now))
+        return attempt
 
-    def end(self, result: RunResult, stack: str = STACK) -> None:
+    def end(self, result: RunResult) -> None:
         state = self.cluster.state
-        self.cluster.commit(build_end(state, state.tables[GIT_RUNS].objects[stack], result, self.cluster.now))
+        stored = state.tables[GIT_ATTEMPTS].objects[STACK]
+        self.cluster.commit(attempts.build_finish(state, stored, result, self.cluster.now))
 
-    def deploy(self, commit: str, name: str = STACK, author: str = f"git:{STACK}") -> None:
+    def deploy(self, commit: str, name: str = STACK, author: str = "ada", opened: Deployment | None = None) -> None:
         spec = a_stack(a_service(name=f"web{commit[:1]}")).model_copy(update={"name": name})
-        release = Release(author, commit=commit)
+        release = Release(author, deployment=opened)
         context = AdmissionContext(preview_of=STACK if name == PREVIEW else "")
         self.cluster.commit(build_deploy(self.cluster.state, spec, self.cluster.now, context, release=release))
 
-    def succeed(self, commit: str) -> None:
+    def submit(self, commit: str) -> None:
         self.start(commit)
-        self.deploy(commit)
-        self.cluster.settle()
-        self.end(HEALTHY)
+        self.deploy(commit, opened=self.deployment(self.attempt.commit.deployment))
+        self.end(SUBMITTED)
 
-    def judge(self, outcome: RevisionOutcome) -> None:
-        stored = self.cluster.state.current_deployment(STACK)
-        assert stored is not None
-        self.cluster.commit(stored.build_update(outcome=outcome, ended_at=self.cluster.now))
+    def succeed(self, commit: str) -> None:
+        self.submit(commit)
+        self.judge(self.attempt.commit.deployment, Status.HEALTHY)
+
+    def deployment(self, number: int) -> Deployment:
+        return self.cluster.state.deployments[STACK][number].value
+
+    def judge(self, number: int, status: Status, **fields: Any) -> None:
+        self.store(self.deployment(number).with_status(status, self.cluster.now, **fields))
 
     @property
-    def run(self) -> GitRun:
-        run: GitRun = self.cluster.state.tables[GIT_RUNS].objects[STACK].value
-        return run
+    def attempt(self) -> GitAttempt:
+        attempt: GitAttempt = self.cluster.state.tables[GIT_ATTEMPTS].objects[STACK].value
+        return attempt
+
+    def report(self) -> list[tuple[str, str]]:
+        statuses = list(list_unreported(self.cluster.state, self.attempt))
+        for status in statuses:
+            self.cluster.commit(build_report(self.cluster.state, status))
+        return [(status.commit, status.state) for status in statuses]
 
     def events(self) -> list[str]:
         return [stored.value.text for stored in self.cluster.state.tables[ACTIVITY].objects.values()]
@@ -99,13 +118,17 @@ def a_pull_request(branch: str = "topic", base: str = "main") -> PullRequest:
     return PullRequest(1, base, branch, "refs/pull/1/head", C)
 
 
-def test_a_push_waits_for_the_active_run() -> None:
+def test_a_push_stops_the_build_of_an_older_commit() -> None:
     followed = Followed()
-    followed.start(A)
+    older = followed.start(A)
+    assert not followed.plan(A).starts
 
-    assert not followed.plan(B).starts
-    followed.end(INVALID)
-    assert [run.commit for run in followed.plan(B).starts] == [B]
+    followed.start(B)
+
+    assert older.credential not in followed.cluster.state.tables[CREDENTIALS].objects
+    assert followed.report() == [(A, "superseded"), (B, "pending")]
+    with pytest.raises(AttemptEnded):
+        attempts.build_opening(followed.cluster.state, older, "", 0.0)
 
 
 def test_a_failed_commit_is_not_tried_or_reported_again() -> None:
@@ -128,24 +151,43 @@ def test_a_transient_failure_is_retried_a_limited_number_of_times_and_reported_o
     assert not followed.plan(A).starts and len(followed.events()) == 1
 
 
-def test_a_new_leader_repeats_an_interrupted_commit_and_lets_its_rollout_end_before_a_newer_one() -> None:
+def test_a_new_leader_repeats_an_interrupted_build() -> None:
     followed = Followed()
-    followed.start(A, credential="of a former leader")
-    followed.deploy(A)
+    followed.start(A)
+    followed.active.clear()
 
-    assert [run.attempt for run in followed.plan(A).starts] == [2]
-    assert not followed.plan(B).starts and not followed.plan(B).starts
-    assert followed.source.waiting == {STACK: "revision 1 is being rolled out"}
-    followed.cluster.now += ROLLOUT_WAIT_S
-    assert followed.plan(B).starts
+    followed.plan(A)
+
+    assert followed.deployment(1).status is Status.CANCELLED and followed.report() == [(A, "pending")]
+    assert followed.start(A).count == 2
 
 
-def test_inputs_are_compared_only_with_those_that_run() -> None:
+def test_a_new_leader_does_not_repeat_a_commit_that_was_submitted() -> None:
+    followed = Followed()
+    followed.start(A)
+    followed.deploy(A, opened=followed.deployment(1))
+    followed.active.clear()
+
+    assert not followed.plan(A).starts and not followed.plan(A).starts
+    assert not followed.attempt.credential and followed.plan(B).starts
+
+
+def test_a_failed_build_is_in_the_history_with_its_message() -> None:
+    followed = Followed()
+    followed.start(A)
+    followed.end(INVALID)
+
+    deployment = followed.deployment(1)
+    assert (deployment.status, deployment.reason, deployment.message) == (Status.FAILED, "invalid", "Fix it")
+
+
+@pytest.mark.parametrize("status", [Status.HELD, Status.SUPERSEDED, Status.ROLLED_BACK])
+def test_inputs_are_compared_only_with_those_that_run(status: Status) -> None:
     followed = Followed()
     followed.succeed(A)
     assert followed.start(B).fingerprint == "inputs"
-    followed.deploy(B)
-    followed.end(INVALID)
+    followed.judge(2, Status.QUEUED)
+    followed.judge(2, status)
 
     assert followed.start(C).fingerprint == ""
 
@@ -155,98 +197,49 @@ def test_a_crash_loop_fails_the_later_commits_that_changed_nothing() -> None:
     followed.succeed(A)
     followed.start(B)
     followed.end(UNCHANGED)
+    assert followed.report() == [(A, "deployed"), (B, "deployed")]
 
-    followed.judge(RevisionOutcome.FAILED)
-    followed.plan(B)
+    followed.cluster.now += 1
+    followed.judge(1, Status.FAILED)
 
-    assert followed.run.state is GitRunState.FAILED
-
-
-def test_inputs_are_not_compared_with_those_of_a_failed_revision() -> None:
-    followed = Followed()
-    followed.succeed(A)
-    followed.start(B)
-    followed.end(INVALID)
-
-    followed.judge(RevisionOutcome.FAILED)
-
+    assert followed.report() == [(A, "failed"), (B, "failed")]
     assert followed.start(C).fingerprint == ""
 
 
-def test_the_revert_of_a_commit_that_was_rolled_back_succeeds_although_it_changes_nothing() -> None:
+def test_a_status_follows_its_deployment_through_every_change() -> None:
+    followed = Followed(redeploy_interval_s=1)
+    followed.start(A)
+    followed.judge(1, Status.HELD)
+    followed.end(SUBMITTED)
+    followed.cluster.now += 60
+    assert not followed.plan(A).starts
+
+    for status, state in [("held", "held"), ("queued", "pending"), ("failed", "failed"), ("healthy", "deployed")]:
+        followed.judge(1, Status(status))
+        assert followed.report() == [(A, state)] and not followed.report()
+
+
+def test_a_rollback_of_one_service_pauses_and_cancels_what_waits() -> None:
     followed = Followed()
     followed.succeed(A)
-    followed.start(B)
     followed.deploy(B)
-    followed.deploy(A, author="")  # the cluster's own rollback
-    followed.judge(RevisionOutcome.HEALTHY)
-    followed.cluster.commit(followed.cluster.state.deployments[STACK][2].build_update(outcome=RevisionOutcome.FAILED))
-    followed.end(RunResult(state=GitRunState.FAILED, summary="rolled back"))
+    followed.start(B)
+    followed.judge(3, Status.HELD)
+    followed.judge(2, Status.HEALTHY, rolled_back_service="web")
 
-    followed.start(C)
-    followed.end(HEALTHY)
-    followed.plan(C)
-
-    assert followed.run.state is GitRunState.SUCCEEDED
-    assert followed.start("d" * 40).fingerprint == HEALTHY.fingerprint
+    assert not followed.plan(C).starts and followed.source.paused
+    assert followed.deployment(3).status is Status.CANCELLED
 
 
-def test_a_held_redeploy_neither_succeeds_by_an_earlier_revision_nor_repeats() -> None:
-    followed = Followed(redeploy_interval_s=600)
-    followed.succeed(A)
-    followed.judge(RevisionOutcome.HEALTHY)
-    followed.cluster.now += 600
-    followed.start(A)
-    followed.end(HELD)
-
-    assert not followed.plan(A).starts and not followed.plan(A).starts
-    assert followed.run.state is GitRunState.WAITING
-
-
-def test_a_held_run_succeeds_with_its_rollout() -> None:
-    followed = Followed()
-    followed.start(A)
-    followed.deploy(A)
-    followed.end(HELD)
-
-    followed.judge(RevisionOutcome.HEALTHY)
-    followed.plan(A)
-
-    assert followed.run.state is GitRunState.SUCCEEDED
-
-
-def test_a_new_leader_does_not_repeat_a_commit_whose_rollout_has_failed() -> None:
-    followed = Followed()
-    followed.start(A, credential="of a former leader")
-    followed.deploy(A)
-    followed.judge(RevisionOutcome.FAILED)
-
-    assert not followed.plan(A).starts and not followed.plan(A).starts
-    assert followed.run.state is GitRunState.FAILED and not followed.events()
-
-
-def test_a_scheduled_redeploy_compares_nothing_and_leaves_drift_alone() -> None:
+def test_a_scheduled_redeploy_pulls_and_leaves_drift_alone() -> None:
     followed = Followed(redeploy_interval_s=600)
     followed.succeed(A)
     assert followed.plan(A).wake_at == followed.cluster.now + 600
     followed.cluster.now += 600
 
-    assert [run.fingerprint for run in followed.plan(A).starts] == [""]
-    followed.deploy("", author="ada")
-    assert not followed.plan(A).starts and followed.source.drift == "revision 2 was deployed by ada"
-
-
-def test_a_rollout_that_completes_after_its_run_gave_up_is_a_success() -> None:
-    followed = Followed()
-    followed.start(A)
-    followed.deploy(A)
-    followed.end(RunResult(state=GitRunState.FAILED, summary="not healthy yet"))
-    revision = followed.cluster.state.deployments[STACK][1]
-    followed.cluster.commit(revision.build_update(outcome=RevisionOutcome.HEALTHY, ended_at=followed.cluster.now + 1))
-
-    followed.plan(A)
-
-    assert followed.cluster.state.tables[GIT_RUNS].objects[STACK].value.state is GitRunState.SUCCEEDED
+    assert [(attempt.fingerprint, attempt.pulls) for attempt in followed.plan(A).starts] == [("", True)]
+    followed.deploy("")
+    assert not followed.plan(A).starts and followed.source.drift == "deployment 2 was made by ada"
 
 
 def test_an_outage_is_reported_once_whatever_its_texts() -> None:
@@ -296,7 +289,7 @@ def test_only_the_head_of_a_branch_is_previewed_unasked(pull_request: PullReques
     followed = Followed(previews=PreviewOptions())
     followed.succeed(A)
 
-    assert [run.commit for run in followed.plan(A, pull_request).starts] == commits
+    assert [run.commit.hash for run in followed.plan(A, pull_request).starts] == commits
 
 
 @pytest.mark.parametrize("is_preview", [True, False])
@@ -333,8 +326,8 @@ def test_a_preview_does_not_copy_a_later_stack_with_the_name_of_its_data_source(
 def test_an_expired_preview_returns_only_with_a_push() -> None:
     followed = Followed(previews=PreviewOptions())
     followed.succeed(A)
-    followed.store(*followed.plan(A, a_pull_request()).starts)
-    followed.end(HEALTHY, PREVIEW)
+    (attempt,) = followed.plan(A, a_pull_request()).starts
+    followed.store(attempt.model_copy(update={"commit": attempt.commit.model_copy(update={"deployment": 2})}))
     followed.store(followed.source.model_copy(update={"changed_at": 1.0}))
 
     assert [run.stack for run in followed.plan(A, a_pull_request()).starts] == [STACK]
@@ -354,7 +347,7 @@ def test_a_preview_that_is_created_while_its_pull_request_closes_is_removed() ->
     followed.succeed(A)
     followed.store(*followed.plan(A, a_pull_request()).starts)
     state = followed.cluster.state
-    removal = build_run_removal(state, state.tables[GIT_RUNS].objects[PREVIEW])
+    removal = build_attempt_removal(state, state.tables[GIT_ATTEMPTS].objects[PREVIEW])
     followed.deploy(B, PREVIEW)
     times = {"created_at": 0, "data_at": 0, "step_since": 0}
     followed.store(Clone(name=PREVIEW, parent=STACK, author="ada", preview_of=STACK, **times))

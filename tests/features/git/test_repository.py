@@ -63,13 +63,11 @@ class Project:
             token="unused",
             age_recipient=self.recipient,
             fingerprint_key="key",
-            based_on=0,
-            rehearses=False,
-            is_approved=False,
-            variables={},
+            source="shop",
+            deployment=1,
         )
-        result, output = await repository.deploy(request)
-        return f"{result.summary}\n{output}"
+        result, unsent_lines = await repository.deploy(request)
+        return "\n".join([result.summary, *unsent_lines])
 
     def list_strays(self) -> list[str]:
         """Return the paths outside the repository that have got the token."""

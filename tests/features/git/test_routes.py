@@ -55,6 +55,29 @@ async def test_t4_29_a_stacks_admin_may_follow_but_not_with_builds(api: GuardedA
     assert (await follow(api, builder, builds=True))[0] == 200
 
 
+async def test_changing_one_option_keeps_the_others_and_checks_them_all(api: GuardedApi) -> None:
+    admin = await api.issue("admin", "shop*")
+    await follow(api, TOKEN, path="deploy", builds=True)
+
+    async def change(token: str, **options: object) -> tuple[int, str]:
+        return await api.ask(token, "PUT /v1/stacks/shop/git", json={"options": options, "checks_access": False})
+
+    assert (await change(admin, branch="mine"))[0] == 403
+    assert (await change(TOKEN, branch="-bad"))[0] == 422
+    options = json.loads((await change(TOKEN, branch="release"))[1])["options"]
+    assert (options["url"], options["path"], options["builds"], options["branch"]) == (URL, "deploy", True, "release")
+    options = json.loads((await change(admin, builds=False, path=""))[1])["options"]
+    assert (options["path"], options["builds"], options["branch"]) == (".", False, "release")
+
+
+async def test_a_token_goes_only_to_a_server_that_its_giver_names(api: GuardedApi) -> None:
+    await follow(api, TOKEN)
+
+    status, refusal = await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json={"options": {}, "token": "token"})
+
+    assert status == 422 and "URL" in refusal
+
+
 async def test_t4_29_previews_that_build_need_the_permission_for_their_own_stacks(api: GuardedApi) -> None:
     builder = await api.issue("admin", "shop", name="builder", permissions=["build"])
 
