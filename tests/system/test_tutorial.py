@@ -161,10 +161,8 @@ class Reader:
         commit = self.type(f"git rev-parse {branch}").strip()
 
         def has_ended(client: ApiClient) -> bool:
-            return any(
-                view.commit == commit and view.state in ("healthy", "failed", "held")
-                for view in client.call(LIST_FOLLOWS)
-            )
+            ended = ("healthy", "unchanged", "held", "failed", "rolled back")
+            return any(view.commit == commit and view.state in ended for view in client.call(LIST_FOLLOWS))
 
         self.wait_until(f"the deploy of {branch} has ended", has_ended)
 
