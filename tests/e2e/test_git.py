@@ -178,21 +178,22 @@ def test_commits_deploy_in_order_through_leader_changes_force_pushes_and_replays
 
 
 def test_a_risky_commit_is_held_until_a_person_approves_it(shop: Shop) -> None:
-    def with_volume(name: str) -> dict[str, str]:
-        return {"compose.yaml": json.dumps({**json.loads(compose(volumes=[f"{name}:/data"])), "volumes": {name: {}}})}
-
+    # This runtime starts no task with a volume, so the first commit only creates one.
+    document = {**json.loads(compose(volumes=["data:/data"])), "volumes": {"data": {}}}
+    shop.push({"compose.yaml": json.dumps(document)})
     shop.follow()
-    shop.wait_for(shop.push(with_volume("data")), "healthy")
-    renamed = shop.push(with_volume("other"))
-    number = shop.wait_for(renamed, "held")["deployment"]
+    eventually("it has a volume", lambda: shop.get("volumes")["items"], WITHIN_S)
+    detaching = shop.push({"compose.yaml": compose()})
+    number = shop.wait_for(detaching, "held")["deployment"]
     eventually("the forge knows", lambda: f"swarmlet approve shop {number}" in str(shop.forge.statuses))
     assert "held" in shop.get("stacks/shop")["problem"]
 
     risks = [risk["id"] for risk in shop.get(f"stacks/shop/deployments/{number}")["risks"]]
     shop.lab.alive()[0].request("POST", f"/v1/stacks/shop/deployments/{number}/approvals", {"risks": risks})
 
-    shop.wait_for(renamed, "healthy")
-    eventually("the forge knows", lambda: shop.statuses(renamed)[-1] == "success")
+    shop.wait_for(detaching, "healthy")
+    eventually("the forge knows", lambda: shop.statuses(detaching)[-1] == "success")
+    shop.cli("stack", "rm", "shop", "--volumes", "--yes")  # the keys would last as long as the volume
 
 
 def test_a_newer_commit_supersedes_a_stuck_rollout(shop: Shop) -> None:

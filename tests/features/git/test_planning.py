@@ -131,16 +131,16 @@ def test_a_push_stops_the_build_of_an_older_commit() -> None:
         attempts.build_opening(followed.cluster.state, older, "", 0.0)
 
 
-def test_a_failed_commit_is_not_tried_or_reported_again() -> None:
+def test_a_failed_commit_is_not_tried_again() -> None:
     followed = Followed(redeploy_interval_s=60)
     followed.start(A)
     followed.end(INVALID)
     followed.cluster.now += 86_400
 
-    assert not followed.plan(A).starts and len(followed.events()) == 1
+    assert not followed.plan(A).starts and not followed.events()
 
 
-def test_a_transient_failure_is_retried_a_limited_number_of_times_and_reported_once() -> None:
+def test_a_transient_failure_is_retried_a_limited_number_of_times() -> None:
     followed = Followed()
     for _ in range(ATTEMPTS_MAX):
         followed.start(A)
@@ -148,7 +148,7 @@ def test_a_transient_failure_is_retried_a_limited_number_of_times_and_reported_o
         assert not followed.plan(A).starts
         followed.cluster.now += 3600
 
-    assert not followed.plan(A).starts and len(followed.events()) == 1
+    assert not followed.plan(A).starts and not followed.events()
 
 
 def test_a_new_leader_repeats_an_interrupted_build() -> None:

@@ -149,7 +149,8 @@ def build_finish(state: ClusterState, stored: Versioned[GitAttempt], result: Run
         finished = finished.model_copy(update=fields)
     steps.append(build_write(finished, stored))
 
-    if is_decisive and result.outcome is DeploymentStatus.FAILED and attempt.count == 1:
+    # A deployment reports its own failure.
+    if commit.failure and attempt.count == 1:
         text = f"{attempt.stack}: commit {commit.hash[:8]} was not deployed: {summary}"
         steps.append(build_activity(now, attempt.source, text, is_failure=True))
     return merge_all(steps, f"git {attempt.stack}: {commit.hash[:8]} {result.outcome or 'submitted'}")
