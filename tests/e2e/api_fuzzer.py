@@ -62,8 +62,8 @@ ALLOWED = (
     (r"POST (tasks|services)/.*/(exec|attach|debug|download|upload|forward)", "admin", "own"),
     (r"(PUT|DELETE) services/.*/one-offs/.*", "admin", "own"),
     (r"POST stacks/.*/builds", "admin", "no"),
-    (r"(POST stacks/.*/(clones|rehearsals)|PUT stacks/.*/rehearsals/.*)", "admin", "own"),
-    (r"GET stacks/.*/(export/.*|source|env/values)", "deployer", "own"),
+    (r"POST stacks/.*/clones", "admin", "own"),
+    (r"GET stacks/.*/(export/.*|source|env/values|deployments/.*/log)", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),
     (r"GET (secrets|configs)/.*/value", "admin", "own"),
@@ -82,8 +82,11 @@ services:
 """
 """`idle` is the one that gets scaled: it starts no process."""
 OWN, FOREIGN = "shop", "bank"
+DEPLOY_REQUESTS = ("PUT stacks/{stack}", "POST stacks/{stack}/deployments")
+"""They can ask for a rehearsal, which needs more rights than a deploy."""
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}, "media_type": "application/json"},
+    "POST stacks/{stack}/deployments": {"body": {"rehearsal": "only"}, "media_type": "application/json"},
     "PUT receivers/{receiver}": {"body": {"address": {"kind": "webhook", "url": "https://127.0.0.1:1/"}}},
     "POST volumes": {"body": {"name": "shop_new"}, "media_type": "application/json"},
     "POST stacks/{stack}/clones": {"body": {"name": "shop-copy"}, "media_type": "application/json"},
@@ -135,7 +138,7 @@ class Target:
         for kind in ("secrets", "configs"):
             self.agent.request("POST", f"/v1/{kind}/{stack}", {"value": "AAAA", "stacks": [stack]})
         own = {"stack": stack, "service": f"{stack}.idle", "job": f"{stack}.once", "name": stack, "scope": stack}
-        own |= {"volume": f"{stack}_data", "operation": self._operate("/v1/volumes", f"{stack}_data")}
+        own |= {"number": "1", "volume": f"{stack}_data", "operation": self._operate("/v1/volumes", f"{stack}_data")}
         self._operate(f"/v1/volumes/{stack}_data/snapshots", "a")
         return own | {"task": task["id"], "run": runs[0]["id"], "node": self.agent.name, "kind": "tasks"}
 
@@ -186,6 +189,12 @@ def judged(case: Any, client: Caller, stack: str | None, status: int, text: str)
     least, for_stacks = next((role, scope) for pattern, role, scope in ALLOWED if re.fullmatch(pattern, label))
     if label == "GET stacks/{stack}/source" and str((case.query or {}).get("reveal")).lower() == "true":
         least = "admin"  # as for a secret's value
+    # A dry run rehearses nothing.
+    can_rehearse = label in DEPLOY_REQUESTS and "dry-run" not in case.operation.path
+    if can_rehearse and isinstance(case.body, dict) and case.body.get("rehearsal") in ("only", "first"):
+        role_to_succeed = "admin"  # as for a clone
+    else:
+        role_to_succeed = least
     is_own = stack == OWN or any(
         re.match(r"sh.*p(\.|$)", str(parameter)) for parameter in case.path_parameters.values()
     )
@@ -193,11 +202,12 @@ def judged(case: Any, client: Caller, stack: str | None, status: int, text: str)
     may = RANKS.index(client.role) >= RANKS.index(least) and reaches
     if status >= 500 or status == 429:
         return "it fails"
-    if not may and status < 400:
+    may_succeed = may and RANKS.index(client.role) >= RANKS.index(role_to_succeed)
+    if not may_succeed and status < 400:
         return "it succeeds without the right"
     if not may and status not in (401, 403) and (stack or not case.path_parameters):
         return "it gets past the check of rights"
-    if may and status in (401, 403) and not client.is_for_stacks and client.role != "nobody":
+    if may_succeed and status in (401, 403) and not client.is_for_stacks and client.role != "nobody":
         return "it is denied in spite of the right"
     if (
         client.is_for_stacks

@@ -112,6 +112,11 @@ class ValidRequests:
                 service, command = self._deployed("scale: 0"), {"command": ["true"]}
                 ask("PUT", f"/v1/services/{service}/one-offs/a", command)
                 valid = at(command if label.startswith("PUT") else None, service=service, name="a")
+            case "POST stacks/{stack}/deployments/{number}/cancel":
+                stack = self._deployed("scale: 0").removesuffix(".web")
+                valid = at(stack=stack, number=str(ask("POST", f"/v1/stacks/{stack}/deployments", {})["number"]))
+            case "POST stacks/{stack}/deployments/{number}/approvals":
+                valid = self._hold_deployment()
             case "POST tasks/{task}/retry":
                 valid = at(task=self._failing())
             case "DELETE nodes/{node}":
@@ -130,6 +135,15 @@ class ValidRequests:
         self._deployed("command: [a], deploy: {placement: {constraints: [node.hostname == none]}}", service)
         eventually("it has another", lambda: self._agent.get(history)["items"][1:], WITHIN_S)
         return service
+
+    def _hold_deployment(self) -> Valid:
+        """Return the approval of a deployment that removes a volume's mount."""
+        stack = self._deployed("command: [counter], volumes: [/data]").removesuffix(".web")
+        self._made.wait_converged(stack, WITHIN_S)
+        compose = "services: {web: {image: swarmlet-demo:latest, scale: 0, volumes: [/other]}}"
+        reply = self._agent.request("PUT", f"/v1/stacks/{stack}", {"compose": compose})
+        assert reply["status"] == "held", reply
+        return at({"risks": [risk["id"] for risk in reply["risks"]]}, stack=stack, number=str(reply["deployment"]))
 
     def _failing(self) -> str:
         service = self._deployed("command: [none], deploy: {placement: {constraints: [node.hostname == node1]}}")

@@ -194,7 +194,20 @@ DEPLOY = {
     "variables": {**VARIABLES, private("unusedname"): private("unused")},
     "files": {private("extraname"): private("extra")},
     "profiles": [private("profile")],
+    "message": private("message"),
+    "commit_author": private("commitauthor"),
+    "accepted_risks": [f"detaches-data:{private('unusedrisk')}"],
 }
+BUILT = public("built")
+"""A stack whose only deployment ends during its build."""
+PLAIN_COMPOSE = json.dumps({"services": {"idle": IDLE, "job": JOB}})
+REHEARSAL = {
+    "compose": PLAIN_COMPOSE + f"\n# {private('waitingcomment')}",
+    "variables": {"UNUSED": private("waitingvariable")},
+    "rehearsal": "only",
+    "check": ["idle", "sh", "-c", f"echo {private('deploymentcheck')}; exit 1"],
+}
+"""The cluster stores this request while it rehearses, and logs the output of the check."""
 POOL = {
     "provider": "command",
     "settings": {"command": ["env", f"NOTE={private('providercommand')}"]},
@@ -226,7 +239,19 @@ REQUESTS = [
         {"access": {"url": "nodes", "password": private("repositorypassword") + "-7Kq2ZxVbN9mTfW4hJ8LcY"}},
     ),
     Request("PUT /v1/stacks/{stack}", (STACK,), DEPLOY),
-    Request("PUT /v1/stacks/{stack}", (PLAIN,), {"compose": json.dumps({"services": {"idle": IDLE, "job": JOB}})}),
+    Request("PUT /v1/stacks/{stack}", (PLAIN,), {"compose": PLAIN_COMPOSE}),
+    Request("PUT /v1/stacks/{stack}", (PLAIN,), REHEARSAL),
+    Request(
+        "POST /v1/stacks/{stack}/deployments",
+        (BUILT,),
+        {"message": private("openedmessage"), "commit_author": private("openedauthor")},
+    ),
+    Request("POST /v1/stacks/{stack}/deployments/{number}/log", (BUILT, "1"), {"offset": 0, "lines": [private("log")]}),
+    Request(
+        "POST /v1/stacks/{stack}/deployments/{number}/end",
+        (BUILT, "1"),
+        {"outcome": "failed", "reason": private("buildfailure")},
+    ),
     Request(
         "PUT /v1/services/{service}/one-offs/{name}",
         (f"{STACK}.{HELPER}", "once"),

@@ -121,7 +121,7 @@ def test_lines_are_compared_with_the_archived_output_of_the_last_healthy_revisio
         return hosts_lab.agents[1].cli("diagnose", "mail", "--timeout", "30s").stdout
 
     deploy("worker started")
-    eventually("it is healthy", lambda: "healthy" in hosts_lab.agents[0].cli("stack", "history", "mail").stdout, 60)
+    eventually("it is healthy", lambda: "healthy" in hosts_lab.agents[0].cli("history", "mail").stdout, 60)
     deploy("worker started", "sending to the sandbox")
 
     eventually("the new line is shown", lambda: "did not: «sending to the sandbox»" in diagnose(), 30)

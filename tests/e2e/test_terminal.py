@@ -46,7 +46,7 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "top": "--sort cpu",
     "doctor": "cluster",
     "stack inspect": "shop",
-    "stack history": "shop",
+    "history": "shop",
     "stack diff": "shop",
     "stack source": "shop",
     "stack clones": "",
@@ -162,7 +162,7 @@ def test_error_is_one_line(shop: Shop, command: str) -> None:
 
 
 @pytest.mark.cluster
-def test_deploy_updates_rows_in_place_and_asks_before_it_removes_a_service(shop: Shop) -> None:
+def test_deploy_updates_rows_in_place_and_removes_a_stateless_service_without_asking(shop: Shop) -> None:
     def deployed() -> set[str]:
         return {service["name"] for service in shop.agent.get("/v1/stacks/shop")["services"]}
 
@@ -177,9 +177,6 @@ def test_deploy_updates_rows_in_place_and_asks_before_it_removes_a_service(shop:
     assert port == "  web: port 127.0.0.1:8080->8080, only from the nodes themselves"
     assert "DNS records" in records and "the cluster's own CA" in certificate
 
-    for answer, services, result in (("n", {"spare"}, "nothing was changed"), ("y", set(), "removed: shop.spare")):
-        with shop.open_terminal("deploy") as terminal:
-            terminal.expect(r"Remove shop\.spare, .* \[y/N\]")
-            terminal.type(f"{answer}\n")
-            assert result in terminal.read_to_end()
-        assert deployed() == {"web", "report", *services}
+    screen, status = shop.show("deploy")
+    assert status == 0 and "removed: shop.spare" in screen and "[y/N]" not in screen, screen
+    assert deployed() == {"web", "report"}

@@ -18,7 +18,7 @@ from lab.cluster import Agent, Cluster, NotYet, cluster, eventually
 from swarmlet.client import ApiClient
 from swarmlet.features.machines.release.upload import upload_release
 from swarmlet.model.stored_texts import UNREADABLE_TEXT
-from tests.e2e.marked_inputs import IDLE, MARKER, POOL, REQUESTS, list_public_markers, private
+from tests.e2e.marked_inputs import BUILT, IDLE, MARKER, PLAIN, POOL, REQUESTS, list_public_markers, private
 from tests.e2e.test_bootstrap import write_release
 from tests.e2e.test_git import Shop
 
@@ -89,7 +89,13 @@ def test_a_worker_stores_only_the_public_texts_of_what_users_set(hosts: Cluster,
                 settings = {"command": [*body["settings"]["command"], *cloud.settings["command"]]}
                 body = {**body, "settings": settings, "credentials": {**body["credentials"], CREDENTIAL: cloud.token}}
             voter.request(request.route.partition(" ")[0], request.target, body, timeout_s=30)
-        eventually("the sanitizer fails", lambda: voter.get("/v1/clones")["items"][0]["error"], WITHIN_S)
+        eventually(
+            "the sanitizer fails", lambda: any(clone["error"] for clone in voter.get("/v1/clones")["items"]), WITHIN_S
+        )
+        rehearsal = f"/v1/stacks/{PLAIN}/deployments/2"
+        eventually("the rehearsal ends", lambda: voter.get(rehearsal)["ended_at"], 3 * WITHIN_S, 0.2)
+        assert private("deploymentcheck") in json.dumps(voter.get(f"{rehearsal}/log"))
+        assert private("log") in json.dumps(voter.get(f"/v1/stacks/{BUILT}/deployments/1/log"))
         eventually("its data plane has the decrypted rules", lambda: asks_for_password(worker), WITHIN_S)
 
         assert find_markers(hosts) == list_public_markers()

@@ -79,7 +79,7 @@ def test_failed_deploy_is_undone_with_its_data_and_a_clone_has_that_data(shop: S
 
     failed = shop.deploy(release(2, is_broken=True), data=BTRFS, check=False)
 
-    assert failed.returncode == 1 and "rolled back to revision 1: web:" in output(failed)
+    assert failed.returncode == 1 and "deployment 2 of shop was rolled back: web:" in output(failed)
     assert "migrate may have changed the data" in output(failed) and "--to 1 --with-data" in output(failed)
     shop.cli("stack", "rollback", "shop", "--with-data", "--yes")
     assert describe(shop) == "1: 1"
@@ -165,7 +165,7 @@ def test_rehearsal_with_a_check_applies_a_release_that_is_safe(shop: Stack) -> N
     check = ("--rehearse", "--check", "worker sh -c 'busybox grep -qx $VERSION /data/schema'")
 
     rehearsed = shop.deploy(release(2), *check, "-o", "json", data=BTRFS)
-    assert (json.loads(rehearsed.stdout)["rollback"], describe(shop)) == ("safe", "1: 1")
+    assert (json.loads(rehearsed.stdout)["rehearsal"]["rollback"], describe(shop)) == ("safe", "1: 1")
     strict = ("--rehearse", "--apply", "--check", "worker sh -c 'test $(busybox tail -1 /data/schema) = $VERSION'")
     assert shop.deploy(release(2), *strict, data=BTRFS, check=False).returncode == 3
     assert describe(shop) == "1: 1"
@@ -227,7 +227,7 @@ def fill_pool(_shop: Stack, primary: Agent) -> Callable[[], object]:
 @pytest.mark.full
 @pytest.mark.parametrize("delay_s", [0.0, 0.4, 1.2])
 @pytest.mark.parametrize("fault", [kill_leader, cut_power, fill_pool])
-def test_fault_during_a_clone_and_a_rollback_leaves_one_revision_with_its_data(
+def test_fault_during_a_clone_and_a_rollback_leaves_one_deployment_with_its_data(
     shop: Stack, fault: Callable[[Stack, Agent], Callable[[], object]], delay_s: float
 ) -> None:
     """The simulation in tests/features/deployments strikes at every step. This shows that real hosts behave alike."""
@@ -245,12 +245,12 @@ def test_fault_during_a_clone_and_a_rollback_leaves_one_revision_with_its_data(
     shop.cluster.wait_formed(WITHIN_S)
 
     def find_outcome() -> str:
-        newest = shop.cluster.alive()[0].get("/v1/stacks/shop/revisions?consistency=linearizable")["items"][0]
-        return "" if newest["progress"] or newest["outcome"] == "rolling" else str(newest["outcome"])
+        newest = shop.cluster.alive()[0].get("/v1/stacks/shop/deployments?consistency=linearizable")["items"][0]
+        return str(newest["status"]) if newest["ended_at"] else ""
 
     outcome = eventually("the rollback has ended", find_outcome, WITHIN_S, 0.5)
     shop.cluster.wait_converged("shop", WITHIN_S)
-    is_applied = shop.cluster.alive()[0].get("/v1/stacks/shop")["revision_number"] == 3
+    is_applied = shop.cluster.alive()[0].get("/v1/stacks/shop")["deployment"] == 3
     assert describe(shop) == ("1: 1" if is_applied else "2: 1 2"), outcome
     assert shop.shell("web", "echo $VERSION") == describe(shop)[0]
     wait_until_only_production_is_left(shop)

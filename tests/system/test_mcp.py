@@ -111,7 +111,8 @@ async def test_without_write_it_can_read_everything_and_change_nothing(guestbook
             {"stack": "guestbook", "file": "../../compose.yaml"},
         ):
             await agent.call("plan", fails=True, **arguments)
-        await agent.call("history", stack="guestbook", changes_of=2)
+        assert "deployment 1 to 2" in await agent.call("history", stack="guestbook", changes_of=2)
+        assert "app: healthy" in await agent.call("history", stack="guestbook", log_of=2)
     audit = (await asyncio.to_thread(node.cli, "auth", "audit", "-o", "json")).stdout
     records = [record for record in json.loads(audit)["items"] if record["who"] == "token:agent"]
     allowed = {(record["outcome"], record["target"]) for record in records if record["outcome"] != "denied"}
@@ -134,5 +135,6 @@ async def test_from_a_failing_application_to_its_deployed_fix(guestbook: Guestbo
 
     async with connect(guestbook, "--write") as agent:
         assert "healthy" in await agent.call("deploy", stack="guestbook")
-        assert "guestbook_data" in await agent.call("history", stack="guestbook"), "it took a snapshot first"
+    newest = guestbook.cluster.agents[0].get("/v1/stacks/guestbook/deployments?consistency=linearizable")["items"][0]
+    assert (newest["origin"], newest["status"], newest["changed"]) == ("mcp", "healthy", ["app"])
     assert "Ada" in await asyncio.to_thread(visit, guestbook)

@@ -46,7 +46,7 @@ def test_release_that_crashes_is_rolled_back(hosts: Cluster, tmp_path: Path, scr
 
     failed = deploy(hosts, tmp_path, ["sh", "-c", script])
 
-    assert failed.returncode == 1 and "rolled back to revision" in failed.stderr, failed.stdout + failed.stderr
+    assert failed.returncode == 1 and "of mail was rolled back" in failed.stderr, failed.stdout + failed.stderr
     hosts.wait_converged("mail", 60)
     assert outcomes(hosts)[-3:] == ["healthy", "failed", "healthy"]
 

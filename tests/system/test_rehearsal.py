@@ -61,7 +61,7 @@ class Guestbook(GuestbookProject):
         return str(eventually("the guestbook responds", fetch, WITHIN_S, 0.2)).splitlines()[:-1]
 
     def history(self) -> list[dict[str, Any]]:
-        return list(json.loads(self.cli("stack", "history", self.stack, "-o", "json").stdout))
+        return list(json.loads(self.cli("history", self.stack, "-o", "json").stdout))
 
     def wait_until_nothing_is_left(self) -> None:
         def is_clean() -> bool:
@@ -101,7 +101,8 @@ def test_rehearsal_catches_a_migration_that_fails_only_on_the_real_data(guestboo
     assert rehearsed.returncode == 1
     assert "FAILED" in rehearsed.stdout and "could not create unique index" in rehearsed.stdout
     assert load["failed"] == 0, load["failures"]
-    assert [revision["number"] for revision in guestbook.history()] == [1]
+    history = [(entry["number"], entry["status"], bool(entry["activated_at"])) for entry in guestbook.history()]
+    assert history == [(2, "failed", False), (1, "healthy", True)]
     guestbook.wait_until_nothing_is_left()
     assert tasks <= {task["id"] for task in guestbook.cluster.tasks()}
 
@@ -109,9 +110,9 @@ def test_rehearsal_catches_a_migration_that_fails_only_on_the_real_data(guestboo
 def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(guestbook: Guestbook) -> None:
     guestbook.write("ALTER TABLE guests ADD title text DEFAULT 'guest', DROP name", column="title")
 
-    rehearsed = guestbook.rehearse("--apply", "--yes")
+    rehearsed = guestbook.rehearse("--apply", "--accept-risk", "unsafe-rollback:guestbook")
 
-    assert rehearsed.returncode == 0 and "no snapshot is taken" not in rehearsed.stderr, output(rehearsed)
+    assert rehearsed.returncode == 0 and "cannot-be-undone" not in rehearsed.stderr, output(rehearsed)
     assert "a rollback without data is UNSAFE" in rehearsed.stdout and "migrate took" in rehearsed.stdout
     assert guestbook.visit(name="Late") == ["guest", "guest", "guest", "Late"]
     assert guestbook.history()[0]["snapshots"] == ["guestbook_data"]
@@ -122,13 +123,13 @@ def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(gues
 
     assert guestbook.visit() == ["Ada", "Grace", "Ada"]
     newest = guestbook.history()[0]
-    assert (newest["rollback_to"], newest["outcome"], newest["images"]) == (
+    assert (newest["rollback_to"], newest["status"], newest["images"]) == (
         1,
         "healthy",
         guestbook.history()[-1]["images"],
     )
     assert "quill" not in guestbook.cli("stack", "source", "guestbook", "--reveal").stdout
-    assert "DROP name" in guestbook.cli("stack", "diff", "guestbook", "1", "2").stdout
+    assert "DROP name" in guestbook.cli("stack", "diff", "guestbook", "1", "3").stdout
 
 
 def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
@@ -160,7 +161,7 @@ def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_conver
     for btrfs in (False, True):
         guestbook.write(f"DELETE FROM guests -- {btrfs}", btrfs=btrfs)
         deployed = guestbook.cli("deploy", "guestbook", "--file", str(guestbook.directory / "compose.yaml"))
-        assert "no snapshot" not in output(deployed) and ("is copied to btrfs" in output(deployed)) == btrfs
+        assert "cannot-be-undone" not in output(deployed) and ("is copied to btrfs" in output(deployed)) == btrfs
         assert guestbook.visit() == []
 
         guestbook.cli("stack", "rollback", "guestbook", "--with-data", "--yes")

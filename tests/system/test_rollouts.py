@@ -102,7 +102,7 @@ def test_a_version_that_fails_is_rolled_back_and_its_deploy_says_so(three_hosts:
         eventually("the old version is whole again", lambda: roll.service()["state"] == "healthy", 30)
 
     assert done.returncode == 1
-    assert "rolled back to revision 1" in done.stderr
+    assert "deployment 2 of roll was rolled back" in done.stderr
     assert "status 7" in done.stderr
     assert {task["id"] for task in three_hosts.tasks(WEB)} == before, "what served all along was never touched"
     assert (load["failed"], list(load["words"])) == (0, ["1"])

@@ -3,6 +3,7 @@
 Each test reproduces a way in which swarmlet once lost data while it reported a healthy service.
 """
 
+import json
 import subprocess
 import tarfile
 from collections.abc import Iterator
@@ -245,11 +246,14 @@ def test_a_host_path_is_used_where_it_exists_and_cannot_be_swapped(shop: Stack) 
     assert shop.shell("app", "cat /data/rows") == "old"
     assert [agent for agent in shop.cluster.agents if (host_of(agent).srv / "shop").exists()] == [last]
 
-    def deploy_device(name: str, check: bool) -> subprocess.CompletedProcess[str]:
+    def deploy_device(name: str, *arguments: str, check: bool) -> subprocess.CompletedProcess[str]:
         options = {"driver_opts": {"type": "none", "o": "bind", "device": f"/srv/shop/{name}"}}
-        return shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}}, check=check, data=options)
+        return shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}}, *arguments, check=check, data=options)
 
-    deploy_device("new", check=True)
+    held = deploy_device("new", "-o", "json", check=False)
+    assert held.returncode == 3 and shop.shell("app", "cat /data/rows") == "old"
+    (risk,) = json.loads(held.stdout)["risks"]
+    deploy_device("new", "--accept-risk", risk["id"], check=True)
     assert shop.shell("app", "cat /data/rows") == "new"
     refused = deploy_device("old", check=False)
     assert refused.returncode != 0 and "driver_opts" in output(refused)

@@ -55,6 +55,10 @@ class ConditionTimeout(AssertionError):
     """A condition did not hold within its deadline."""
 
 
+class DeploymentHeld(AssertionError):
+    """A deploy has changed nothing, because it has a risk that its caller did not expect."""
+
+
 def eventually(what: str, condition: Callable[[], Any], timeout_s: float = 10.0, pause_s: float = POLL_S) -> Any:
     """Poll until the condition returns a true value, and return it. Transient errors count as false."""
     timeout_s *= DEADLINE_FACTOR
@@ -327,10 +331,14 @@ class Cluster:
         leader: Agent = eventually("a living agent leads", found, 10.0)
         return leader
 
-    def deploy(self, stack: str, compose: str, agent: Agent | None = None) -> dict[str, Any]:
-        reply: dict[str, Any] = (agent or self.alive()[0]).request(
-            "PUT", f"/v1/stacks/{stack}", {"compose": compose, "variables": {}, "files": {}}
-        )
+    def deploy(
+        self, stack: str, compose: str, agent: Agent | None = None, *, accepted_risks: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        """Deploy a stack without waiting for it. Raises `DeploymentHeld` for any risk that is not accepted."""
+        request = {"compose": compose, "variables": {}, "files": {}, "accepted_risks": list(accepted_risks)}
+        reply: dict[str, Any] = (agent or self.alive()[0]).request("PUT", f"/v1/stacks/{stack}", request)
+        if reply["status"] == "held":
+            raise DeploymentHeld(f"deployment {reply['deployment']} of {stack} is held: {reply['risks']}")
         return reply
 
     def wait_converged(self, stack: str, timeout_s: float = 30.0, entry_agent: Agent | None = None) -> None:

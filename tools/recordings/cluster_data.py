@@ -57,8 +57,8 @@ LATE_REQUESTS = {
     "POST stacks/wiki/clones": {"name": "wiki-copy", "is_empty": True},
 }
 CLUSTER_FACTS = {
-    "stacks": "name revision_number parent deployed_at",
-    "stacks/shop/revisions": "number author created_at service_revisions",
+    "stacks": "name deployment parent deployed_at",
+    "stacks/shop/deployments": "number author created_at origin images",
     "stacks/shop/source?revision=1&reveal=1": "files variables",
     "stacks/shop/env/values": "name value",
     "services": "id image mode revision",

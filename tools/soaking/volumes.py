@@ -158,8 +158,9 @@ class VolumeSoak:
                 first.cli("node", "uncordon", node["name"])
 
         def has_settled() -> bool:
-            revisions = first.get(f"/v1/stacks/{STACK}/revisions?consistency=linearizable")["items"]
-            return not any(revision["progress"] for revision in revisions) and not first.get("/v1/clones")["items"]
+            deployments = first.get(f"/v1/stacks/{STACK}/deployments?consistency=linearizable")["items"]
+            is_busy = any(deployment["progress"] for deployment in deployments)
+            return not is_busy and not first.get("/v1/clones")["items"]
 
         eventually("rollbacks have ended, and clones are gone", has_settled, SETTLED_WITHIN_S, POLL_S)
         if self._undone_since < inf:
