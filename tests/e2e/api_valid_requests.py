@@ -8,6 +8,7 @@ import secrets
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -77,6 +78,10 @@ class ValidRequests:
         (method, _, path), ask = label.partition(" "), self._agent.request
         if path.startswith(("oidc", "login")):
             ask("PUT", "/v1/oidc", self._provider)
+        if label == "POST stacks/{stack}/deployments/{number}/approvals":
+            return self._hold_deployment()
+        if label == "POST stacks/{stack}/deployments/{number}/cancel":
+            return at(**self._hold_deployment()["path_parameters"])
         if method == "DELETE" and (created := OBJECTS.get(path)):
             ask("PUT", "/v1/" + path.format(**created["path_parameters"]), created["body"])
             return at(**created["path_parameters"])
@@ -112,11 +117,6 @@ class ValidRequests:
                 service, command = self._deployed("scale: 0"), {"command": ["true"]}
                 ask("PUT", f"/v1/services/{service}/one-offs/a", command)
                 valid = at(command if label.startswith("PUT") else None, service=service, name="a")
-            case "POST stacks/{stack}/deployments/{number}/cancel":
-                stack = self._deployed("scale: 0").removesuffix(".web")
-                valid = at(stack=stack, number=str(ask("POST", f"/v1/stacks/{stack}/deployments", {})["number"]))
-            case "POST stacks/{stack}/deployments/{number}/approvals":
-                valid = self._hold_deployment()
             case "POST tasks/{task}/retry":
                 valid = at(task=self._failing())
             case "DELETE nodes/{node}":
@@ -139,9 +139,10 @@ class ValidRequests:
     def _hold_deployment(self) -> Valid:
         """Return the approval of a deployment that removes a volume's mount."""
         stack = self._deployed("command: [counter], volumes: [/data]").removesuffix(".web")
-        self._made.wait_converged(stack, WITHIN_S)
-        compose = "services: {web: {image: swarmlet-demo:latest, scale: 0, volumes: [/other]}}"
-        reply = self._agent.request("PUT", f"/v1/stacks/{stack}", {"compose": compose})
+        request = {"compose": "services: {web: {image: swarmlet-demo:latest, scale: 0}}"}
+        plan = partial(self._agent.request, "PUT", f"/v1/dry-run/stacks/{stack}", request)
+        eventually("its volume exists", lambda: plan()["risks"], WITHIN_S, 0.2)
+        reply = self._agent.request("PUT", f"/v1/stacks/{stack}", request)
         assert reply["status"] == "held", reply
         return at({"risks": [risk["id"] for risk in reply["risks"]]}, stack=stack, number=str(reply["deployment"]))
 

@@ -47,7 +47,13 @@ def test_feed_and_deploy_results_survive_a_leader_change() -> None:
 
         assert [post.body["status"] for post in webhook.of("deploy")[refused:]] == ["succeeded"]
         lines = other.cli("events").stdout
-        counts = {"has joined": 3, "crashed": 1, "removed broken": 1, "started deployment 1 of shop": 1, "is healthy": 1}
+        counts = {
+            "has joined": 3,
+            "crashed": 1,
+            "removed broken": 1,
+            "started deployment 1 of shop": 1,
+            "is healthy": 1,
+        }
         assert {text: lines.count(text) for text in counts} == counts, lines
         assert "broken" not in other.cli("events", "shop", "--since", "1h").stdout
 

@@ -156,7 +156,7 @@ def test_rehearsal_quotes_no_secret_from_a_log_or_a_check(shop: Stack) -> None:
     checked = shop.deploy({"web": web}, "--rehearse", "--check", "web sh -c 'echo has $LICENCE'")
 
     assert "hunter2" not in crashed.stdout + crashed.stderr + checked.stdout + checked.stderr
-    assert "web | bad ${LICENCE}" in crashed.stdout and "has ${LICENCE}" in checked.stderr
+    assert "web | bad ${LICENCE}" in crashed.stdout and "has ${LICENCE}" in checked.stdout
 
 
 @pytest.mark.cluster

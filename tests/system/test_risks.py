@@ -1,6 +1,6 @@
 """One table of risky and harmless changes gets the same decisions from every client that can deploy.
 
-Each client has one stack. A risky change leaves it untouched, and a harmless one stays in it. No row depends on another.
+Each client has one stack. A risky change leaves it untouched, and a harmless one stays. The rows are independent.
 """
 
 import asyncio
@@ -8,9 +8,10 @@ import io
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, redirect_stderr
+from contextlib import AbstractContextManager, ExitStack, closing, redirect_stderr
 from copy import deepcopy
 from fnmatch import fnmatch
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,24 +19,23 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 from mcp import Client, StdioServerParameters
 
-from lab import image
+from lab.bridge import within
 from lab.cluster import SWARMLET, Agent, NotYet, cluster, eventually
 from lab.forges import TOKEN, StandInForge, send_webhook
 from lab.terminal import at_a_terminal, client_environment
 from lab.volumes import volumes_directory
 from swarmlet.main.cli import main
 from tests.features.dashboard.dashboard_builders import follow_link
+from tests.system.databases import IDLE, WITHIN_S, host_of
 
-pytestmark = pytest.mark.root
-WITHIN_S = 120.0
+pytestmark = pytest.mark.timeout(900)
 FAILURE_STATUS, HELD_STATUS = 1, 3
 Compose = dict[str, Any]
 
-IDLE = {"image": image.NAME, "command": ["sleep", "3600"], "stop_grace_period": "0s"}
 MYSQL_COMMAND = ["sh", "-c", "exec sleep 3600", "mysqld"]
 BASE: Compose = {
     "services": {
-        "app": {**IDLE, "volumes": ["data:/data", "cache:/cache", "./uploads:/uploads", "HOST/old:/host"]},
+        "app": {**IDLE, "volumes": ["data:/data", "cache:/cache", "./uploads:/uploads", "/srv/STACK/old:/host"]},
         "postgres": {**IDLE, "environment": {"PGDATA": "/rows/one"}, "volumes": ["rows:/rows"]},
         "mysql": {**IDLE, "command": [*MYSQL_COMMAND, "--datadir=/tables/one"], "volumes": ["tables:/tables"]},
         "queue": {**IDLE, "volumes": ["/spool"]},
@@ -46,7 +46,7 @@ BASE: Compose = {
     },
     "volumes": {"data": {}, "cache": {}, "rows": {}, "tables": {}, "index": {}, "fresh": {}, "extra": {}},
 }
-"""`HOST` stands for a directory on the host. No service mounts `fresh` or `extra`."""
+"""`STACK` stands for the stack's name. No service mounts `fresh` or `extra`."""
 
 
 class Change(NamedTuple):
@@ -90,9 +90,9 @@ CHANGES = {
     "renamed-volume": Change(replace_mount("data:/data", "fresh:/data"), DATA),
     "changed-mount-path": Change(replace_mount("data:/data", "data:/var/data"), DATA),
     "removed-mount": Change(remount(remove=("data:/data",)), DATA),
-    "volume-to-host-path": Change(replace_mount("data:/data", "HOST/new:/data"), DATA),
-    "host-path-to-volume": Change(replace_mount("HOST/old:/host", "fresh:/host"), HOST_PATH),
-    "changed-host-path": Change(replace_mount("HOST/old:/host", "HOST/new:/host"), HOST_PATH),
+    "volume-to-host-path": Change(replace_mount("data:/data", "/srv/STACK/new:/data"), DATA),
+    "host-path-to-volume": Change(replace_mount("/srv/STACK/old:/host", "fresh:/host"), HOST_PATH),
+    "changed-host-path": Change(replace_mount("/srv/STACK/old:/host", "/srv/STACK/new:/host"), HOST_PATH),
     "named-to-anonymous": Change(replace_mount("data:/data", "/data"), DATA),
     "anonymous-to-named": Change(set_keys("queue", volumes=["fresh:/spool"]), SPOOL),
     "renamed-service-with-anonymous-volume": Change(rename_service("queue", "broker"), SPOOL),
@@ -104,7 +104,9 @@ CHANGES = {
     "read-only-relative-directory": Change(replace_mount("./uploads:/uploads", "./uploads:/uploads:ro"), UPLOADS),
     "renamed-relative-directory": Change(replace_mount("./uploads:/uploads", "./media:/uploads"), UPLOADS),
     "relative-directory-to-volume": Change(replace_mount("./uploads:/uploads", "fresh:/uploads"), UPLOADS),
-    "changed-volume-name": Change(lambda compose: compose["volumes"].update(cache={"name": "other"}), ("*_cache",)),
+    "changed-volume-name": Change(
+        lambda compose: compose["volumes"].update(cache={"name": "STACK_other"}), ("*_cache",)
+    ),
     "changed-pgdata": Change(set_keys("postgres", environment={"PGDATA": "/rows/two"}), ("*_rows",)),
     "changed-datadir": Change(set_keys("mysql", command=[*MYSQL_COMMAND, "--datadir=/tables/two"]), ("*_tables",)),
     # Harmless.
@@ -141,9 +143,10 @@ class Shop:
         self.directory = directory / "project"
         self.compose = json.loads(json.dumps(BASE))  # unlike `deepcopy`, this unshares the services' parts
         """The content of the current deployment."""
-        for name in ("project/uploads", "project/media", "host/old", "host/new"):
-            (directory / name).mkdir(parents=True)
-            (directory / name / "file").write_text(name)
+        host_directory = host_of(agent).srv / self.stack
+        for path in (self.directory / "uploads", self.directory / "media", host_directory / "old"):
+            path.mkdir(parents=True)
+            (path / "file").write_text(path.name)
 
     def create(self) -> None:
         """Create the stack with its first deployment."""
@@ -155,8 +158,7 @@ class Shop:
         assert self.run_cli("deploy", self.stack, "--yes") == (HELD_STATUS if expects_hold else 0)
 
     def write(self, compose: Compose) -> None:
-        text = json.dumps(compose).replace("HOST", str(self.root / "host"))
-        (self.directory / "compose.yaml").write_text(text.replace('"other"', f'"{self.stack}_other"'))
+        (self.directory / "compose.yaml").write_text(json.dumps(compose).replace("STACK", self.stack))
 
     def deploy(self, compose: Compose, *, expects_hold: bool) -> dict[str, Any]:
         """Deploy a Compose file, and return the deployment once it has ended or is held."""
@@ -178,6 +180,10 @@ class Shop:
 
     def get(self, path: str) -> Any:
         return self.agent.get(f"/v1/{path}")
+
+    def on_host_network(self) -> AbstractContextManager[None]:
+        assert self.agent.process is not None
+        return within(f"/proc/{self.agent.process.pid}/ns/net")
 
     def read_history(self) -> list[dict[str, Any]]:
         return list(self.get(f"stacks/{self.stack}/deployments")["items"])
@@ -227,18 +233,24 @@ class DashboardShop(Shop):
 
     def create(self) -> None:
         super().create()
-        link = self.agent.cli("dashboard", environment={"BROWSER": "true"}).stdout
-        self._visitor = asyncio.run(follow_link(link))
+        with self.on_host_network():
+            link = self.agent.cli("dashboard", environment={"BROWSER": "true"}).stdout
+            self._visitor = asyncio.run(follow_link(link))
+
+    def _ask(self, line: str, body: object = None) -> Any:
+        with self.on_host_network():
+            status, reply = asyncio.run(self._visitor.ask(line, body))
+        assert status == HTTPStatus.OK, reply
+        return reply
 
     def send(self, *, expects_hold: bool) -> None:
         """Send the requests of the Compose editor: its review of the plan, and then the deploy."""
-        _, source = asyncio.run(self._visitor.ask(f"GET /v1/stacks/{self.stack}/source"))
+        source = self._ask(f"GET /v1/stacks/{self.stack}/source")
         text = (self.directory / "compose.yaml").read_text()
         request = {"edits": source["version"], "filename": source["compose_files"][0], "compose": text}
-        status, plan = asyncio.run(self._visitor.ask(f"PUT /v1/dry-run/stacks/{self.stack}", request))
-        assert status == 200, plan
-        status, reply = asyncio.run(self._visitor.ask(f"PUT /v1/stacks/{self.stack}", request))
-        assert status == 200 and (reply["status"] == "held") == expects_hold, reply
+        plan = self._ask(f"PUT /v1/dry-run/stacks/{self.stack}", request)
+        reply = self._ask(f"PUT /v1/stacks/{self.stack}", request)
+        assert (reply["status"] == "held") == expects_hold, reply
         assert plan["risks"] == reply["risks"]
 
 
@@ -266,7 +278,8 @@ class GitShop(Shop):
     stack = "git"
 
     def create(self) -> None:
-        forge = self.cleanup.enter_context(closing(StandInForge(self.root / "forge")))
+        with self.on_host_network():
+            forge = self.cleanup.enter_context(closing(StandInForge(self.root / "forge")))
         self._checkout = forge.check_out(self.directory)
         self.write(self.compose)
         self._checkout.push({})
@@ -274,7 +287,7 @@ class GitShop(Shop):
         self._secret = self.agent.request("PUT", f"/v1/stacks/{self.stack}/git", request)["webhook_secret"]
         assert self.wait_for(1)["status"] == "healthy"
 
-    def send(self, *, expects_hold: bool) -> None:  # noqa: ARG002 - a push has no reply
+    def send(self, *, expects_hold: bool) -> None:
         self._checkout.push({})
         eventually("a webhook is accepted", lambda: send_webhook(self.agent, self.stack, self._secret) == 200, 30, 0.5)
 
@@ -284,8 +297,7 @@ CLIENTS = {client.stack: client for client in (Shop, TerminalShop, DashboardShop
 
 @pytest.fixture(scope="module")
 def agent() -> Iterator[Agent]:
-    with cluster(1, "process") as lab:
-        lab.policy_level = "privileged"  # for the host paths
+    with cluster(1, "podman") as lab:
         lab.agents[0].environment["no_proxy"] = "*"
         lab.start()
         yield lab.agents[0]
@@ -361,8 +373,10 @@ def test_removed_stack_is_held_if_it_returns_with_another_volume(agent: Agent, t
     def describe(volume: str) -> Compose:
         return {"services": {"app": {**IDLE, "volumes": [f"{volume}:/data"]}}, "volumes": {volume: {}}}
 
-    shop = Shop(agent, tmp_path, ExitStack())
-    shop.stack = "returning"
+    class ReturningShop(Shop):
+        stack = "returning"
+
+    shop = ReturningShop(agent, tmp_path, ExitStack())
     shop.compose = describe("data")
     shop.create()
     assert shop.run_cli("stack", "rm", shop.stack, "--yes") == 0
