@@ -59,7 +59,7 @@ LATE_REQUESTS = {
 CLUSTER_FACTS = {
     "stacks": "name deployment parent deployed_at",
     "stacks/shop/deployments": "number author created_at origin images",
-    "stacks/shop/source?revision=1&reveal=1": "files variables",
+    "stacks/shop/source?deployment=1&reveal=1": "files variables",
     "stacks/shop/env/values": "name value",
     "services": "id image mode revision",
     "services/shop.counter/config": "fields",

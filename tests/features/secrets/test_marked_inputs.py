@@ -33,6 +33,7 @@ UNMARKED_IN_REQUESTS = {
     "it must be an existing object's name, id, digest or value": (
         "ApprovalRequest BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
+        "DeploymentIntent.commit "
         "DeployRequest.edits ImagePullRequest ReleaseRequest ScanRequest ServiceSelection TaintRemoval UpgradeRequest "
         "StackRestoreRequest.repository StackRestoreRequest.state VariablesChange.expected VolumeCreateRequest.node "
         "VolumeLockRequest.expected VolumeNodeRequest VolumeRestoreRequest VotersRequest"
@@ -47,7 +48,7 @@ UNMARKED_IN_REQUESTS = {
     ),
     "it is in one ciphertext with a marked field": (
         "RepositoryAccess Bundle BundleIndex Chunk DeployRequest.bundles DeployRequest.contents "
-        "DeployRequest.executables DeployRequest.paths"
+        "DeployRequest.executables DeployRequest.paths Outline"
     ),
     "a server must accept it; tests/model/test_texts.py covers its stored field": (
         "ClaimMappingRequest OidcClient OidcProviderRequest FollowRequest.forge_url FollowRequest.token"
