@@ -26,7 +26,8 @@ def agents() -> Iterator[Cluster]:
 
 def deploy(agents: Cluster, stack: str, services: dict[str, Any], **rest: object) -> None:
     body = {"compose": json.dumps({"services": services, **rest})}
-    agents.agents[0].request("PUT", f"/v1/stacks/{stack}", body, WITHIN_S)
+    reply = agents.agents[0].request("PUT", f"/v1/stacks/{stack}", body, WITHIN_S)
+    assert reply["status"] != "held", reply["risks"]
 
 
 def lose_a_host_and_heal(agents: Cluster) -> None:

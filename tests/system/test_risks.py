@@ -20,7 +20,7 @@ from anyio.from_thread import start_blocking_portal
 from mcp import Client, StdioServerParameters
 
 from lab.bridge import within
-from lab.cluster import SWARMLET, Agent, NotYet, cluster, eventually
+from lab.cluster import SWARMLET, Agent, ApiFailure, NotYet, cluster, eventually
 from lab.forges import TOKEN, StandInForge, send_webhook
 from lab.terminal import at_a_terminal, client_environment
 from lab.volumes import volumes_directory
@@ -32,12 +32,12 @@ pytestmark = pytest.mark.timeout(900)
 FAILURE_STATUS, HELD_STATUS = 1, 3
 Compose = dict[str, Any]
 
-MYSQL_COMMAND = ["sh", "-c", "exec sleep 3600", "mysqld"]
+MYSQL_COMMAND = "sh -c 'sleep 3600 || mysqld --datadir={}'"
 BASE: Compose = {
     "services": {
         "app": {**IDLE, "volumes": ["data:/data", "cache:/cache", "./uploads:/uploads", "/srv/STACK/old:/host"]},
         "postgres": {**IDLE, "environment": {"PGDATA": "/rows/one"}, "volumes": ["rows:/rows"]},
-        "mysql": {**IDLE, "command": [*MYSQL_COMMAND, "--datadir=/tables/one"], "volumes": ["tables:/tables"]},
+        "mysql": {**IDLE, "command": MYSQL_COMMAND.format("/tables/one"), "volumes": ["tables:/tables"]},
         "queue": {**IDLE, "volumes": ["/spool"]},
         "search": {**IDLE, "volumes": ["index:/index"]},
         "reader": {**IDLE, "volumes": ["data:/data:ro"]},
@@ -53,6 +53,8 @@ class Change(NamedTuple):
     edit: Callable[[Compose], object]
     endangered_volumes: tuple[str, ...] = ()
     """A pattern for the name of each volume that the change would detach."""
+    needs_project_files: bool = False
+    """The dashboard has only the Compose file, and so cannot make this change at all."""
 
 
 def set_keys(service: str, **keys: object) -> Callable[[Compose], object]:
@@ -101,14 +103,18 @@ CHANGES = {
     "swapped-volumes": Change(
         remount(remove=("data:/data", "cache:/cache"), add=("data:/cache", "cache:/data")), ("*_cache", *DATA)
     ),
-    "read-only-relative-directory": Change(replace_mount("./uploads:/uploads", "./uploads:/uploads:ro"), UPLOADS),
-    "renamed-relative-directory": Change(replace_mount("./uploads:/uploads", "./media:/uploads"), UPLOADS),
+    "read-only-relative-directory": Change(
+        replace_mount("./uploads:/uploads", "./uploads:/uploads:ro"), UPLOADS, needs_project_files=True
+    ),
+    "renamed-relative-directory": Change(
+        replace_mount("./uploads:/uploads", "./media:/uploads"), UPLOADS, needs_project_files=True
+    ),
     "relative-directory-to-volume": Change(replace_mount("./uploads:/uploads", "fresh:/uploads"), UPLOADS),
     "changed-volume-name": Change(
         lambda compose: compose["volumes"].update(cache={"name": "STACK_other"}), ("*_cache",)
     ),
     "changed-pgdata": Change(set_keys("postgres", environment={"PGDATA": "/rows/two"}), ("*_rows",)),
-    "changed-datadir": Change(set_keys("mysql", command=[*MYSQL_COMMAND, "--datadir=/tables/two"]), ("*_tables",)),
+    "changed-datadir": Change(set_keys("mysql", command=MYSQL_COMMAND.format("/tables/two")), ("*_tables",)),
     # Harmless.
     "environment": Change(set_keys("app", environment={"LOG_LEVEL": "debug"})),
     "command": Change(set_keys("queue", command=["sleep", "3601"])),
@@ -240,7 +246,8 @@ class DashboardShop(Shop):
     def _ask(self, line: str, body: object = None) -> Any:
         with self.on_host_network():
             status, reply = asyncio.run(self._visitor.ask(line, body))
-        assert status == HTTPStatus.OK, reply
+        if status != HTTPStatus.OK:
+            raise ApiFailure(status, reply["detail"])
         return reply
 
     def send(self, *, expects_hold: bool) -> None:
@@ -329,6 +336,11 @@ def apply(change: Change, compose: Compose) -> Compose:
 @pytest.mark.parametrize("change", list(list_rows(are_risky=True)))
 def test_risky_change_is_held_and_touches_nothing(shop: Shop, change: Change) -> None:
     before = shop.describe_production()
+    if change.needs_project_files and isinstance(shop, DashboardShop):
+        with pytest.raises(ApiFailure, match="was not sent: use 'swarmlet deploy'"):
+            shop.deploy(apply(change, shop.compose), expects_hold=True)
+        assert shop.describe_production() == before
+        return
 
     deployment = shop.deploy(apply(change, shop.compose), expects_hold=True)
 
