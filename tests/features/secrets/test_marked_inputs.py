@@ -29,7 +29,7 @@ UNMARKED_IN_SPECS = {
 }
 UNMARKED_IN_REQUESTS = {
     "the marker is in base64": "SecretCreation.value SecretRotation.value",
-    "the test of a Git deploy sets it": "PreviewOptions RehearsalRequest.check",
+    "the test of a Git deploy sets it": "PreviewOptions",
     "it must be an existing object's name, id, digest or value": (
         "ApprovalRequest BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
