@@ -316,7 +316,11 @@ class SourcePlanner:
         if last is not None and has_expired(self._state, last) and last.commit.hash == head.commit:
             return last.inputs
         changed_at = self._source.changed_at
-        if variables := self._state.tables[STACK_VARIABLES].objects.get(head.stack):
+        variables = self._state.tables[STACK_VARIABLES].objects.get(head.stack)
+        clone = self._state.clones.get(head.stack) if head.pull_request else None
+        # The variables that a preview gets with its clone are no change, or each new clone would restart its attempt.
+        copied_at = clone.value.created_at if clone else 0.0
+        if variables is not None and variables.value.changed_at > copied_at:
             changed_at = max(changed_at, variables.value.changed_at)
         return str(changed_at)
 
