@@ -109,6 +109,15 @@ class Release:
     def read_log(self) -> list[str]:
         return [line["text"] for line in self.get("/deployments/2/log")["lines"]]
 
+    def is_watched(self) -> bool:
+        """Return whether the client has printed a step of the rollout."""
+        lines = self.get("/deployments/2/log")["lines"]
+        steps = [line["text"] for line in lines if line["kind"] == "progress"]
+        output = self.read_client_output()
+        if not any(step in output for step in steps):
+            raise NotYet(f"{steps}\n{output}")
+        return True
+
     def read_version(self) -> str:
         """Return the version in the environment of the task that is running."""
         return self.entry.cli("exec", f"{self.stack}.app", "sh", "-c", "echo $VERSION").stdout.strip()
@@ -312,28 +321,10 @@ def test_held_deployment_outlives_the_leader_and_is_applied_once(hosts: Cluster)
 
 
 @pytest.mark.full
-class TestFaultAtEveryStage:
-    @pytest.fixture(scope="class", params=VICTIMS)
-    def fault(self, hosts: Cluster, request: pytest.FixtureRequest) -> Iterator[tuple[dict[str, Release], str, float]]:
-        """The releases after they have ended, the victim, and the time of its death."""
-        victim = request.param
-        with releases_in_stages(hosts, victim, STAGES) as releases:
-            struck_at = strike(hosts, victim, list(releases.values()))
-            finish(list(releases.values()))
-            yield releases, victim, struck_at
-
-    @pytest.mark.parametrize("stage", STAGES)
-    def test_deployment_has_one_true_outcome(self, fault: tuple[dict[str, Release], str, float], stage: str) -> None:
-        releases, victim, struck_at = fault
-
-        check_outcome(releases[stage], victim, struck_at)
-
-
-@pytest.mark.full
 def test_ctrl_c_says_how_to_watch_or_cancel_and_the_deployment_continues(hosts: Cluster) -> None:
     with releases_in_stages(hosts, "quit", ["rolling out"]) as releases:
         release = releases["rolling out"]
-        eventually("the client watches", lambda: "app: waiting" in release.read_client_output(), WITHIN_S)
+        eventually("the client watches", release.is_watched, WITHIN_S, 0.5)
 
         struck_at = time.time()
         release.client.send_signal(signal.SIGINT)
@@ -344,3 +335,21 @@ def test_ctrl_c_says_how_to_watch_or_cancel_and_the_deployment_continues(hosts: 
         assert f"'swarmlet cancel {release.stack} 2'" in output
         finish([release])
         check_outcome(release, "client", struck_at)
+
+
+@pytest.fixture(scope="module", params=VICTIMS)
+def fault(hosts: Cluster, request: pytest.FixtureRequest) -> Iterator[tuple[dict[str, Release], str, float]]:
+    """The releases after they have ended, the victim, and the time of its death."""
+    victim = request.param
+    with releases_in_stages(hosts, victim, STAGES) as releases:
+        struck_at = strike(hosts, victim, list(releases.values()))
+        finish(list(releases.values()))
+        yield releases, victim, struck_at
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("stage", STAGES)
+def test_fault_at_any_stage_leaves_one_true_outcome(fault: tuple[dict[str, Release], str, float], stage: str) -> None:
+    releases, victim, struck_at = fault
+
+    check_outcome(releases[stage], victim, struck_at)
