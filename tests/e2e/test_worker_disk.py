@@ -131,7 +131,7 @@ def test_a_worker_stores_nothing_that_a_git_deploy_prints(hosts: Cluster, tmp_pa
         first = shop.push(describe("exec sleep 600"))
         previews = {"data_from": "shop", "sanitizer": ["web", private("previewsanitizer")]}
         shop.follow(rehearses=True, check=["web", "sh", "-c", f"true {private('rehearsalcheck')}"], previews=previews)
-        shop.wait_for(first, "succeeded")
+        shop.wait_for(first, "healthy")
 
         crashed = shop.wait_for(shop.push(describe(f"echo {printed} $$DATABASE_URL; exit 1")), "failed")
         invalid = shop.wait_for(shop.push(describe("exec sleep 600", ports=[misplaced])), "failed")
