@@ -22,6 +22,7 @@ from mcp import Client, StdioServerParameters
 from lab.bridge import within
 from lab.cluster import SWARMLET, Agent, ApiFailure, NotYet, cluster, eventually
 from lab.forges import TOKEN, StandInForge, send_webhook
+from lab.outbound import ALLOW_LOOPBACK
 from lab.terminal import at_a_terminal, client_environment
 from lab.volumes import volumes_directory
 from swarmlet.main.cli import main
@@ -306,6 +307,7 @@ CLIENTS = {client.stack: client for client in (Shop, TerminalShop, DashboardShop
 def agent() -> Iterator[Agent]:
     with cluster(1, "podman") as lab:
         lab.agents[0].environment["no_proxy"] = "*"
+        lab.agents[0].own_settings["outbound.allow"] = ALLOW_LOOPBACK  # where the forge is
         lab.start()
         yield lab.agents[0]
 
