@@ -75,9 +75,9 @@ AREAS = {
     "backups": "backup_matrix backup_protection image_backups recovery sealed_backups volume_backups volume_recovery",
     "clones": "clones rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_proxy dashboard_races dashboard_stacks",
-    "deployments": "clones rehearsal",
+    "deployments": "clones deployments rehearsal risks",
     "diagnosis": "deaths diagnose",
-    "git": "git gitea tutorial",
+    "git": "git gitea risks tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "
     "upstream upstream_parity",
     "ingress": "certificates ingress",
@@ -85,7 +85,7 @@ AREAS = {
     "logs": "log_archive logs",
     "machines": "bootstrap cluster_upgrade doctor first_machine getting_started installation other_systems "
     "provisioning python_packages readiness readme real_networks servers setup_script tutorial upgrade",
-    "mcp": "mcp",
+    "mcp": "mcp risks",
     "metrics": "metrics prometheus",
     "nodes": "nodes removal settings",
     "policies": "limits",

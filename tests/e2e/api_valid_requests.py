@@ -8,6 +8,7 @@ import secrets
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -77,6 +78,10 @@ class ValidRequests:
         (method, _, path), ask = label.partition(" "), self._agent.request
         if path.startswith(("oidc", "login")):
             ask("PUT", "/v1/oidc", self._provider)
+        if label == "POST stacks/{stack}/deployments/{number}/approvals":
+            return self._hold_deployment()
+        if label == "POST stacks/{stack}/deployments/{number}/cancel":
+            return at(**self._hold_deployment()["path_parameters"])
         if method == "DELETE" and (created := OBJECTS.get(path)):
             ask("PUT", "/v1/" + path.format(**created["path_parameters"]), created["body"])
             return at(**created["path_parameters"])
@@ -130,6 +135,16 @@ class ValidRequests:
         self._deployed("command: [a], deploy: {placement: {constraints: [node.hostname == none]}}", service)
         eventually("it has another", lambda: self._agent.get(history)["items"][1:], WITHIN_S)
         return service
+
+    def _hold_deployment(self) -> Valid:
+        """Return the approval of a deployment that removes a volume's mount."""
+        stack = self._deployed("command: [counter], volumes: [/data]").removesuffix(".web")
+        request = {"compose": "services: {web: {image: swarmlet-demo:latest, scale: 0}}"}
+        plan = partial(self._agent.request, "PUT", f"/v1/dry-run/stacks/{stack}", request)
+        eventually("its volume exists", lambda: plan()["risks"], WITHIN_S, 0.2)
+        reply = self._agent.request("PUT", f"/v1/stacks/{stack}", request)
+        assert reply["status"] == "held", reply
+        return at({"risks": [risk["id"] for risk in reply["risks"]]}, stack=stack, number=str(reply["deployment"]))
 
     def _failing(self) -> str:
         service = self._deployed("command: [none], deploy: {placement: {constraints: [node.hostname == node1]}}")

@@ -159,8 +159,8 @@ class VolumeSoak:
 
         def has_settled() -> bool:
             deployments = first.get(f"/v1/stacks/{STACK}/deployments?consistency=linearizable")["items"]
-            is_waiting = any(deployment["progress"] for deployment in deployments)
-            return not is_waiting and not first.get("/v1/clones")["items"]
+            is_busy = any(deployment["progress"] for deployment in deployments)
+            return not is_busy and not first.get("/v1/clones")["items"]
 
         eventually("rollbacks have ended, and clones are gone", has_settled, SETTLED_WITHIN_S, POLL_S)
         if self._undone_since < inf:

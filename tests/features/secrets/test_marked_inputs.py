@@ -29,10 +29,12 @@ UNMARKED_IN_SPECS = {
 }
 UNMARKED_IN_REQUESTS = {
     "the marker is in base64": "SecretCreation.value SecretRotation.value",
-    "the test of a Git deploy sets it": "PreviewOptions RehearsalRequest.check",
+    "the test of a Git deploy sets it": "PreviewOptions",
     "it must be an existing object's name, id, digest or value": (
-        "ApprovalRequest BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
+        "ApprovalRequest ForkApprovalRequest "
+        "BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
+        "DeploymentIntent.commit "
         "DeployRequest.edits ImagePullRequest ReleaseRequest ScanRequest ServiceSelection TaintRemoval UpgradeRequest "
         "StackRestoreRequest.repository StackRestoreRequest.state VariablesChange.expected VolumeCreateRequest.node "
         "VolumeLockRequest.expected VolumeNodeRequest VolumeRestoreRequest VotersRequest"
@@ -47,7 +49,7 @@ UNMARKED_IN_REQUESTS = {
     ),
     "it is in one ciphertext with a marked field": (
         "RepositoryAccess Bundle BundleIndex Chunk DeployRequest.bundles DeployRequest.contents "
-        "DeployRequest.executables DeployRequest.paths"
+        "DeployRequest.executables DeployRequest.paths Outline"
     ),
     "a server must accept it; tests/model/test_texts.py covers its stored field": (
         "ClaimMappingRequest OidcClient OidcProviderRequest FollowRequest.forge_url FollowRequest.token"
