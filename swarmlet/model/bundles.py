@@ -65,7 +65,7 @@ class OriginKind(StrEnum):
     """Git could not be asked, because it is missing or refuses the repository."""
 
 
-class Origin(Struct, frozen=True):
+class BundleOrigin(Struct, frozen=True):
     """The source of a bundle, which decides who may delete its files (`features.volumes.core.removals`)."""
 
     kind: OriginKind = OriginKind.UNKNOWN
@@ -142,7 +142,7 @@ class Listing(Struct, frozen=True):
     entries: Annotated[list[Entry], Meta(min_length=1, max_length=ENTRIES_MAX)]
     owner: tuple[_Id, _Id] | None = None
     """The deploying user and group. None if the files came from a system whose owners mean nothing in a container."""
-    origin: Origin = Origin()
+    origin: BundleOrigin = BundleOrigin()
     """Like `Entry.is_tracked`, it is recorded only for the content of a volume."""
 
 
@@ -151,7 +151,7 @@ class Outline(FrozenModel):
 
     origin_kind: OriginKind
     directory: str = Field(max_length=64)
-    """These two are the listing's `Origin`."""
+    """These two are the listing's `BundleOrigin`."""
     hashes: str = Field(max_length=ENTRIES_MAX * SHORT_HASH_CHARACTERS, repr=False)
     """The concatenated `Entry.short_hash` of all entries."""
 
@@ -162,9 +162,9 @@ class Outline(FrozenModel):
         return cls(origin_kind=listing.origin.kind, directory=listing.origin.directory, hashes=hashes)
 
     @property
-    def origin(self) -> Origin:
+    def origin(self) -> BundleOrigin:
         """The listing's origin."""
-        return Origin(self.origin_kind, self.directory)
+        return BundleOrigin(self.origin_kind, self.directory)
 
     def unpack_hashes(self) -> set[str]:
         """Return the short hashes of the listing's entries."""

@@ -26,7 +26,7 @@ from swarmlet.features.git.core.credentials import check_submodules
 from swarmlet.features.git.core.options import merge_options
 from swarmlet.features.git.core.planning import name_preview
 from swarmlet.features.git.core.remotes import GitFailed, Remote
-from swarmlet.features.git.endpoints import ForkApprovalRequest, FollowDetails, FollowReply, FollowRequest, FollowView
+from swarmlet.features.git.endpoints import FollowDetails, FollowReply, FollowRequest, FollowView, ForkApprovalRequest
 from swarmlet.features.git.forge import detect_forge
 from swarmlet.features.git.previews import NO_DOMAIN
 from swarmlet.features.git.repository import check_access, generate_keys, scan_host_keys

@@ -22,7 +22,7 @@ from swarmlet.errors import ActionFailed
 from swarmlet.features.projects.commands.origins import identify_directory, list_tracked_paths
 from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME
 from swarmlet.model import bundles
-from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, Origin, OriginKind, Outline, PathKind
+from swarmlet.model.bundles import Bundle, BundleOrigin, BundleRequest, Entry, Listing, OriginKind, Outline, PathKind
 from swarmlet.model.quantities import format_size
 
 CHUNK_BYTES_MIN = 256 << 10
@@ -100,11 +100,11 @@ class ProjectPaths:
         """Return a listing with its origin, and with the entries marked that Git tracks."""
         root = self._resolve(request.path)
         if self._is_commit:
-            origin = Origin(OriginKind.COMMIT)
+            origin = BundleOrigin(OriginKind.COMMIT)
             tracked_paths = {entry.path for entry in listing.entries}
         else:
             kind, tracked_paths = list_tracked_paths(root)
-            origin = Origin(kind, identify_directory(self._folder))
+            origin = BundleOrigin(kind, identify_directory(self._folder))
         entries = [replace(entry, is_tracked=entry.path in tracked_paths) for entry in listing.entries]
         # The root is never deleted. Leaving it unmarked gives a commit and its work tree the same fingerprint.
         entries[0] = listing.entries[0]

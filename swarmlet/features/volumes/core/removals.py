@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from swarmlet.model.bundles import Entry, Listing, Origin, OriginKind
+from swarmlet.model.bundles import BundleOrigin, Entry, Listing, OriginKind
 
 CHECKOUTS = (OriginKind.WORK_TREE, OriginKind.COMMIT)
 
@@ -25,7 +25,7 @@ class Removal(Enum):
     KEPT = auto()
 
 
-def classify_removal(entry: Entry, sender: Origin, successor: Origin) -> Removal:
+def classify_removal(entry: Entry, sender: BundleOrigin, successor: BundleOrigin) -> Removal:
     """Return the fate of an entry that came from `sender`, if a version from `successor` lacks it."""
     if entry.is_tracked and successor.kind in CHECKOUTS:
         return Removal.DELETED  # Git's history has it
@@ -49,7 +49,7 @@ class SentHistory:
             for entry in listing.entries:
                 self._holders[entry.identity][position] = entry
 
-    def find_deletable(self, identity: str, last: int | None, target: int, origin: Origin) -> dict[int, Removal]:
+    def find_deletable(self, identity: str, last: int | None, target: int, origin: BundleOrigin) -> dict[int, Removal]:
         """Return the versions whose copy of an entry may be deleted from the volume. None may if the entry is kept.
 
         Args:
@@ -69,7 +69,7 @@ class SentHistory:
         return deletable if newest in deletable else {}
 
     def _classify_copy(
-        self, holders: dict[int, Entry], position: int, last: int | None, target: int, origin: Origin
+        self, holders: dict[int, Entry], position: int, last: int | None, target: int, origin: BundleOrigin
     ) -> Removal:
         entry = holders[position]
         sender = self._origins[position]

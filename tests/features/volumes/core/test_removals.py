@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from swarmlet.features.volumes.core.merge_plan import MergePlanner
 from swarmlet.features.volumes.core.removals import Removal, classify_removal
 from swarmlet.features.volumes.storage.helper.merge import Merge
-from swarmlet.model.bundles import DIRECTORY, FILE, LINK, Entry, Listing, Origin, OriginKind
+from swarmlet.model.bundles import DIRECTORY, FILE, LINK, BundleOrigin, Entry, Listing, OriginKind
 from swarmlet.model.volumes import Delivery
 from tests.features.volumes.trees import read_tree
 
-SERVER = Origin(OriginKind.DIRECTORY, "server")
-COPY = Origin(OriginKind.DIRECTORY, "copy")
-LAPTOP = Origin(OriginKind.WORK_TREE, "laptop")
-LAPTOP_WITHOUT_GIT = Origin(OriginKind.UNKNOWN, "laptop")
-COMMIT = Origin(OriginKind.COMMIT)
+SERVER = BundleOrigin(OriginKind.DIRECTORY, "server")
+COPY = BundleOrigin(OriginKind.DIRECTORY, "copy")
+LAPTOP = BundleOrigin(OriginKind.WORK_TREE, "laptop")
+LAPTOP_WITHOUT_GIT = BundleOrigin(OriginKind.UNKNOWN, "laptop")
+COMMIT = BundleOrigin(OriginKind.COMMIT)
 
 
 class Volume:
@@ -32,7 +32,7 @@ class Volume:
         self.last: int | None = None
         self.conflicts: tuple[str, ...] = ()
 
-    def send(self, origin: Origin, *names: str) -> int:
+    def send(self, origin: BundleOrigin, *names: str) -> int:
         """Store a version. A name that ends in `+` is tracked, and one that ends in `@` is a link."""
         position = len(self.listings)
         entries = {"": Entry("", DIRECTORY, 0, 0o755, None, None, 0)}
@@ -60,7 +60,7 @@ class Volume:
         self.last = target
         return set(self.read_senders())
 
-    def deploy(self, origin: Origin, *names: str) -> set[str]:
+    def deploy(self, origin: BundleOrigin, *names: str) -> set[str]:
         return self.deliver(self.send(origin, *names))
 
     def read_senders(self) -> dict[str, int]:
@@ -82,14 +82,14 @@ def volume(tmp_path: Path) -> Volume:
         (False, SERVER, SERVER, Removal.DELETED),
         (False, SERVER, COPY, Removal.KEPT),
         (False, SERVER, COMMIT, Removal.KEPT),
-        (False, SERVER, Origin(OriginKind.WORK_TREE, "server"), Removal.NEEDS_APPROVAL),
+        (False, SERVER, BundleOrigin(OriginKind.WORK_TREE, "server"), Removal.NEEDS_APPROVAL),
         (False, LAPTOP, LAPTOP, Removal.NEEDS_APPROVAL),
         (False, LAPTOP_WITHOUT_GIT, LAPTOP_WITHOUT_GIT, Removal.NEEDS_APPROVAL),
         (False, LAPTOP, COMMIT, Removal.KEPT),
-        (False, Origin(), Origin(), Removal.KEPT),
+        (False, BundleOrigin(), BundleOrigin(), Removal.KEPT),
     ],
 )
-def test_classification(is_tracked: bool, sender: Origin, successor: Origin, expected: Removal) -> None:
+def test_classification(is_tracked: bool, sender: BundleOrigin, successor: BundleOrigin, expected: Removal) -> None:
     entry = Entry("a", FILE, 0, 0, None, None, 0, is_tracked=is_tracked)
 
     assert classify_removal(entry, sender, successor) is expected
@@ -138,12 +138,14 @@ def test_version_that_was_never_delivered_gives_no_right_to_delete(volume: Volum
 
 
 NAMES = st.tuples(st.sampled_from(["", "a", "a+", "a@", "a/b", "a/b+"]), st.sampled_from(["", "c", "c+"]))
-ORIGINS = st.sampled_from([SERVER, COPY, LAPTOP, LAPTOP_WITHOUT_GIT, Origin(OriginKind.WORK_TREE, "other"), COMMIT])
+ORIGINS = st.sampled_from(
+    [SERVER, COPY, LAPTOP, LAPTOP_WITHOUT_GIT, BundleOrigin(OriginKind.WORK_TREE, "other"), COMMIT]
+)
 ACTIONS = st.sampled_from(["deploy", "deploy", "skip", "roll back", "restore"])
 
 
 @given(st.lists(st.tuples(ACTIONS, ORIGINS, NAMES, st.integers(0, 11)), min_size=2, max_size=12))
-def test_no_sequence_deletes_a_foreign_file(rounds: list[tuple[str, Origin, tuple[str, str], int]]) -> None:
+def test_no_sequence_deletes_a_foreign_file(rounds: list[tuple[str, BundleOrigin, tuple[str, str], int]]) -> None:
     with TemporaryDirectory() as root:
         volume = Volume(Path(root))
         for action, origin, names, choice in rounds:
