@@ -2,12 +2,15 @@
 
 from dataclasses import dataclass, field
 
-from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.service_views import service_view
+from swarmlet.cluster.duty import DutyCounters, Term
+from swarmlet.features.deployments.background import Background
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
+from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import StackName
 from swarmlet.model.observed import Phase
@@ -145,3 +148,10 @@ def service(image: str, *, after: str = "", has_volume: bool = False, **fields: 
 def migrated(version: str, app: str = "") -> list[ServiceSpec]:
     dependents = [service(image, after="migrate") for image in (f"worker:{version}", f"app:{app or version}")]
     return [service(f"migrate:{version}"), *dependents]
+
+
+async def plan_again(agent: AgentContext, deployment: Deployment) -> None:
+    """Plan a queued deployment on a real agent, as the leader does."""
+    term = Term(agent.consensus.raft.term, agent.consensus, agent.clocks, DutyCounters())
+    async with term.resources:
+        await Background(agent, term, agent.get(DeploymentLogs), deployment).plan()

@@ -3,17 +3,19 @@
 import json
 import time
 import zlib
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from swarmlet.cluster.duty import DutyCounters, Term
-from swarmlet.features.deployments.background import Background
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.features.deployments import driver
 from swarmlet.features.deployments.core.log import DeploymentLog, LineKind, LogEvent
+from swarmlet.features.deployments.inputs import load_inputs
 from swarmlet.features.deployments.logs import DeploymentLogs, StoredLog
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.catalog.manifests import compute_digest
@@ -25,6 +27,7 @@ from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission import AdmissionError
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
+from tests.features.deployments.deployment_builders import plan_again
 from tests.features.images.registry.registry_builders import Registry
 
 RISK_A, RISK_B = "detaches-data:shop_a", "detaches-data:shop_b"
@@ -60,11 +63,7 @@ class Shop:
         return status
 
     async def plan_again(self, number: int) -> None:
-        """Plan a queued deployment, as the leader does."""
-        agent = self.api.agent
-        term = Term(agent.consensus.raft.term, agent.consensus, agent.clocks, DutyCounters())
-        async with term.resources:
-            await Background(agent, term, agent.get(DeploymentLogs), self.deployment(number)).plan()
+        await plan_again(self.api.agent, self.deployment(number))
 
 
 @pytest.fixture
@@ -118,7 +117,7 @@ async def test_revoked_token_stops_its_held_deployment(shop: Shop) -> None:
     assert (await shop.api.ask(TOKEN, "DELETE /v1/access/credentials/ci"))[0] == 200
     await shop.post("/2/approvals", risks=[RISK_A])
 
-    with pytest.raises(AdmissionError):
+    with pytest.raises(AdmissionError, match="has been revoked"):
         await shop.plan_again(2)
 
     assert not shop.deployment(2).position
@@ -136,6 +135,45 @@ async def test_held_deployment_keeps_its_image_when_the_tag_moves(shop: Shop) ->
 
     assert (garbage.manifests, garbage.blobs) == ((), ())
     assert shop.deployment(2).services["web"].template.image.endswith(f"@{digest}")
+
+
+async def test_request_of_a_held_deployment_is_stored_encrypted(shop: Shop) -> None:
+    await shop.deploy("second", variables={"PASSWORD": "hunter2"})
+    agent = shop.api.agent
+    state = agent.consensus.replica.state
+
+    inputs = load_inputs(state, agent.vault, shop.deployment(2), agent.clocks.now())
+
+    assert inputs.request.variables == {"PASSWORD": "hunter2"}
+    assert not any(b"hunter2" in stored.value for stored in agent.consensus.store.scan(""))
+    # Compression and base64 would hide the value from that search too.
+    (part,) = state.tables[DEPLOYMENT_INPUTS].objects.values()
+    packed = agent.vault.decrypt(state, part.value.content)
+    (stored,) = agent.consensus.store.scan(DEPLOYMENT_INPUTS)
+    assert b"hunter2" in zlib.decompress(packed)
+    assert packed not in stored.value and b64encode(packed)[:40] not in stored.value
+
+
+async def test_leader_ends_a_build_once_its_client_is_silent(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent = shop.api.agent
+    await shop.post("")
+    term = Term(agent.consensus.raft.term, agent.consensus, agent.clocks, DutyCounters())
+    unused_network = cast(PeerNetwork, None)  # only a rehearsal needs it
+    leader = driver.Driver(agent, unused_network, agent.get(DeploymentLogs), term)
+
+    async def step() -> str:
+        result = await leader.step()
+        assert not result.faults
+        for transaction in result.transactions:
+            await agent.consensus.submit(transaction)
+        return shop.deployment(2).status
+
+    async with term.resources:
+        assert await step() == "building"
+        monkeypatch.setattr(driver, "BUILD_SILENCE_S_MAX", 0)
+        assert await step() == "failed"
+
+    assert shop.deployment(2).reason == driver.SILENT_CLIENT
 
 
 async def test_repeated_request_applies_nothing_twice(shop: Shop) -> None:

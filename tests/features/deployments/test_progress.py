@@ -22,8 +22,10 @@ from swarmlet.model.git import FollowOptions, GitSource
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.rollout import RolloutPolicy
+from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import build_write
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (
     ATTEMPTS_KEPT_MAX,
     SMALL_VOLUME_BYTES,
@@ -32,7 +34,8 @@ from swarmlet.workloads.controllers.stacks.deployments import (
 )
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
 from tests.workloads.controllers.certificates_builders import SEALED
-from tests.workloads.controllers.volume_builders import report
+from tests.workloads.controllers.controllers_builders import a_stack
+from tests.workloads.controllers.volume_builders import PATH, report
 
 RISK = Risk(kind=RiskKind.DETACHES_DATA, subject="web_data", text="app no longer mounts its data")
 WAITING_STATUSES = [status for status in DeploymentStatus if status.is_waiting]
@@ -141,6 +144,33 @@ def test_deploy_supersedes_one_that_is_rolling_out(running: Releases) -> None:
 
     assert (running.statuses(), running.images()) == (["healthy", "superseded", "healthy"], {"app:3"})
     assert running.history()[1].reason == "deployment 3 has replaced it"
+
+
+def test_repeated_deploy_still_rolls_the_stack_back_when_its_new_service_fails(running: Releases) -> None:
+    services = (service("app:2"), service("extra:bad"))
+    running.activate(*services)
+    running.reconcile()
+
+    # A repetition changes no service, so the planner names those that are not healthy yet.
+    release = Release("ada", snapshots=SnapshotChoice.NONE, unhealthy=("app", "extra"))
+    assert running.commit(build_deploy(running.state, a_stack(*services), running.now, release=release))
+    running.run()
+
+    assert running.statuses() == ["healthy", "superseded", "rolled back", "healthy"]
+    assert (running.images(), list(running.state.services)) == ({"app:1"}, ["web.app"])
+
+
+def test_deploy_answers_for_the_scale_up_that_it_supersedes(running: Releases) -> None:
+    running.stuck_images.add("app:1")
+    running.activate(service("app:1", replicas=3))
+    running.run(2)
+
+    running.release(service("app:1", replicas=3), service("worker:1"))
+    assert running.statuses() == ["healthy", "superseded", "rolling out"]
+
+    running.stuck_images.clear()
+    running.run_until(3, DeploymentStatus.HEALTHY)
+    assert len(running.ready()) == 3
 
 
 def test_slow_build_is_activated_after_an_automatic_rollback_with_a_higher_number(running: Releases) -> None:
@@ -281,6 +311,24 @@ def test_migration_of_a_database_without_a_snapshot_is_a_risk(
     assert [risk.id for risk in find_unsaved_databases(before, cluster.stored(2).value)] == risk_ids
 
 
+@pytest.mark.parametrize(("image", "migration", "risk_count"), [("postgres:18", "1", 1), ("postgres:17", "2", 0)])
+def test_database_on_a_host_path_is_a_risk_with_a_new_image_but_not_with_a_migration(
+    cluster: Releases, image: str, migration: str, risk_count: int
+) -> None:
+    cluster.release(*migrated("1"), service("postgres", template=TaskTemplate(image="postgres:17", mounts=(PATH,))))
+    before = cluster.state
+    (volume_name,) = before.volumes
+
+    database = service("postgres", template=TaskTemplate(image=image, mounts=(PATH,)))
+    cluster.activate(*migrated(migration), database, snapshots=SnapshotChoice.AUTO)
+
+    deployment = cluster.stored(2).value
+    risks = list(find_unsaved_databases(before, deployment))
+    assert deployment.data_writers and not deployment.snapshots
+    assert [risk.id for risk in risks] == [f"cannot-be-undone:{volume_name}"] * risk_count
+    assert all(PATH.source in risk.text for risk in risks)
+
+
 @pytest.mark.parametrize("verdict", RollbackVerdict)
 def test_rehearsed_deployment_is_held_unless_its_rollback_is_safe(cluster: Releases, verdict: RollbackVerdict) -> None:
     number = cluster.open(rehearsal=Rehearsal(applies=True, report=RehearsalReport(rollback=verdict)))
@@ -298,6 +346,17 @@ def test_approval_of_one_risk_releases_no_other(cluster: Releases) -> None:
     for risk, status in ((RISK, "held"), (other_risk, "queued")):
         assert cluster.commit(gate.build_approval(cluster.stored(number), [risk.id], Principal("bob", ()), cluster.now))
         assert cluster.statuses() == [status]
+
+
+@pytest.mark.parametrize(("text", "is_held"), [(RISK.text, False), (f"{RISK.text}, and neither does worker", True)])
+def test_approval_lapses_when_the_text_of_its_risk_changes(cluster: Releases, text: str, is_held: bool) -> None:
+    number = cluster.open(DeploymentStatus.HELD, risks=(RISK,))
+    assert cluster.commit(gate.build_approval(cluster.stored(number), [RISK.id], Principal("bob", ()), cluster.now))
+
+    planned_risk = RISK.model_copy(update={"text": text})
+    deployment = gate.with_risks(cluster.stored(number).value, [planned_risk], (), cluster.now)
+
+    assert gate.choose_wait(deployment, is_blocked=False) is (DeploymentStatus.HELD if is_held else None)
 
 
 @pytest.mark.parametrize("approver", ["git:web", "git:other"])

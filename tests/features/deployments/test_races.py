@@ -1,5 +1,6 @@
 """Deployments that meet another request, or whose circumstances change while they wait."""
 
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -158,3 +159,33 @@ async def test_renamed_service_that_keeps_its_volume_beside_another_of_its_image
     planner = await cluster.deploy(f"services: {{web: {with_files}, worker: {{image: app}}}}\nvolumes: {{files: null}}")
 
     assert planner.reply.risks == []
+
+
+def compose_database(image: str, **fields: object) -> str:
+    database = {"image": image, "volumes": ["data:/var/lib"], **fields}
+    return json.dumps({"services": {"db": database}, "volumes": {"data": None}})
+
+
+@pytest.mark.parametrize(
+    ("image", "before", "after", "is_held"),
+    [
+        ("postgres:17", {}, {"environment": ["PGDATA=/var/lib/postgresql/data/pgdata"]}, True),
+        ("postgres:17", {"environment": ["PGDATA=/var/lib/a"]}, {}, True),
+        ("postgres:17", {}, {"environment": ["PGDATA=/var/lib/postgresql/data"]}, False),
+        ("postgres:17", {"environment": ["PGDATA=/var/lib/a"]}, {"environment": ["PGDATA=/var/lib/a/"]}, False),
+        ("postgres:17", {"environment": ["PGDATA=/var/lib/a"]}, {"environment": ["PGDATA=/var/lib/a", "A=1"]}, False),
+        ("mysql:8", {}, {"command": "--datadir=/var/lib/a"}, True),
+        ("mysql:8", {"command": "--datadir /var/lib/a"}, {"command": "--datadir /var/lib/b"}, True),
+        ("mysql:8", {"command": "--datadir /var/lib/a"}, {"command": "mysqld --datadir=/var/lib/a"}, False),
+        ("mysql:8", {}, {"command": "--datadir=/var/lib/mysql"}, False),
+    ],
+)
+async def test_database_is_held_only_if_its_data_directory_moves(
+    cluster: Cluster, image: str, before: dict[str, object], after: dict[str, object], is_held: bool
+) -> None:
+    await cluster.deploy(compose_database(image, **before))
+    await cluster.provision("db")
+
+    planner = await cluster.deploy(compose_database(image, **after))
+
+    assert [risk.id for risk in planner.reply.risks] == ["detaches-data:shop_data"] * is_held

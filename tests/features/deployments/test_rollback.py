@@ -3,22 +3,24 @@
 import pytest
 
 from swarmlet.features.deployments.core.progress import SNAPSHOT_WAIT_S
-from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
-from swarmlet.model.deployments import SPECS
+from swarmlet.features.deployments.core.rollbacks import RollbackPlan, build_restore_start, plan_requested_rollback
+from swarmlet.model.deployments import SPECS, DeploymentStatus
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.services.revision_history import abort_rollout, roll_back_service
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import (
     ACTIVATED_KEPT_MAX,
     SMALL_VOLUME_BYTES,
     SnapshotChoice,
 )
+from swarmlet.workloads.controllers.stacks.rollback import build_rollback, record_service_rollback
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
-from tests.workloads.controllers.controllers_builders import a_stack
-from tests.workloads.controllers.volume_builders import VOLUME, begin_move, finish_move, report
+from tests.workloads.controllers.controllers_builders import APP, a_stack
+from tests.workloads.controllers.volume_builders import VOLUME, begin_move, finish_move, mounting, report
 
 
 @pytest.fixture
@@ -236,3 +238,87 @@ def test_time_selects_the_last_earlier_point_and_the_deployment_that_ran_on_it(c
     assert [plan(at) for at in (first, second - 1, second + 60)] == [(1, first), (1, first), (2, second)]
     with pytest.raises(AdmissionError, match=r"has no point in time of volume web_data at .*: its oldest is from"):
         plan(first - 1)
+
+
+def test_rollback_of_one_service_is_a_deployment(cluster: Releases) -> None:
+    for version in "12":
+        cluster.release(service(f"app:{version}"), service(f"worker:{version}"))
+    cluster.open(DeploymentStatus.HELD)
+
+    rollback = roll_back_service(cluster.state, APP, None, cluster.now)
+    assert cluster.commit(record_service_rollback(cluster.state, rollback, APP, "bob", cluster.now))
+    cluster.run()
+
+    deployment = cluster.history()[-1]
+    assert (deployment.author, deployment.rolled_back_service, list(deployment.changed)) == ("bob", "app", ["app"])
+    assert cluster.statuses() == ["healthy", "healthy", "superseded", "healthy"]
+    assert cluster.images() == {"app:1", "worker:2"}
+
+    cluster.roll_back()
+    assert cluster.images() == {"app:2", "worker:2"}
+
+
+def test_aborted_rollout_is_a_deployment_that_waits_for_the_other_rollouts(cluster: Releases) -> None:
+    cluster.release(service("app:1"), service("worker:1"))
+    cluster.stuck_images |= {"app:2", "worker:2"}
+    cluster.activate(service("app:2"), service("worker:2"))
+    cluster.run(2)
+
+    abort = abort_rollout(cluster.state, APP, cluster.now)
+    assert cluster.commit(record_service_rollback(cluster.state, abort, APP, "bob", cluster.now))
+    cluster.run()
+    assert cluster.statuses() == ["healthy", "superseded", "rolling out"]
+
+    cluster.stuck_images.clear()
+    cluster.run_until(3, DeploymentStatus.HEALTHY)
+    assert cluster.images() == {"app:1", "worker:2"}
+
+
+@pytest.mark.parametrize(("source", "note_count"), [("web_renamed", 1), (VOLUME.source, 0)])
+def test_rollback_across_a_renamed_volume_names_the_data_that_it_leaves_behind(
+    cluster: Releases, source: str, note_count: int
+) -> None:
+    cluster.release(mounting(VOLUME))
+    cluster.release(mounting(VOLUME.model_copy(update={"source": source})), service("worker:1"))
+
+    cluster.roll_back(1)
+
+    assert sum(source in note for note in cluster.history()[-1].notes) == note_count
+
+
+def plan_restore(cluster: Releases) -> RollbackPlan:
+    """Deploy two versions on btrfs, and plan the return to a point in time of the first."""
+    options = {"volume_options": {VOLUME.source: VolumeOptions(btrfs=True)}}
+    cluster.release(service("app:1", has_volume=True, **options))
+    point = int(cluster.now) - 1
+    cluster.release(service("app:2", has_volume=True, **options))
+    report(cluster, "n1", points=(point,))
+    return plan_requested_rollback(cluster.inputs, STACK, "ada", None, False, point)
+
+
+def test_cancelling_a_restore_ends_its_operations_and_changes_nothing(cluster: Releases) -> None:
+    plan = plan_restore(cluster)
+    volume = cluster.state.volumes[VOLUME.source].value
+    assert cluster.commit(build_restore_start(cluster.inputs, plan))
+    cluster.run(2)
+    assert cluster.statuses()[-1] == "restoring"
+
+    cluster.cancel(3)
+    cluster.run()
+
+    assert (cluster.statuses(), cluster.images()) == (["healthy", "healthy", "cancelled"], {"app:2"})
+    assert [stored.value.step for stored in cluster.state.volume_operations.values()] == [OperationStep.FAILED]
+    after = cluster.state.volumes[VOLUME.source].value
+    assert (after.ref, after.operation) == (volume.ref, "")
+
+
+def test_rollback_cannot_be_cancelled_once_its_data_is_restored(cluster: Releases) -> None:
+    plan = plan_restore(cluster)
+    assert cluster.commit(build_rollback(cluster.state, plan.deployment, cluster.now))
+    assert cluster.statuses()[-1] == "stopping"
+
+    with pytest.raises(AdmissionError, match="is a rollback, which cannot be cancelled"):
+        cluster.cancel(3)
+
+    cluster.run_until(3, DeploymentStatus.HEALTHY)
+    assert cluster.images() == {"app:1"}

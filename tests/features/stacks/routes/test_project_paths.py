@@ -33,7 +33,8 @@ from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.main.cli import app
 from swarmlet.model.bundles import BUNDLE_BYTES_MAX
-from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.deployments import RiskKind
+from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import FACTS_KEY, NodeFacts
 from swarmlet.model.secrets import SECRET_VALUES
@@ -47,6 +48,7 @@ from swarmlet.workloads.controllers.volumes.provisioning import build_volume
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.seeds import find_desired_seed
 from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api, cli_environment
+from tests.features.deployments.deployment_builders import plan_again
 from tests.features.projects.test_origins import git
 from tests.features.volumes.trees import read_tree
 
@@ -396,6 +398,33 @@ async def test_untracked_deletions_are_reported_until_the_volume_has_received_th
     assert "DELETES" not in (await project.run("plan"))[1]
 
 
+@pytest.mark.needs("git")
+async def test_held_deletion_keeps_its_uploads_and_is_delivered_only_after_the_approval(project: Project) -> None:
+    project.mount("./public:/public")
+    for name in ("site.css", "upload.jpg"):
+        project.write(f"public/{name}", b"1")
+    git(project.folder, "init")
+    git(project.folder, "add", "public/site.css")
+    await project.deploy()
+    delivered = await project.merge()
+    git(project.folder, "clean", "--force", "public")
+    project.write("public/site.css", b"2")
+
+    status, output = await project.run("deploy", "--detach", "--yes")
+    assert status == 3, output
+    await project.collect_garbage()
+    assert await project.merge() == delivered
+
+    (risk,) = project.state.deployments[StackName("shop")][2].value.risks
+    assert risk.kind is RiskKind.DELETES_FILES
+    response = await project.api.post("/v1/stacks/shop/deployments/2/approvals", json={"risks": [risk.id]})
+    assert response.status == 200
+    await project.collect_garbage()
+    await plan_again(project.agent, project.state.deployments[StackName("shop")][2].value)
+
+    assert await project.merge() == {"site.css": b"2"}
+
+
 async def test_deploy_is_refused_while_an_earlier_listing_cannot_be_read(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -488,7 +517,11 @@ async def test_volume_does_not_become_read_only_because_the_directory_gets_files
     project.mount("./conf:/etc/app:ro")
     status, output = await project.run("deploy", "--detach")
     assert status == 3 and "is sent read-only, in place of the volume" in output
-    assert "risk detaches-data:" in output
+    (claim,) = claims_of(project.state, project.service, 1)
+
+    status, output = await project.run("deploy", "--detach", "--accept-risk", f"detaches-data:{claim.name}")
+    assert status == 0, output
+    assert project.service.spec.template.files and not project.service.spec.template.mounts
 
 
 async def test_read_only_path_does_not_become_a_volume_because_it_is_missing(project: Project) -> None:
