@@ -27,5 +27,13 @@ DEPLOYMENTS = Feature(
         "run": "swarmlet.features.deployments.commands.run",  # it deploys a project that has no stack yet
     },
     subcommands={"stack": "swarmlet.features.deployments.commands.stack"},
-    public=("commands.arguments", "commands.build_log", "commands.sent_paths", "endpoints"),
+    public=(
+        "commands.arguments",
+        "commands.build_log",
+        "commands.sent_paths",
+        "core.gate",
+        "core.log",
+        "endpoints",
+        "logs",
+    ),
 )

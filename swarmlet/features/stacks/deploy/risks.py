@@ -25,6 +25,8 @@ from swarmlet.workloads.encryption.templates import decrypt_spec
 
 TEXT_CHARACTERS_MAX = 2_000
 DEFAULT_DATA_DIRECTORIES = {DatabaseKind.POSTGRES: "/var/lib/postgresql/data", DatabaseKind.MYSQL: "/var/lib/mysql"}
+IMAGE_DEFAULT = "the image's default"
+"""Stands for a data directory that is not known, and so differs from any that a file names."""
 
 
 def merge_risks(risks: Iterable[Risk]) -> list[Risk]:
@@ -103,12 +105,18 @@ def find_moved_databases(before: ClusterState, after: ClusterState, vault: Vault
 
 def _find_data_directory(template: TaskTemplate) -> str:
     """Return the directory in which a database server keeps its files, or "" if the template runs no known one."""
+    kind = identify_server(template)
     directory = template.environment.get("PGDATA", "")
     for argument, next_argument in pairwise([*list_command_arguments(template), ""]):
         option, _, value = argument.partition("=")
-        if option == "--datadir":
+        is_postgres_option = kind is DatabaseKind.POSTGRES and option in ("-D", "data_directory")
+        if option == "--datadir" or is_postgres_option:
             directory = value or next_argument
-    kind = identify_server(template)
-    if not directory and kind is not None:
-        directory = DEFAULT_DATA_DIRECTORIES.get(kind, "")
-    return normpath(directory) if directory else ""
+    if directory:
+        return normpath(directory)
+    if kind not in DEFAULT_DATA_DIRECTORIES:
+        return ""
+    # Images differ in their defaults. A mount at the usual directory shows that this image uses it.
+    usual_directory = DEFAULT_DATA_DIRECTORIES[kind]
+    is_mounted = any(normpath(mount.target) == usual_directory for mount in template.mounts)
+    return usual_directory if is_mounted else IMAGE_DEFAULT
