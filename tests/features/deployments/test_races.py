@@ -26,6 +26,8 @@ SHOP = StackName("shop")
 GRANT = AccessGrant(role=AccessRole.ADMIN)
 ADMIN = Principal("ada", (GRANT,))
 WEB = "services: {web: {image: 'web:1'}}"
+USUAL_POSTGRES = {"volumes": ["data:/var/lib/postgresql/data"]}
+USUAL_MYSQL = {"volumes": ["data:/var/lib/mysql"]}
 NEW_WEB = "services: {web: {image: 'web:2'}}"
 
 
@@ -171,13 +173,16 @@ def compose_database(image: str, **fields: object) -> str:
     [
         ("postgres:17", {}, {"environment": ["PGDATA=/var/lib/postgresql/data/pgdata"]}, True),
         ("postgres:17", {"environment": ["PGDATA=/var/lib/a"]}, {}, True),
-        ("postgres:17", {}, {"environment": ["PGDATA=/var/lib/postgresql/data"]}, False),
+        ("postgres:17", USUAL_POSTGRES, {**USUAL_POSTGRES, "environment": ["PGDATA=/var/lib/postgresql/data"]}, False),
+        ("postgres:18", {}, {"environment": ["PGDATA=/var/lib/postgresql/data"]}, True),
+        ("postgres:17", {}, {"command": "postgres -D /var/lib/a"}, True),
+        ("postgres:17", {}, {"command": "postgres -c data_directory=/var/lib/a"}, True),
         ("postgres:17", {"environment": ["PGDATA=/var/lib/a"]}, {"environment": ["PGDATA=/var/lib/a/"]}, False),
         ("postgres:17", {"environment": ["PGDATA=/var/lib/a"]}, {"environment": ["PGDATA=/var/lib/a", "A=1"]}, False),
         ("mysql:8", {}, {"command": "--datadir=/var/lib/a"}, True),
         ("mysql:8", {"command": "--datadir /var/lib/a"}, {"command": "--datadir /var/lib/b"}, True),
         ("mysql:8", {"command": "--datadir /var/lib/a"}, {"command": "mysqld --datadir=/var/lib/a"}, False),
-        ("mysql:8", {}, {"command": "--datadir=/var/lib/mysql"}, False),
+        ("mysql:8", USUAL_MYSQL, {**USUAL_MYSQL, "command": "--datadir=/var/lib/mysql"}, False),
     ],
 )
 async def test_database_is_held_only_if_its_data_directory_moves(
