@@ -177,6 +177,9 @@ class Release:
             app["deploy"] = {**only_on(self.home), "update_config": {"monitor": OBSERVATION}}
         if self.stage == "rolling back":
             app["command"] = ["sh", "-c", "echo >/data/broken; exit 1"]
+            # Only the old release needs the long start period, in which it waits at its gate.
+            app["healthcheck"] = {"interval": "1s"}
+            app["x-swarmlet"] = {**self._app["x-swarmlet"], "rollout": {"failure_grace_period": "3s"}}
         if self.stage == "snapshotting":
             data = self._find_data()
             for number in range(SNAPSHOT_FILES):

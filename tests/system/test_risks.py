@@ -23,7 +23,7 @@ from lab.bridge import within
 from lab.cluster import SWARMLET, Agent, ApiFailure, NotYet, cluster, eventually
 from lab.forges import TOKEN, StandInForge, send_webhook
 from lab.outbound import ALLOW_LOOPBACK
-from lab.terminal import at_a_terminal, client_environment
+from lab.terminal import OPEN_API, at_a_terminal, client_environment
 from lab.volumes import volumes_directory
 from swarmlet.main.cli import main
 from tests.features.dashboard.dashboard_builders import follow_link
@@ -308,7 +308,7 @@ def agent() -> Iterator[Agent]:
     with cluster(1, "podman") as lab:
         lab.agents[0].environment["no_proxy"] = "*"
         lab.agents[0].own_settings["outbound.allow"] = ALLOW_LOOPBACK  # where the forge is
-        lab.start()
+        lab.start(*OPEN_API)  # for the webhooks
         yield lab.agents[0]
 
 

@@ -351,7 +351,11 @@ class Cluster:
         """Remove all stacks, wait until their containers are gone, and prune the engines' volumes."""
         first = self.agents[0]
         for stack in first.get("/v1/stacks")["items"]:
-            first.request("DELETE", f"/v1/stacks/{stack['name']}")
+            try:
+                first.request("DELETE", f"/v1/stacks/{stack['name']}")
+            except ApiFailure as error:
+                if error.status != 404:  # a rehearsal's clone goes with its parent
+                    raise
         eventually("no stack is left", lambda: not any(agent.get("/v1/stacks")["items"] for agent in self.agents), 60)
         for host in self.hosts:
             assert isinstance(host, NamespaceHost)
