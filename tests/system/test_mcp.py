@@ -137,4 +137,5 @@ async def test_from_a_failing_application_to_its_deployed_fix(guestbook: Guestbo
         assert "healthy" in await agent.call("deploy", stack="guestbook")
     newest = guestbook.cluster.agents[0].get("/v1/stacks/guestbook/deployments?consistency=linearizable")["items"][0]
     assert (newest["origin"], newest["status"], newest["changed"]) == ("mcp", "healthy", ["app"])
+    assert newest["snapshots"] == ["guestbook_data"], "it took a snapshot first"
     assert "Ada" in await asyncio.to_thread(visit, guestbook)

@@ -29,7 +29,7 @@ UNMARKED_IN_SPECS = {
 }
 UNMARKED_IN_REQUESTS = {
     "the marker is in base64": "SecretCreation.value SecretRotation.value",
-    "the test of a Git deploy sets it": "PreviewOptions",
+    "the test of a Git deploy sets it": "PreviewChanges",
     "it must be an existing object's name, id, digest or value": (
         "ApprovalRequest ForkApprovalRequest "
         "BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
@@ -45,7 +45,7 @@ UNMARKED_IN_REQUESTS = {
     ),
     "it is a key, a certificate or a ciphertext": (
         "BackupRecipientsRequest CertificateImport ImageSignerRequest EncryptedSecretValue DeployRequest.encrypted "
-        "FollowOptions.ca ReceiverAddress.ca"
+        "OptionChanges.ca ReceiverAddress.ca"
     ),
     "it is in one ciphertext with a marked field": (
         "RepositoryAccess Bundle BundleIndex Chunk DeployRequest.bundles DeployRequest.contents "

@@ -40,7 +40,7 @@ from swarmlet.features.deployments.commands.sent_paths import (
     report_conflicts_on_failure,
     report_deliveries,
 )
-from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, require_success
+from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, exit_as_held, require_success
 from swarmlet.features.deployments.endpoints import (
     CANCEL_DEPLOYMENT,
     DEPLOY_STACK,
@@ -123,17 +123,17 @@ def deploy(
         raise typer.BadParameter("--rehearse starts a clone, so omit --no-start and --dry-run")
 
     check_command = split_service_command(check)
-    stack, given = read_project(files, profile, stack)
+    stack, project = read_project(files, profile, stack)
     client = connect()
     progress = ProgressPrinter()
     HEARTBEAT.restart_clock()
 
     def build_request(log: BuildLog | None) -> DeployRequest:
-        inputs = given
+        inputs = project
         if not no_build:
             record = log.add_or_stop if log else None
             inputs = with_built_images(
-                client, stack, given, progress, record, is_dry_run=DRY_RUN.get(), is_remote=remote
+                client, stack, project, progress, record, is_dry_run=DRY_RUN.get(), is_remote=remote
             )
         request = build_encrypted_deploy_request(client, stack, inputs)
         request.starts = not no_start
@@ -148,10 +148,10 @@ def deploy(
         return
 
     # The deployment is recorded before the build, so that the history has it even if that fails.
-    intent = _describe_intent(given, commit, rehearses=rehearse, applies=apply)
+    intent = _describe_intent(project, commit, rehearses=rehearse, applies=apply)
     number = client.call(OPEN_DEPLOYMENT, stack, body=intent).number
     log = BuildLog(client, stack, number)
-    with log.sending(), _end_on_error(log, given):
+    with log.sending(), _end_on_error(log, project):
         request = build_request(log)
         request.deployment = number
         log.flush()
@@ -169,7 +169,7 @@ def deploy(
     _watch(client, stack, reply, progress, timeout, may_ask=may_ask)
 
 
-def _describe_intent(given: ComposeInputs, commit: str, *, rehearses: bool, applies: bool) -> DeploymentIntent:
+def _describe_intent(project: ComposeInputs, commit: str, *, rehearses: bool, applies: bool) -> DeploymentIntent:
     """Return what the history shows of a deployment, with the commit's author and message if Git knows them."""
     intent = DeploymentIntent(commit=commit, origin=Origin.MCP if MCP_VARIABLE in os.environ else Origin.USER)
     if rehearses:
@@ -177,18 +177,21 @@ def _describe_intent(given: ComposeInputs, commit: str, *, rehearses: bool, appl
     if commit:
         command = ["git", "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", commit, "--"]
         with suppress(OSError, subprocess.SubprocessError):
-            shown = subprocess.run(
-                command, cwd=given.folder or None, capture_output=True, timeout=GIT_TIMEOUT_S, check=True
+            git_log = subprocess.run(
+                command, cwd=project.folder or None, capture_output=True, timeout=GIT_TIMEOUT_S, check=True
             )
-            author, _, message = shown.stdout.decode(errors="replace").strip().partition("\n")
+            author, _, message = git_log.stdout.decode(errors="replace").strip().partition("\n")
             intent.commit_author = author[:MESSAGE_CHARACTERS_MAX]
             intent.message = message[:MESSAGE_CHARACTERS_MAX]
     return intent
 
 
 @contextmanager
-def _end_on_error(log: BuildLog, given: ComposeInputs) -> Iterator[None]:
-    """End the deployment if its files are not accepted. One that the cluster has planned meanwhile continues."""
+def _end_on_error(log: BuildLog, project: ComposeInputs) -> Iterator[None]:
+    """Record in the history why a deployment has ended, if the block that builds and sends it raises an error.
+
+    The cluster ignores `log.end` if it has accepted the files after all, as when only its reply was lost.
+    """
     try:
         yield
     except KeyboardInterrupt:
@@ -196,7 +199,7 @@ def _end_on_error(log: BuildLog, given: ComposeInputs) -> Iterator[None]:
         raise
     except SwarmletError as error:
         # An error may quote a variable, and others can read the log.
-        redactor = Redactor(label_variables(given.variables.items()))
+        redactor = Redactor(label_variables(project.variables.items()))
         for line in redactor.redact(str(error)).splitlines():
             log.add(line)
         log.end(DeploymentStatus.FAILED, summarize_error(error))
@@ -218,7 +221,7 @@ def _approve_or_exit(client: ApiClient, view: DeploymentView, *, may_ask: bool) 
     if view.status is not DeploymentStatus.HELD:
         return  # another user has decided meanwhile
     if not may_ask:
-        require_success(client, view)
+        exit_as_held(view)
     try:
         ask_for_approval(client, view)
     except ActionFailed:

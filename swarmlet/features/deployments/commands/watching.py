@@ -4,6 +4,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import NoReturn
 
 import typer
 
@@ -128,18 +129,24 @@ def ask_for_approval(client: ApiClient, view: DeploymentView) -> None:
     client.call(APPROVE_DEPLOYMENT, view.stack, str(view.number), body=ApprovalRequest(risks=risk_ids))
 
 
+def exit_as_held(view: DeploymentView) -> NoReturn:
+    """Print a held deployment's risks and the command that approves them, and exit."""
+    name = f"deployment {view.number} of {view.stack}"
+    if not print_if_machine_readable(view):
+        print("\n".join(format_risks(view.risks)), file=sys.stderr)
+    risk_ids = " --accept-risk ".join(risk.id for risk in view.risks if not risk.approved_by)
+    remedy = f"to deploy it anyway, run 'swarmlet approve {view.stack} {view.number} --accept-risk {risk_ids}'"
+    print_error(ActionFailed("Held", f"{name} is held, and has changed nothing: {remedy}"))
+    raise typer.Exit(RISK_STATUS)
+
+
 def require_success(client: ApiClient, view: DeploymentView) -> None:
     """Return if a watched deployment has succeeded. Otherwise raise `SwarmletError`, or exit if it is held."""
     if view.status in SUCCESSES:
         return
     name = f"deployment {view.number} of {view.stack}"
     if view.status is DeploymentStatus.HELD:
-        if not print_if_machine_readable(view):
-            print("\n".join(format_risks(view.risks)), file=sys.stderr)
-        risk_ids = " --accept-risk ".join(risk.id for risk in view.risks if not risk.approved_by)
-        remedy = f"to deploy it anyway, run 'swarmlet approve {view.stack} {view.number} --accept-risk {risk_ids}'"
-        print_error(ActionFailed("Held", f"{name} is held, and has changed nothing: {remedy}"))
-        raise typer.Exit(RISK_STATUS)
+        exit_as_held(view)
     if view.awaits_resume:
         raise ActionFailed("AwaitsResume", view.progress)
     if view.status is DeploymentStatus.NOT_STARTED:

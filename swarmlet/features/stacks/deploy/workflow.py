@@ -54,6 +54,7 @@ from swarmlet.features.volumes.protection.records import build_restore_release
 from swarmlet.model.access import Principal
 from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
+from swarmlet.model.deployments import Origin as DeploymentOrigin
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import SERVICES, Task
 from swarmlet.model.secrets import StateKey
@@ -261,6 +262,9 @@ class StackUpdate:
         if deployment is not None:
             unhealthy = self._list_services_to_retry(snapshot, deployment)
             release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
+            # Nobody may have read a coding agent's change, so all volumes are saved in case it destroys data.
+            if deployment.origin is DeploymentOrigin.MCP and self._stack not in state.clones:
+                release = replace(release, snapshots=SnapshotChoice.ALL)
         transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
         transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
         restore_changes = self._build_restore_changes(state)
@@ -313,7 +317,7 @@ class StackUpdate:
         yield from find_detached_data(before, after, self._stack)
         yield from find_moved_databases(before, after, self._agent.vault, self._stack)
         # With --no-snapshot, the user has already chosen to go without one.
-        if activated is not None and release.snapshots is SnapshotChoice.AUTO:
+        if activated is not None and release.snapshots is not SnapshotChoice.NONE:
             yield from find_unsaved_databases(before, activated)
 
     def _find_protection_warnings(self, snapshot: ClusterSnapshot, after: ClusterState) -> list[str]:

@@ -6,7 +6,6 @@ the last `ATTEMPTS_KEPT_MAX` attempts that have ended without an activation.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from math import inf
 
 from msgspec import Struct
 
@@ -295,11 +294,18 @@ def build_activation(state: ClusterState, deployment: Deployment, now: float) ->
     """
     history = state.deployments.get(deployment.stack, {})
     predecessor = state.current_deployment(deployment.stack)
+
+    # Numbers are given out at the request, but a slow build can be activated after a higher number. So rollbacks go by
+    # `position`, which counts activations.
     position = predecessor.value.position + 1 if predecessor else 1
+    # From now on its services keep their images in the registry, so it needs no reservation.
     activated = deployment.model_copy(update={"position": position, "activated_at": now, "reserved_images": ()})
+
+    # Point the stack at the deployment, and store both.
     service_names = tuple(sorted(deployment.services))
     stack = Stack(name=deployment.stack, services=service_names, deployed_at=now, deployment=deployment.number)
     steps = [build_write(stack, state.stacks.get(stack.name)), build_write(activated, history.get(deployment.number))]
+
     if predecessor:
         steps.append(build_write(_close_predecessor(state, predecessor.value, deployment, now), predecessor))
     steps += prune_deployments(state, deployment.stack)
@@ -308,11 +314,15 @@ def build_activation(state: ClusterState, deployment: Deployment, now: float) ->
 
 def _close_predecessor(state: ClusterState, predecessor: Deployment, successor: Deployment, now: float) -> Deployment:
     """Return the record of the deployment that is being replaced, with the specs that a rollback to it restores."""
-    closed = refresh_deployment(state, predecessor, now).model_copy(update={"operations": ()})
+    closed = refresh_deployment(state, predecessor, now)
+    closed = closed.model_copy(update={"operations": ()})  # it no longer waits for any snapshot
+
     if closed.status is DeploymentStatus.ROLLING_BACK:
-        if successor.is_rollback and successor.origin is Origin.CLUSTER:
-            return closed.model_copy(update={"rolled_back_by": successor.number})  # it waits for that one's outcome
-        return closed.with_status(DeploymentStatus.FAILED, now)
+        is_automatic_rollback = successor.is_rollback and successor.origin is Origin.CLUSTER
+        if is_automatic_rollback:
+            # The predecessor becomes `rolled back` or `failed` only when this rollback has an outcome.
+            return closed.model_copy(update={"rolled_back_by": successor.number})
+        return closed.with_status(DeploymentStatus.FAILED, now)  # a new deploy has come before its rollback
     if closed.status.is_outcome:
         return closed
     return closed.with_status(DeploymentStatus.SUPERSEDED, now, reason=f"deployment {successor.number} has replaced it")
@@ -368,29 +378,42 @@ def prune_deployments(state: ClusterState, stack: StackName) -> Iterator[Transac
 
 
 def find_troubled_deployment(state: ClusterState, stack: StackName) -> Deployment | None:
-    """Return the deployment that is held or has failed, unless a later request has succeeded.
+    """Return the deployment that is held for approval or has failed, unless a later request has succeeded."""
+    requests = _list_requests_newest_first(state, stack)
+    for deployment in requests:
+        if deployment.status is DeploymentStatus.HELD:
+            return deployment
+        # With `not started`, the stack has taken the change, and only its services are stopped.
+        if deployment.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
+            return None
+        if deployment.status.is_failure and not _is_withdrawn(deployment, requests):
+            # A user who has failed to create a stack has seen the error, and nothing is waiting for a fix.
+            is_in_use = stack in state.stacks or stack in state.tables[GIT_SOURCES].objects
+            return deployment if is_in_use else None
+        # Any other deployment, such as one that is still building or was cancelled, decides nothing.
+    return None
 
-    An attempt that is still in progress, was withdrawn or was only a rehearsal does not end that condition.
-    """
-    unchanged_at = -inf
+
+def _list_requests_newest_first(state: ClusterState, stack: StackName) -> list[Deployment]:
+    """Return the deployments by which someone has asked to change a stack, and not just to try a release on a copy."""
+    requests = []
     for _, stored in sorted(state.deployments.get(stack, {}).items(), reverse=True):
         deployment = stored.value
         is_automatic_rollback = deployment.is_rollback and deployment.origin is Origin.CLUSTER
-        if deployment.is_only_rehearsal or is_automatic_rollback:
-            continue
-        # An unchanged deploy ends only the failures before it. The current deployment can still fail afterwards.
-        failure_times = [change.at for change in deployment.timeline if change.status.is_failure]
-        if deployment.status.is_failure and min(failure_times, default=inf) <= unchanged_at:
-            continue
-        if deployment.status is DeploymentStatus.HELD or deployment.status.is_failure:
-            # A user who has failed to create a stack has seen the error, and nothing is waiting for a fix.
-            is_in_use = stack in state.stacks or stack in state.tables[GIT_SOURCES].objects
-            return deployment if is_in_use or deployment.status is DeploymentStatus.HELD else None
-        if deployment.status is DeploymentStatus.UNCHANGED:
-            unchanged_at = max(unchanged_at, deployment.ended_at)
-        if deployment.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
-            return None
-    return None
+        if not deployment.is_only_rehearsal and not is_automatic_rollback:
+            requests.append(deployment)
+    return requests
+
+
+def _is_withdrawn(failed: Deployment, requests: Iterable[Deployment]) -> bool:
+    """Return whether someone has deployed the running services again since a failure, and so no longer wants it."""
+    failure_times = [change.at for change in failed.timeline if change.status.is_failure]
+    for request in requests:
+        is_later_and_unchanged = request.number > failed.number and request.status is DeploymentStatus.UNCHANGED
+        # The current deployment can also fail after an unchanged deploy, as in a crash loop. That failure is new.
+        if is_later_and_unchanged and any(failed_at <= request.ended_at for failed_at in failure_times):
+            return True
+    return False
 
 
 def list_deployment_problems(state: ClusterState, includes_stack: Callable[[str], bool]) -> list[str]:
@@ -398,7 +421,8 @@ def list_deployment_problems(state: ClusterState, includes_stack: Callable[[str]
     problems = []
     for stack in sorted(filter(includes_stack, state.deployments)):
         troubled = find_troubled_deployment(state, stack)
-        if troubled is not None and not state.is_copy(stack):
+        is_disposable = state.is_copy(stack)  # a clone, or the test of a backup
+        if troubled is not None and not is_disposable:
             problems.append(describe_trouble(troubled))
     for name, source in sorted(state.tables[GIT_SOURCES].objects.items()):
         if source.value.problem and not source.value.paused and includes_stack(name):
