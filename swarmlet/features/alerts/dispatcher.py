@@ -26,6 +26,7 @@ from swarmlet.outbound.rules import OutboundRules
 CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
 """The limit is per receiver, so a slow receiver does not delay the others."""
+RULE_PREFIXES_WITHOUT_SERVICE = ("volume-", "backup-", "image-", "deployment-", "repository-")
 VERDICT_TIMEOUT_S = 2.0
 # Without a leader, each write times out after five seconds, so these attempts to record a delivery last over an hour.
 RECORD_ATTEMPTS_MAX = 1000
@@ -102,7 +103,7 @@ class AlertDispatcher:
     async def _add_diagnosis(self, incident: Incident) -> Incident:
         """Return the incident with its likely cause (`verdict`), or unchanged if there is no diagnosis in time."""
         # Only services are diagnosed.
-        if not incident.stack or incident.rule.startswith(("volume-", "backup-", "image-")):
+        if not incident.stack or incident.rule.startswith(RULE_PREFIXES_WITHOUT_SERVICE):
             return incident
         try:
             async with asyncio.timeout(VERDICT_TIMEOUT_S):
