@@ -14,7 +14,7 @@ def remove_tree(root: Path) -> None:
     """
     with suppress(OSError):
         with _open_directory(root) as root_fd:
-            pending = _flatten(root_fd, root_fd)
+            pending = _flatten(root_fd, root_fd)  # the directories left to delete, all directly below the root
             while pending:
                 name = pending.pop()
                 with suppress(OSError):

@@ -89,14 +89,14 @@ class DataPlane:
         self._budget = ConnectionBudget.from_descriptor_limit(interpreter.raise_descriptor_limit(), memory_bytes_max)
         self._subnet = ""
 
-        # Connections to other nodes.
+        # Connections to other nodes ("peers"). A relay is an encrypted stream to a task on such a node.
         self._tls_contexts = PeerTlsContexts(*start.certificates)
         self._relay_addresses: dict[NodeId, Address] = {}
         """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
         peer_hooks = PeerHooks(
             # Agents make no RPCs to a data plane. Relays are authorized separately, by the relay server.
             is_authorized=lambda _peer, _rpc: False,
-            # Relays take detours through `NodeConnector`, not tunnels.
+            # `NodeConnector` relays through a third node when it must, so the peer network needs no gateways.
             list_gateways=list,  # always an empty list
             is_alive=lambda _node: False,
             list_warm_peers=self._list_distant_nodes,
@@ -143,6 +143,7 @@ class DataPlane:
         """A cache: the routes, and the nodes that have serving tasks according to them."""
         self._relay_policy = RelayPolicyChecker(self._table)
         self._relay_restrictions = tuple(RelayRestriction(*row) for row in start.guarded)
+        """The tasks that accept relays only from certain nodes."""
         proxy_hooks = ProxyHooks(
             # Both look up the service of a task IP. `caller_at` returns its ID, and `client_at` its directory entry.
             caller_at=self._relay_policy.service_of_task_ip,
@@ -302,6 +303,7 @@ class DataPlane:
             if not published.host_address.startswith(BACKEND_PREFIX)
         }
         local_route = routes.pop(LOCAL_TASKS_KEY, None)
+        # The route to local tasks gives the addresses to which relays from other nodes are connected.
         self._local_endpoints = {}
         if local_route:
             for endpoint in local_route.endpoints:
@@ -490,6 +492,7 @@ class DataPlane:
     def _find_local_endpoint(self, task: TaskId, target_port: int, protocol: str) -> Address | None:
         """Return a local task's address for a relay. This node's published ports are excluded, as they would loop."""
         address = self._local_endpoints.get((task, target_port))
+        # An `ANY_PORT` entry means that every port of the task is reachable at its IP.
         if address is None and (any_port_address := self._local_endpoints.get((task, ANY_PORT))) is not None:
             address = Address(any_port_address.host, target_port)
         return None if address is None or self.proxy.listens_on(address, protocol) else address

@@ -167,6 +167,7 @@ class DataPlaneProcess:
             return
         previous = self._agent
         self._agent = writer
+        # The new agent knows nothing yet, so forget what was sent to the previous agent.
         self._last_sent_report = None
         self._last_sent_metrics = None
         self._has_announced_firewall = False

@@ -67,8 +67,10 @@ class TaskNetwork:
         closed. `handshake_sockets` are the predecessor's sockets for this purpose.
         """
         self.at = Address(ALL_ADDRESSES, port)
+        """The local address to which nftables redirects DNS queries and TCP connections to service IPs."""
         self._discovery = DiscoveryState(table)
         self.notes = self._discovery.notes
+        """The log of the tasks' DNS lookups and refused connections."""
         ranges = tuple(IPv4Network(cidr) for cidr in (service_ip_range, containers) if cidr)
         self._received_directory = ReceivedServiceDirectory(self._discovery.directory, ranges)
         """The latest directory from the agent.

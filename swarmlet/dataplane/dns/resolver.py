@@ -79,6 +79,7 @@ def resolve_query(
         if client_ip and client is not None and service.id == client.id and service.is_single:
             # A service's only task gets its own IP. Programs bind to their own name, which fails for a service IP.
             return _pack_response(request, [_address_record(request.q.qname, client_ip, TASK_TTL_S)])
+        # Normally the answer is the service IP. Round-robin DNS and SRV queries list the ready tasks instead.
         lists_tasks = service.has_dns_round_robin or request.q.qtype == QTYPE.SRV
         tasks = _ready_endpoints(list_task_endpoints(service, routes)) if lists_tasks else []
         if service.has_dns_round_robin and tasks:

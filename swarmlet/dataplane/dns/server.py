@@ -333,6 +333,7 @@ class DnsServer:
     async def _resolve(self, query: bytes, client: ServiceEntry, task_ip: str, *, by_stream: bool) -> bytes | None:
         """Resolve a query locally or upstream. Returns None if no response should be sent."""
         result = self._resolve_locally(query, client, task_ip)
+        # A service as the result means that it is starting from zero, so resolve again once it has a task.
         if isinstance(result, ServiceEntry):
             await self._discovery.wait_until_awake(result)
             result = resolve_query(query, client, self._discovery.directory, self._discovery.routes, task_ip)

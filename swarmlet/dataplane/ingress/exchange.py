@@ -293,6 +293,7 @@ class HttpExchange:
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the exchange holds, with its task's side but without its client's."""
+        # The head is measured only once, on the first call.
         self._head_bytes = self._head_bytes or self.request.measure_memory()
         size_bytes = EXCHANGE_BYTES + self._head_bytes + len(self._buffered_body)
         if self._trailers:
@@ -474,7 +475,8 @@ class HttpExchange:
     def end_response(self, trailers: Fields) -> None:
         """Finish the response and forward its trailers."""
         if self.status == SWITCHING_PROTOCOLS:
-            self._downstream.end([])  # the client may keep sending
+            # After an upgrade this is only a half-close. The client may keep sending, so the exchange stays open.
+            self._downstream.end([])
             return
         if self._compressor is not None:
             self._downstream.write(self._compressor.finish())
@@ -573,6 +575,7 @@ class HttpExchange:
         subrequest = HttpExchange(self._context, receiver, self._peer, request, self.account)
         self._subrequest = subrequest
         self.account.charge_later(EXCHANGE_BYTES)
+        # The subrequest skips `start`, which would match a rule and enforce its policies, so its results are set here.
         subrequest._dispatcher = dispatcher
         subrequest.rule = dispatcher.active
         subrequest.client = self.client

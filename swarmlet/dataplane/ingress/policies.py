@@ -98,6 +98,7 @@ class RateLimiter:
     def acquire_or_get_delay_s(self, client: str, now: float) -> float:
         """Take a token for a client. Returns 0 on success, or else the seconds until the next token."""
         client = _rate_limit_key(client)
+        # Removing and reinserting the entry keeps the dict ordered by last use. An unknown client has a full bucket.
         full_at = max(self._full_at.pop(client, now), now)
         wait_s = full_at - now - self._burst_tolerance_s
         has_token = wait_s <= 1e-9  # tolerates rounding errors

@@ -137,7 +137,7 @@ class UpstreamPool:
     ) -> None:
         """Send a request to a task, connecting first if necessary, or respond with an error.
 
-        Endpoints in `tried` are avoided, and `load` is tried first.
+        An `EndpointLoad` is a task's entry in the load balancer. Those in `tried` are avoided, and `load` goes first.
         """
         # NTLM and Negotiate authenticate a connection, so their client must get the same connection again.
         if (
@@ -202,6 +202,7 @@ class UpstreamPool:
         connections: list[TaskConnection] = []
 
         async def attempt(load: EndpointLoad, timeout_s: float) -> Exception | None:
+            """Add a new connection to `connections` and return None, or return the error that prevented it."""
             result = await self._open_connection(load, exchange, timeout_s)
             if isinstance(result, UnverifiedBackend):
                 # The client chooses the host name, and may pick one that no task has a certificate for. The task is

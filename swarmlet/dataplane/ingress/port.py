@@ -121,7 +121,10 @@ class IngressPort(TcpPort):
                 self.remove_client(client)
 
     async def _pass_through(self, accepted: socket.socket) -> bool:
-        """Relay or refuse a connection for a TLS passthrough rule, or return False if it has none. Raises `OSError`."""
+        """Relay or refuse a connection by its TLS passthrough rule, and return True. Raises `OSError`.
+
+        Returns False if the server name has no such rule, so that the ingress must terminate TLS itself.
+        """
         async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
             rule = self._passthrough.find(await self._server_names.peek(accepted))
         if rule is None:

@@ -200,6 +200,7 @@ def _encode_route(route: Route | None) -> tuple[Any, ...] | None:
 
 def route_for_port(route: Route, port: int) -> Route:
     """Narrow a service IP's route, which covers all task ports, to one port."""
+    # Endpoints that accept every port are pinned to this one. Of the others, only those for this port remain.
     any_port = []
     for endpoint in route.endpoints:
         if endpoint.target_port == ANY_PORT:

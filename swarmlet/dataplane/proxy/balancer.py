@@ -197,6 +197,7 @@ class Balancer:
             return None
         self._selections += 1
         if self._options == DEFAULT_BALANCING:
+            # Among the endpoints with the fewest drawbacks: least connections, then least recently selected.
             chosen = min(candidates, key=lambda load: (*_drawbacks(load, now), load.active, load.last_selected))
         else:
             chosen = self._select_with_options(candidates, now, client if self._options.is_sticky else "")
@@ -206,10 +207,10 @@ class Balancer:
     def _select_with_options(self, candidates: Collection[EndpointLoad], now: float, client: str) -> EndpointLoad:
         """Select an endpoint under non-default options. If `client` is an address, it always gets the same endpoint."""
         fewest_drawbacks = min(_drawbacks(load, now) for load in candidates)
-        best = [load for load in candidates if _drawbacks(load, now) == fewest_drawbacks]
+        preferred_loads = [load for load in candidates if _drawbacks(load, now) == fewest_drawbacks]
         if not client:  # the route is not sticky
-            return self._least_loaded(best, now)
-        return min(best, key=lambda load: _rendezvous_score(client, load) / self._weight(load, now))
+            return self._least_loaded(preferred_loads, now)
+        return min(preferred_loads, key=lambda load: _rendezvous_score(client, load) / self._weight(load, now))
 
     def _least_loaded(self, loads: Collection[EndpointLoad], now: float) -> EndpointLoad:
         """Select the next endpoint, ordered by active connections per weight or, in round robin, by last selection.
@@ -293,7 +294,7 @@ def has_finished_starting(endpoint: RoutedEndpoint, wall_time: float) -> bool:
 
 
 def _drawbacks(load: EndpointLoad, now: float) -> tuple[bool, bool, bool]:
-    """Return a sort key for the order: endpoints without a drawback, far ones, unconfirmed ones, penalized ones."""
+    """Return a sort key that orders endpoints: no drawback, distant, agent unreachable, in backoff after a failure."""
     return load.penalized_until > now, load.endpoint.is_unconfirmed, load.endpoint.is_far
 
 

@@ -61,6 +61,7 @@ class TaskNetworkLog:
             for (destination, port, reason), (at, refusal_count) in self._refusals.get(address, {}).items()
             if at >= since and refusal_count
         )
+        # Lookups are stored oldest first, so the latest for each name and record type wins.
         latest = {(lookup["name"], lookup["type"]): lookup for lookup in self._parse_lookups(address, since)}
         return tuple(latest.values()), tuple(refusals)
 

@@ -91,7 +91,7 @@ class EndpointConnector:
             chosen = first or self.balancer.select_endpoint(now, tried, client, has_waited=now >= ready_deadline)
             first = None
             if self.route.scales_to_zero:
-                self._tasks.on_use(self.route.service)
+                self._tasks.on_use(self.route.service)  # wakes the service, or keeps it awake
 
             if chosen is None:
                 # The refusal is recorded now, because the client may crash before the proxy gives up. Waiting for a
@@ -104,7 +104,7 @@ class EndpointConnector:
                 if not has_unreported_tasks and self.balancer.is_port_closed(now, wall_time=time.time()):
                     return False
                 await self._wait_for_change()
-                tried.clear()
+                tried.clear()  # the next round tries all endpoints again
                 continue
 
             started_at = time.perf_counter()  # the event loop's clock has only millisecond resolution
@@ -116,7 +116,7 @@ class EndpointConnector:
                 return True
 
             tried.add(chosen)
-            if not is_resource_exhaustion(error):
+            if not is_resource_exhaustion(error):  # a lack of local descriptors or ports is not the endpoint's fault
                 is_refused = isinstance(error, ConnectionRefusedError)
                 self.balancer.penalize(chosen, self._loop.time(), is_refused=is_refused)
         return True  # the client has disconnected, so there is no failure to report to it

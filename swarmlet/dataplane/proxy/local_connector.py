@@ -116,7 +116,7 @@ class LocalTaskConnector:
                 async with asyncio.timeout(FALLBACK_TIMEOUT_S):
                     await _connect_socket(sock, Address(task_ipv6(address.host), address.port))
             sock.getpeername()  # raises unless it is connected, which a stalled event loop may not have seen in time
-            on_failure.pop_all()
+            on_failure.pop_all()  # keeps the socket open
             return sock
         return None
 

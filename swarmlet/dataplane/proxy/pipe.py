@@ -254,6 +254,7 @@ def join_pipes(first: Pipe, second: Pipe) -> None:
     # Do this after resuming: early data may fill a buffer, and its sender must then stay paused.
     first._forward_early_data(second)
     second._forward_early_data(first)
+    # A FIN that arrived before the join could not be forwarded then.
     for side, other in ((first, second), (second, first)):
         if side._has_received_eof:
             side._forward_eof(other)

@@ -379,6 +379,7 @@ class Proxy:
     def _reconcile_all_ports(self) -> None:
         """Reconcile all ports with the routing table."""
         desired = self._routes
+        # Rebuild the index of this proxy's own addresses, by which `_remove_loops` finds endpoints that point back.
         self._bind_hosts = {}
         for published in desired:
             has_own_socket = self._resolve_cluster_address(published) is None  # service IPs share one listener

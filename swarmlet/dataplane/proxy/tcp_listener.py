@@ -129,7 +129,7 @@ class TcpPort(ABC):
         The client is admitted only if `spare_descriptors` more descriptors would still be available afterwards.
         """
         now = self._loop.time()
-        held_descriptors = descriptors * self.client_count
+        held_descriptors = descriptors * self.client_count  # held by this port's current clients
         if self._descriptor_quota.has_capacity(descriptors + spare_descriptors, stack, held_descriptors):
             reservation = self._descriptor_quota.reserve(descriptors, now, stack, held_descriptors)
         else:
@@ -277,7 +277,10 @@ class ProxyListener(TcpPort):
             raise
 
     async def _connect(self, client: Pipe, client_ip: str, load: EndpointLoad, timeout_s: float) -> Exception | None:
-        """Connect a client to one endpoint. On failure, returns the error with the client's data unread."""
+        """Connect a client to one endpoint. Return None if no further attempt is needed, or else the error.
+
+        After an error, the client's data is still unread, so the next attempt loses nothing.
+        """
         reservation = self._clients.get(client)
         if reservation is None:
             return None  # the client disconnected in this loop iteration

@@ -175,6 +175,7 @@ class UdpForwarder:
         has_task_replied = client.unanswered is None  # to the client's previous datagram
         if client.load is not None and not self._should_keep_endpoint(client.load, has_task_replied):
             self._detach_endpoint(client)
+        # `_send` takes the datagram from `unanswered`, where it stays for retries until the task replies.
         client.unanswered = data
         client.tried.clear()
         self._send(client)

@@ -239,7 +239,10 @@ class NftablesReconciler:
         return kernel_table
 
     def _desired_tables(self, desired: DesiredRules) -> Iterator[_Table]:
-        """Yield the desired content of each nftables table. Empty rules mean that the table is deleted."""
+        """Yield each nftables table as (problem to report on failure, family, name suffix, rules, set elements).
+
+        Empty rules delete a table. A table that is not yielded stays as it is.
+        """
         subnet = desired.subnet
         tasks = desired.tasks
         port = self._port if desired.is_listening else 0
@@ -287,6 +290,7 @@ class NftablesReconciler:
                 # The ports are 0, because these rules redirect only IPv4 to the data plane.
                 egress = render_egress_rules(desired.egress, subnet, desired.tasks, port=0, udp_port=0, ip="ip6")
             yield IPV6_PROBLEM, "ip6", "_egress", egress, NO_PARTS
+        # The caller writes each table before it resumes this generator, so this sees the result of the write above.
         is_open = self._has_ipv6 and self.table("ip6", "_egress").exists()
         rules = render_ipv6_rules(subnet, desired.tasks, is_open=is_open) if subnet else ""
         yield IPV6_PROBLEM, "ip6", "_tasks", rules, NO_PARTS

@@ -102,4 +102,4 @@ class ServiceIpUdpListener:
     ) -> None:
         """Wait for the agent to report a newly started task, then handle its datagram."""
         if await self._discovery.wait_for_client_service(origin.client[0]) is not None:
-            self._on_datagram(destination, data, origin, send)
+            self._on_datagram(destination, data, origin, send)  # the client is known now, so this does not wait again

@@ -63,7 +63,10 @@ class FloatingIpController:
         why_unhealthy: Callable[[str], str],
         publish: Callable[[str, FloatingIpStatus], None],
     ) -> None:
-        """`why_unhealthy` and `publish` are called with the floating IP."""
+        """Create the controller. Both callbacks take the floating IP.
+
+        `why_unhealthy` returns why this node must not hold the IP, or "". `publish` receives each new status.
+        """
         self._address = address
         self._binding = binding
         self._lease_rpc = calls

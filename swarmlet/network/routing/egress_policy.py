@@ -75,6 +75,7 @@ class EgressPolicyBuilder:
                 hosts.append(OWN_NODE)
             other_program_ports[tuple(hosts)] = node.ports.foreign
 
+        # Most gossip changes none of these inputs, and the cached policy then still holds.
         inputs = state.revision, node_hosts, other_program_ports, agent_ports, ingress_ports, table
         if inputs == self._cached_inputs:
             return self._policy

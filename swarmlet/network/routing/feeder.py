@@ -82,6 +82,7 @@ class RoutingTableSender:
 
     def send_services(self, table: RouteTable, state_version: StateVersion, *, is_caught_up: bool) -> None:
         """Send the service discovery records if they have changed."""
+        # Packing is skipped while the table still has the same tuple of records.
         if table.service_records is not self._services:
             self._packed_services = tuple(map(trim_default_fields, table.service_records))
             self._services = table.service_records

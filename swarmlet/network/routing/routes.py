@@ -635,5 +635,6 @@ def build_local_route(state: ClusterState, observed: ObservedState, local: NodeI
             address = Address(status.address, ANY_PORT)
             endpoints.append(RoutedEndpoint(local, id_, ANY_PORT, address, is_unready=not status.ready))
 
+    # The data plane keeps the previous endpoints of the tasks whose state is not known yet.
     unreported = (id_ for id_ in tasks if not _has_reported(statuses.get(id_)))
     return Route(ServiceId(""), tuple(endpoints), tuple(unreported))  # this route belongs to no single service

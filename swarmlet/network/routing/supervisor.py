@@ -203,7 +203,7 @@ class DataPlaneSupervisor:
                     return await asyncio.open_unix_connection(path)
             except (FileNotFoundError, ConnectionRefusedError):
                 await self.needed.wait()
-                if child is None or child.poll() is not None:
+                if child is None or child.poll() is not None:  # not started yet, or exited before it listened
                     child = await self._start(child)
                 await asyncio.sleep(CONNECT_RETRY_S)
             except OSError as error:

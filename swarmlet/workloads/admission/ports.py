@@ -238,6 +238,7 @@ def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
     assigned_numbers = {claim.number for claim in _desired_claims(review)}
     # A newly chosen number must also avoid those of agents, of other programs, and of all revisions.
     taken_numbers = {*assigned_numbers, *context.agent_ports, *context.foreign_ports, *_ports_in_history(review)}
+
     services = {}
     for id_, spec in change.services.items():
         stored = review.state.services.get(id_)
@@ -251,6 +252,7 @@ def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
                 )
             assigned_numbers.add(number)
             taken_numbers.add(number)
+            # `choice` is the range from which to allocate, and is obsolete once the port has a number.
             ports.append(port.model_copy(update={"published": number, "choice": None}))
         template = spec.template.model_copy(update={"ports": tuple(ports)})
         services[id_] = spec.model_copy(update={"template": template})

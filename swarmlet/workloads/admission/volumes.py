@@ -127,6 +127,7 @@ def _describe_mode_problem(spec: ServiceSpec, mount: Mount) -> str:
     # A declared mode must be possible for this kind of storage. `is_shared` means a network file system.
     if mount.is_shared and spec.volume_mode is VolumeMode.PER_REPLICA:
         return f"cannot have one copy per replica of the network share {data}: write 'volume_mode: shared'"
+    # The tasks of a global service are on different nodes, so they never write to the same local volume.
     if is_global and not mount.is_shared:
         if spec.volume_mode is VolumeMode.SHARED and not any(other.is_shared for other in _written_mounts(spec)):
             return f"is global, so each node has its own copy of {data}: remove 'volume_mode', or use a network share"

@@ -55,6 +55,7 @@ async def ensure_state_key(consensus: Consensus, vault: Vault) -> StateKey:
         state = consensus.replica.state
         if (key := state_keys.current_state_key(state, vault)) is not None:
             return key
+        # Another node may create a key first. Either way, the next iteration looks for the stored key.
         await consensus.submit(state_keys.create_state_key(state, vault))
     raise NoDataKey
 
@@ -151,6 +152,7 @@ def _reuse_stored_ciphertexts(
     for field, value in get_plaintext_fields(desired).items():
         for spec in stored_specs:
             if _try_decrypt(state, vault, service, spec.template, field) == value:
+                # An encrypted field is stored as two attributes: its placeholder, and the ciphertext.
                 update[field.value] = getattr(spec.template, field.value)
                 update[field.ciphertext_field] = getattr(spec.template, field.ciphertext_field)
                 break

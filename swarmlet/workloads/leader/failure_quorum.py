@@ -192,6 +192,6 @@ class HostProbes:
                 log.warning("host_probe_failed", node=node, error=error.strerror)
                 await asyncio.sleep(TCP_PROBE_TIMEOUT_S)
                 return
-        if self.presence.record_probe(node, result, time.monotonic()):
+        if self.presence.record_probe(node, result, time.monotonic()):  # true if the host's state has changed
             log.info("unresponsive_host_probed", node=node, result=result.name.lower())
             self.changed.notify()

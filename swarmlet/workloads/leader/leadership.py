@@ -141,11 +141,12 @@ class _Reconciliation:
         return StepResult(wake_at=wake_at, problems=problems)
 
     async def _reconcile(self) -> float:
-        """Run a pass and commit its transactions, and return the cluster time at which the next is due."""
+        """Run a pass and commit its transactions. Return the cluster time of the next, or `inf` if no timer is set."""
         state = self._term.state
         now = time.monotonic()
         inputs = self._build_input(self._term, self._leader_since)
         quarantined = self._quarantine.quarantined(state, now)
+        # How long the services have been unused, for scale to zero.
         idle_s = self._idle_tracker.observe(state, inputs.observed, now)
         try:
             outcome = await run_reconcile_pass(

@@ -64,11 +64,14 @@ class MemberController:
         return StepResult(wake_at=term.now() + wait_s)
 
     async def _change_voters(self, term: Term, leader_since: float) -> float:
-        """Make the next change of Raft's membership, and return the seconds until another may be due."""
+        """Make the next change of Raft's membership, and return the seconds until another may be due.
+
+        The result is 0 after a change, and `inf` if the mere passing of time makes no change due.
+        """
         now = time.monotonic()
         gossip_view = self._observe_members(term, leader_since, now)
         voter_list = self._consensus.replica.state.voter_list
-        operator_voters = frozenset(voter_list.value.nodes) if voter_list else None
+        voters_chosen_by_operator = frozenset(voter_list.value.nodes) if voter_list else None
         raft_status = self._read_raft_status()
 
         # If the leader itself is no longer allowed to vote, it first transfers the leadership.
@@ -80,7 +83,7 @@ class MemberController:
                 self._consensus.transfer_leadership(min(successors))  # any of them will do
                 return HANDOVER_WAIT_S
 
-        change = voters.next_membership_change(raft_status, gossip_view, now, operator_voters, self.settings)
+        change = voters.next_membership_change(raft_status, gossip_view, now, voters_chosen_by_operator, self.settings)
         if change is None:
             wait_s = voters.next_membership_check_s(raft_status, gossip_view, now, self.settings)
             return inf if wait_s is None else wait_s

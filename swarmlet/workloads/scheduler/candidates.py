@@ -29,8 +29,12 @@ class CandidateNodeQueue:
     """
 
     def __init__(self, prepared: PreparedRules, nodes: Iterable[SchedulerNode], cluster: ClusterTopology) -> None:
-        """Build the heaps. `nodes` must already have passed the static filters, whose results never change."""
-        # Within a cell, only the scores that depend on the individual node can make a difference.
+        """Build the heaps. `nodes` must already have passed the static filters, whose results never change.
+
+        A "domain" is one value of a node attribute (the topology key), such as one zone. A "cell" is a heap of the
+        nodes that are in the same domain for every key that the rules use. Lower scores and ranks are better.
+        """
+        # Collect the topology keys, and the per-node scores. Only those scores can differ within a cell.
         topology_keys = set[str]()
         self._scorers: list[NodeScorer] = []
         self._node_level_scores: list[Callable[[SchedulerNode], float]] = []
@@ -67,23 +71,25 @@ class CandidateNodeQueue:
 
     def best_node(self) -> SchedulerNode | None:
         """Return the best node that accepts the task, or None."""
+        # The heap holds each cell (nodes with the same zone, rack and so on) under a rank that may be outdated.
         # A placement can worsen the rank of other cells in the same domain, but never improves one. So it is enough to
         # refresh the rank of the top cell until it is current.
         while self._cell_heap:
             rank, cell_index = self._cell_heap[0]
             current_rank = self._rank_cell(cell_index)
-            if current_rank is None:
+            if current_rank is None:  # no node of this cell accepts the task any more
                 heapq.heappop(self._cell_heap)
             elif current_rank != rank:
                 heapq.heapreplace(self._cell_heap, (current_rank, cell_index))
             else:
-                _, node = self._cells[cell_index][0]
+                _, node = self._cells[cell_index][0]  # the top of the cell's own heap is its best node
                 return node
         return None
 
     def rerank_after_placement(self) -> None:
         """Re-rank the node that `best_node` returned after a task was assigned to it."""
-        # That node is first in the best cell. Remove it if it accepts no further task, or else re-sort it.
+        # That node is first in the best cell (group of nodes with the same zone, rack and so on). Remove it if it
+        # accepts no further task, or else re-sort it.
         _, cell_index = self._cell_heap[0]
         cell = self._cells[cell_index]
         _, node = cell[0]
@@ -121,6 +127,7 @@ class CandidateNodeQueue:
         if not cell:
             return None
         _, node = cell[0]
+        # A per-domain filter gives the same result for all nodes of the cell, so testing one node is enough.
         if is_refused(node, self._domain_filters):
             return None
         values = [scorer.value(node) for scorer in self._scorers]

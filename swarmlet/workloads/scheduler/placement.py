@@ -157,7 +157,7 @@ class ClusterCapacity:
         if best is None:
             return None
         placed = self._reserve(best, request)
-        if self._candidate_queue is not None:
+        if self._candidate_queue is not None:  # the node came from the queue, where its rank is now outdated
             self._candidate_queue.rerank_after_placement()
         return placed
 

@@ -273,13 +273,16 @@ class Isolation:
     def _isolate_callers(
         self, callers: tuple[AllowedSource, ...] | None, originals: Mapping[str, ServiceSpec]
     ) -> tuple[AllowedSource, ...] | None:
-        """Return the copy's `allow_from`. A list that becomes empty allows no client, unlike None."""
+        """Return the copy's `allow_from`. None allows every client, and a list that becomes empty allows none."""
         if callers is None:
             return None
+
+        # The networks that the copy's services are in, under the copy's names.
         joined_networks = set[str]()
         for spec in originals.values():
             networks = spec.networks or [default_network_name(self._source_stack)]
             joined_networks.update(map(self.names.rename, networks))
+
         copied_callers = []
         for caller in callers:
             # An entry names a service, an address range or a network. The original's services become the copy's.

@@ -308,6 +308,8 @@ def _intersect_callers(first: AllowedSource, second: AllowedSource) -> list[Allo
             return []
     else:
         ports = first.ports or second.ports  # an empty list allows all ports, so the other list decides
+
+    # Address ranges can overlap in part. Services and networks match only if they are the same.
     if first.addresses and second.addresses:
         ranges = intersect_ranges([first.addresses], (second.addresses,))
         return [AllowedSource(addresses=addresses, ports=ports) for addresses in ranges]

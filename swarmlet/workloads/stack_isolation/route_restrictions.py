@@ -106,6 +106,7 @@ class _RouteTable(Generic[T]):
         """Return the routes of the most specific location that matches a path."""
         if exact := self.entries.get(_Location(path, _Matching.EXACT)):
             return exact
+        # Try the prefixes from longest to shortest. At equal length, whole segments beat a string prefix.
         for length in sorted(self._lengths, reverse=True):
             prefix = path[:length]
             rest = path[length:]
@@ -331,6 +332,7 @@ class _OriginalRoutes:
         # A redirect reaches no task, so it needs no restrictions.
         if policy.redirect:
             return policy
+        # If the original sends these requests to another service, port or path, its routes alone may be too lax.
         if not any(_has_same_target(copied.service, copied.route, policy, route) for route in original_matches):
             policy = add_restrictions(policy, self._find_policy_for_new_target(copied))
         for route in original_matches:

@@ -145,6 +145,7 @@ class Http1Downstream(Http1Connection):
             self._port.switch_to_http2(self, self._peer).data_received(data)
             return
 
+        # `_current` is the request being answered, and `_incoming` is the request whose body is still arriving.
         if self._is_upgraded and self._current is not None:
             self._current.exchange.on_request_body(data)
             self._current.exchange.flush_request()
@@ -152,7 +153,7 @@ class Http1Downstream(Http1Connection):
             self._bytes_after_upgrade += data
             self.pause_reading()
         elif not self._discards_input:
-            self._parse(data)
+            self._parse(data)  # the parser's callbacks append new requests to `_queued_requests`
             if self._current is None:
                 self._start_next_request()
             else:
@@ -206,7 +207,7 @@ class Http1Downstream(Http1Connection):
         self._parser = HttpRequestParser(self)
         self._target = b""
         self._bytes_since_progress = 0
-        self._parse(encode_non_ascii(line) + newline + rest)
+        self._parse(encode_non_ascii(line) + newline + rest)  # the line is ASCII now, so it is not retried again
         return True
 
     def _handle_bytes_after_upgrade(self, rest: bytes) -> None:
@@ -552,6 +553,7 @@ class Http1Downstream(Http1Connection):
         is_request_incomplete = pending is self._incoming
         is_waiting_for_client = unsent_bytes > 0 or (is_request_incomplete and not self._is_paused)
         has_client_read = unsent_bytes < self._previous_unsent_bytes
+        # Sending, reading, or a delay that is not the client's fault restarts the stall timer.
         if self._has_progressed or has_client_read or not is_waiting_for_client:
             self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:

@@ -113,7 +113,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             super().close()
 
     def _detach_exchange(self) -> HttpExchange | None:
-        """Remove and return the current exchange, and stop counting it as load on the endpoint."""
+        """Remove and return the current exchange (a request with its response), and stop counting it as load."""
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             self.load.active -= 1
@@ -125,23 +125,26 @@ class Http1Upstream(TaskConnection, Http1Connection):
         """Parse received bytes, or relay them after an upgrade."""
         exchange = self._exchange
         if exchange is None:
-            super().reset()  # unsolicited data
+            super().reset()  # the task has sent data although no request is in flight
             return
         if self._is_upgraded:
             exchange.on_response_body(data)
         else:
+            # The parser calls this object's `on_...` methods. They pass the response on to the exchange, and set
+            # `_has_final_head` and `_is_response_complete`.
             self._parse(exchange, data)
         if self._is_response_complete:
             self._end_response()
         elif self._exchange is exchange:  # a failure while parsing detaches the exchange
             exchange.flush_response()
+        # The data may now be queued for the client, so it counts against the client's memory budget.
         exchange.account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def _parse(self, exchange: HttpExchange, data: bytes) -> None:
-        """Parse response bytes. If the parser rejects a head, repair it and try once more before failing."""
+        """Parse response bytes. If the parser rejects a head (status line and headers), repair it and try once more."""
         self._bytes_since_progress += len(data)
         if not self._has_final_head:
-            self._unparsed_head += data
+            self._unparsed_head += data  # kept for a repair until the final (not 1xx) head has been parsed
         try:
             if self._is_lenient and not self._has_final_head:
                 self._feed_repaired_heads(exchange)
@@ -152,19 +155,21 @@ class Http1Upstream(TaskConnection, Http1Connection):
             is_first_head_error = not self._has_final_head and not self._is_lenient
             is_repairable = is_first_head_error and self._unparsed_head.startswith(b"HTTP/1.")
             if self._is_response_complete:
-                self._is_reusable = False  # extra data after the response
+                self._is_reusable = False  # only extra data after a valid response was rejected
             elif is_repairable:
                 # The strict parser has rejected a head. Start again, and repair the faults that other proxies tolerate.
                 self._is_lenient = True
                 self._parser = HttpResponseParser(self)
                 self._fields = []
                 self._control_headers = {}
-                self._parse(exchange, b"")  # the bytes are still in `_unparsed_head`
+                # The bytes are still in `_unparsed_head`. Setting `_is_lenient` limits this recursion to one level.
+                self._parse(exchange, b"")
             else:
                 if isinstance(error.__context__, InvalidUpstreamResponse):  # raised by a parser callback
                     problem = str(error.__context__)
                 self._fail(exchange, problem)
         else:
+            # The callbacks reset this count after each head and body chunk, so only unfinished headers add up.
             if self._bytes_since_progress > HEAD_BYTES_MAX:
                 self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
 

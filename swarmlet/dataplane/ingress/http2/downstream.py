@@ -63,6 +63,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
 
     def data_received(self, data: bytes) -> None:
         """Buffer received bytes and handle them in time-limited slices."""
+        # Leftover input means that `_process_slices` has already scheduled its own continuation.
         is_processing_scheduled = bool(self._unprocessed_input)
         self._unprocessed_input = self._unprocessed_input + data
         if not is_processing_scheduled:
@@ -116,6 +117,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             head = RequestHead.placeholder()
             refusal = reply.with_traceback(None)  # the traceback would keep the headers in memory
 
+        # Each stream reserves a file descriptor for its connection to a task.
         reservation = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
         if reservation is None:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)

@@ -203,6 +203,7 @@ class Http2Stream(ABC):
         if self._has_ended_locally and not self.queue:
             self._on_all_sent()
         elif self._is_applying_backpressure != bool(self.queue):
+            # The source of the data is paused while anything is queued, and resumed once the queue is empty.
             self._is_applying_backpressure = bool(self.queue)
             self._set_backpressure(self._is_applying_backpressure)
         self._base_connection.send()

@@ -167,7 +167,7 @@ class UdpRelayClient(DatagramFraming):
         waiting = self._waiting or []
         self._waiting = None
         for queued in waiting:
-            self.send(*queued)
+            self.send(*queued)  # with `_waiting` set to None, this writes instead of queuing
 
     def _fail_flows(self) -> None:
         """Report a refusal to every flow, so that each selects another task."""

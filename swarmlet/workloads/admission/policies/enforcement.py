@@ -98,23 +98,23 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
     if restore_test := state.tables[RESTORE_TESTS].objects.get(stack):
         stack = restore_test.value.stack
     stack = find_governing_stack(stack)
-    cluster = stored_policy(state, CLUSTER_SCOPE)
+    cluster_policy = stored_policy(state, CLUSTER_SCOPE)
     # A caller may ask for the cluster's policy itself. No stack's settings then override it.
-    own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
-    policy = own.model_copy(
+    stack_policy = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
+    policy = stack_policy.model_copy(
         update={
-            "level": own.level or cluster.level or SecurityLevel.BASELINE,
-            "registries": cluster.registries if own.registries is None else own.registries,
-            "required": cluster.required if own.required is None else own.required,
-            "vulnerabilities": own.vulnerabilities or cluster.vulnerabilities,
-            "signers": cluster.signers + own.signers,
-            "tasks_max": own.tasks_max or cluster.tasks_max or TASKS_MAX,
-            "state_bytes_max": own.state_bytes_max or cluster.state_bytes_max or STATE_BYTES_MAX,
-            "image_bytes_max": own.image_bytes_max or cluster.image_bytes_max or IMAGE_BYTES_MAX,
+            "level": stack_policy.level or cluster_policy.level or SecurityLevel.BASELINE,
+            "registries": cluster_policy.registries if stack_policy.registries is None else stack_policy.registries,
+            "required": cluster_policy.required if stack_policy.required is None else stack_policy.required,
+            "vulnerabilities": stack_policy.vulnerabilities or cluster_policy.vulnerabilities,
+            "signers": cluster_policy.signers + stack_policy.signers,
+            "tasks_max": stack_policy.tasks_max or cluster_policy.tasks_max or TASKS_MAX,
+            "state_bytes_max": stack_policy.state_bytes_max or cluster_policy.state_bytes_max or STATE_BYTES_MAX,
+            "image_bytes_max": stack_policy.image_bytes_max or cluster_policy.image_bytes_max or IMAGE_BYTES_MAX,
         }
     )
     inherited = find_inherited_restrictions(state, stack)
-    return policy if inherited is None else add_inherited_restrictions(policy, own, inherited)
+    return policy if inherited is None else add_inherited_restrictions(policy, stack_policy, inherited)
 
 
 class PolicyChecker(Struct, frozen=True, dict=True):
@@ -255,6 +255,7 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
 
     for finding in findings:
         broken_rules = rules_by_service[finding.service]
+        # A violation that needs no exception is the mount of a data directory.
         if finding.rule not in broken_rules:
             stack = stack_of(finding.service)
             yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths_by_stack[stack]))}"

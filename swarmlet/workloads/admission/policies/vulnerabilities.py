@@ -173,6 +173,7 @@ def check_image(
         message = f"'{id_}' needs a vulnerability scan: run 'swarmlet image scan {image}', then try again"
         yield AdmissionRefusal(SCAN_PENDING, assessment.scan.key, message, RefusalKind.CONFLICT)
         return
+
     if assessment.scan is None or assessment.status is ScanStatus.UNKNOWN:
         rule = VULNERABILITIES
         problem = f"the vulnerabilities of its image are unknown, as {assessment.reason}"
