@@ -117,6 +117,7 @@ class AlertDispatcher:
     async def _deliver(self, attempt: DeliveryAttempt, incident: Incident) -> None:
         """Claim a delivery attempt in the store, send the notification, and record the outcome."""
         try:
+            # Recording the attempt claims it: of two competing leaders, only one succeeds and sends.
             if await self._record_delivery(attempt, incident.deliveries.get(attempt.receiver), attempt.delivery):
                 problem = await self._send(attempt, incident)
                 outcome = attempt.delivery.model_copy(update={"is_sent": not problem, "problem": problem})

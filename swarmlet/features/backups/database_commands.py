@@ -177,7 +177,7 @@ class _CommandChannel:
                 await self._input.put(FrameType.EOF.frame())
 
         async def wait() -> int:
-            return await execute(self)
+            return await execute(self)  # the session calls this object's `receive` and `send` for its input and output
 
         if status := await run_with_background(wait(), feed()):
             lines = self._stderr_tail.decode(errors="replace").splitlines()

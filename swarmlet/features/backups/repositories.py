@@ -116,7 +116,7 @@ async def save_images(
     Returns the id of the set, and the digests of the files that no node could provide.
     """
     images_id = hashlib.sha256(" ".join(sorted(files)).encode()).hexdigest()[:32]
-    missing = list[str]()
+    missing = list[str]()  # `stream_files` appends to it while `produce` runs
 
     async def produce(write: Write) -> None:
         async with aclosing(stream_files(distributor, files, missing)) as chunks:

@@ -156,6 +156,8 @@ class Restic:
         snapshot = ""
         stored_bytes = 0
         arguments = ("backup", "--json", "--quiet", "--stdin", f"--stdin-filename={name}", f"--host={host}")
+        # `produce` calls `write` with each chunk, which counts the bytes and postpones the stall timeout. At the end,
+        # that count must equal the size that restic reports.
         async with self._start(arguments, STALL_TIMEOUT_S) as (process, deadline):
             stdin = process.stdin
             stdout = process.stdout
@@ -403,7 +405,7 @@ async def read_summary(read: Callable[[], Awaitable[bytes]]) -> tuple[str, int]:
             json_start = line.index(b"{")
             summary = json.loads(line[json_start:])
             return summary.get("snapshot_id", ""), summary["total_bytes_processed"]
-    return "", 0
+    return "", 0  # restic has printed no summary
 
 
 async def _read_bounded(stream: asyncio.StreamReader, size_bytes_max: int) -> bytes:

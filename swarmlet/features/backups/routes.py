@@ -183,7 +183,7 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
     await call.catch_up()
     name = call.path["volume"]
     request = call.body
-    reply_fields: dict[str, str] = {}
+    reply_fields: dict[str, str] = {}  # filled by `build`, which `commit` calls again after a conflict
 
     def build(state: ClusterState) -> Transaction:
         node = find_stored_node(state, request.node).value.id if request.node else NO_NODE
@@ -314,6 +314,7 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         )
         outbound = call.agent.outbound
         is_single_node = len(state.nodes) == 1
+        # The check raises if the credentials fail. A dry run skips it, because it may create the repository.
         holds_saved_states = not call.is_dry_run and await _check_access(
             outbound, access, is_single_node=is_single_node
         )
@@ -335,7 +336,7 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
     """Open or create a repository, and return whether a cluster has saved its state there."""
     from swarmlet.features.backups.restic import locate, open_restic
 
-    if access.url == NODES_URL:
+    if access.url == NODES_URL:  # this cluster's own nodes store the repository, so there is nothing to open
         return False
     if access.url.startswith("/") and not await asyncio.to_thread(strict_paths.is_dir, Path(access.url)):
         if is_single_node:

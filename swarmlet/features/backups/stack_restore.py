@@ -293,9 +293,11 @@ async def _restore_images(
 ) -> None:
     """Restore the stack's images that exist only in the cluster's own registry, with their attached artifacts."""
     agent = call.agent
-    backed_up_files = select_files(saved)
+    backed_up_files = select_files(saved)  # maps the digest of each image file to its image's repository
     state = agent.consensus.replica.state
     store = agent.get(ImageServices).store
+
+    # Find the images of the stack's services, and those that hold its uploaded project files (bundles).
     images = []
     for stored in services_of_stack(saved, stack).values():
         images.append(find_image(saved, stored.value.spec.template.image))

@@ -139,7 +139,7 @@ class RepositoryUpkeep:
         record = stored.value
         error = ""
         if not await self._term.commit(stored.build_update(is_pruning=True)):
-            return
+            return  # without that mark, a backup could run during the deletion
 
         deleted = set()
         locations = set()

@@ -88,7 +88,7 @@ class BackupWorker:
     async def run(self) -> None:
         """Keep one asyncio task for each backup run that the cluster state assigns to this node, until cancelled."""
         running: dict[str, asyncio.Task[None]] = {}
-        previous_ids: set[str] | None = None
+        previous_ids: set[str] | None = None  # the runs of the last round, or None in the first round
         async with asyncio.TaskGroup() as group:
             with subscribe_to_signals(self._consensus.replica.changed) as changed:
                 while True:

@@ -71,11 +71,13 @@ class _ParentFollower:
         self._agent = agent
         self._term = term
         self._handled_version: tuple[int, int] | None = None
+        """The result of `_compute_version` for the state that `step` last planned for."""
         self._result = StepResult()
 
     async def step(self) -> StepResult:
         agent = self._agent
         term = self._term
+        # Repeat the last result if nothing relevant has changed and no retry is due.
         if _compute_version(term.state) == self._handled_version and term.now() < self._result.wake_at:
             return self._result
         # The vault's keys are needed to compare the passwords of parent and clone: their ciphertexts would differ.
@@ -84,8 +86,10 @@ class _ParentFollower:
         key = await ensure_state_key(agent.consensus, agent.vault)
         state = term.state.copy()
         inputs = ReconcileInput(state, agent.membership.observed(), term.now())
+
+        # Commit each clone's update. A clone whose update is refused may be more open than its parent, so it is closed.
         problems = []
-        retry_s = inf
+        retry_s = inf  # stays infinite if no clone has a problem
         for update in await asyncio.to_thread(plan_updates, inputs, agent.vault, key):
             if refusal := await self._commit(update):
                 problems.append(await self._shut_out_clients(state, update.clone, refusal))

@@ -45,7 +45,9 @@ class CloneBuilder:
         # Copy the stack, with the machinery that also restores a backup under another name.
         copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))
         copy = copier.build_copy(SourceCluster(state, self._vault), planned)
-        if not is_rehearsal(clone.name):  # its deploys are made for the parent, with the parent's variables
+        # A rehearsal is a temporary clone on which a release is tried. It needs no variables of its own, because its
+        # deploys are made for the parent, with the parent's variables.
+        if not is_rehearsal(clone.name):
             copy = copy.merge(build_variables_copy(state, self._vault, self._parent, clone.name))
 
         # The clone's record names the volume operations that fill it, so that the leader can wait for them.

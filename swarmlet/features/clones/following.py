@@ -1,4 +1,4 @@
-"""The leader's decisions that give each clone the restrictions that its parent has now.
+"""The leader's decisions that give each clone (a copy of a stack) the current restrictions of its parent stack.
 
 A clone's record follows its parent in both directions, but its services only become stricter: what their files allow is
 not stored. One transaction writes both. It needs no admission, since no policy may keep a clone open.
@@ -54,7 +54,8 @@ def plan_updates(inputs: ReconcileInput, vault: Vault, key: StateKey | None) -> 
     updates = []
     for name, stored in inputs.state.clones.items():
         is_deployed = name in inputs.state.stacks
-        # A rehearsal is skipped because no client can reach it, and a change would falsify its result.
+        # A rehearsal (a temporary clone on which a release is tried) is skipped because no client can reach it, and a
+        # change would falsify its result.
         if not is_deployed or is_rehearsal(name):
             continue
         try:
@@ -105,11 +106,13 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
     if parent is None:  # the parent was removed, so the clone keeps the restrictions that it last recorded
         return CloneUpdate(stored, build(clone.restrictions))
 
+    # Read the parent's present restrictions, and build the update that applies all of them.
     isolation = Isolation(state, parent, clone.name, clone=clone)
     encrypted_restrictions = isolation.record_restrictions(collect_specs(state, parent))
     parent_restrictions = decrypt_texts(encrypted_restrictions, parent, find_plaintext)
     full_update = update_recorded_restrictions(clone.restrictions, parent_restrictions, updates_constraints=True)
     transaction = build(full_update)
+
     excluded_node = _find_stranded_data(inputs, clone.name, transaction)
     if not excluded_node:
         return CloneUpdate(stored, transaction)

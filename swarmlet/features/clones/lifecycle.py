@@ -87,10 +87,13 @@ def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
     if clone.expires_at is not None and inputs.now >= clone.expires_at:
         return "it has expired"
     if is_rehearsal(clone.name) and inputs.state.find_parent(clone) is None:
-        # Otherwise the users of a new stack with the parent's name would get access to the rehearsal.
+        # A rehearsal is a temporary clone on which a release is tried. It must not outlive its parent, or the users of
+        # a new stack with the parent's name would get access to it.
         return "its stack was removed"
     if clone.step is CloneStep.FAILED:
         return "it has failed" if inputs.now - clone.step_since >= FAILED_KEPT_S else ""
+
+    # A clone is expendable, so it is removed when a disk that it uses runs full.
     for volume in inputs.state.volumes_of_stack(clone.name):
         report = live_report(inputs, volume.node, volume)
         if report is None or report.free_bytes is None or not report.capacity_bytes:
@@ -105,14 +108,15 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
     state = inputs.state
     clone = stored.value
     service = service_id(clone.name, sanitizer.service)
-    name = f"sanitize-{stored.created}"
-    if run := state.one_off_runs.get(one_off_id(service, name)):
-        if run.value.state is RunState.SUCCEEDED:
+    # The revision that created the clone makes the name unique, so the run of an earlier clone is never found.
+    run_name = f"sanitize-{stored.created}"
+    if sanitizer_run := state.one_off_runs.get(one_off_id(service, run_name)):
+        if sanitizer_run.value.state is RunState.SUCCEEDED:
             yield _build_step(inputs, stored, CloneStep.CREATED).merge(
                 build_hold_release(state, clone.name, inputs.now)
             )
-        elif not run.value.state.is_active:
-            error = f"its sanitizer did not succeed ({run.value.reason}): see 'swarmlet logs {service}'"
+        elif not sanitizer_run.value.state.is_active:
+            error = f"its sanitizer did not succeed ({sanitizer_run.value.reason}): see 'swarmlet logs {service}'"
             yield _build_failure(inputs, stored, error)
         return
 
@@ -125,7 +129,7 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
         return
     try:
         yield start_one_off_run(
-            state, service, name, sanitizer.overrides, SANITIZER_TIMEOUT_S, inputs.now, needs_dependencies=False
+            state, service, run_name, sanitizer.overrides, SANITIZER_TIMEOUT_S, inputs.now, needs_dependencies=False
         )
     except AdmissionError as error:
         yield _build_failure(inputs, stored, f"its sanitizer cannot run: {error}")

@@ -23,7 +23,8 @@ from swarmlet.workloads.controllers.stacks.deployments import check_volumes_are_
 from swarmlet.workloads.controllers.stacks.rollback import require_activated
 from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 
-# A rehearsal runs under its parent's permissions, so the number of rehearsals per stack and their lifetime are limited.
+# A rehearsal is a temporary clone on which a release is tried. It runs under its parent's permissions, so the number of
+# rehearsals per stack and their lifetime are limited.
 REHEARSALS_MAX = 3
 REHEARSAL_TTL_S_MAX = 3600.0
 SANITIZER_HOLD = "waits until the clone's sanitizer has succeeded"
@@ -54,7 +55,7 @@ def plan_clone(
     snapshots = dict[str, SnapshotSource]()
     backups = dict[str, Backup]()
     warnings = list[str]()
-    capture_times = [now]
+    capture_times = [now]  # the oldest of these becomes the time of the clone's data
     if request.is_empty and (request.from_backup or request.at is not None or request.sanitizer):
         raise refuse(name, "an empty clone has no data to choose or to sanitize", RefusalKind.INVALID)
     if request.from_backup:
@@ -111,6 +112,8 @@ def plan_clone(
     # Take the restrictions from the parent's present specs, because an earlier deployment may have allowed more access.
     restrictions = Isolation(state, parent, name, clone=clone).record_restrictions(present_specs)
     clone = clone.model_copy(update={"restrictions": restrictions})
+
+    # A hold keeps a service from starting, here until the sanitizer has removed the personal data.
     holds = {}
     if request.sanitizer:
         copies = Isolation(state, parent, name, clone=clone).isolate(specs)
@@ -144,10 +147,14 @@ def refuse(name: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> Adm
 
 
 def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -> None:
+    """Raise `AdmissionError` unless the parent may be cloned now, under the requested name.
+
+    A rehearsal is a temporary clone on which a release is tried, and a test copy is the stack of a test restore.
+    """
     name = request.name
     if name in state.clones:
         raise refuse(name, "it exists, or is being removed: choose another name, or see 'swarmlet stack clones'")
-    is_held = any(service.hold for service in list_services(state, parent))
+    is_held = any(service.hold for service in list_services(state, parent))  # a held service may not start yet
     is_incomplete = parent in state.clones and state.clones[parent].value.step is not CloneStep.CREATED
     if is_held or is_incomplete or is_test_copy(parent) or is_rehearsal(parent):
         raise refuse(name, f"{parent} is itself an incomplete or temporary copy")

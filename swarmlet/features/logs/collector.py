@@ -137,7 +137,7 @@ class LogCollector:
         """Record a gap for each container that was removed while the agent was down."""
         # A container has vanished if it has a saved cursor, but neither exists nor has a reader. A reader that is ended
         # at once fails to read its log, and records the gap.
-        while saved_cursors := dict(self._archive.cursors):
+        while saved_cursors := dict(self._archive.cursors):  # repeats only after a failed listing
             try:
                 async with asyncio.timeout(LAST_LINES_S):
                     existing = {container.id for container in await self._runtime.list()}

@@ -227,13 +227,16 @@ class LogReader:
         self.lines[:] = [LogLine(time.time(), "gap", UNREAD)] if self.lines else []
 
     async def _follow(self) -> None:
-        """Read the log whenever it may have new lines, until the container is removed."""
+        """Read the log whenever it may have new lines, until the container is removed.
+
+        The collector drives this loop through `update` and `end`, which set its two flags and `woken`.
+        """
         try:
             while self._may_have_unread_lines or not self._is_ending:
                 if not self._may_have_unread_lines:
                     # Sleep until the container changes. Have the buffered lines archived first: if the agent restarted,
                     # it would no longer have the ended task's secrets, which it needs to redact them.
-                    self.read_until = inf
+                    self.read_until = inf  # nothing is left to read, so no search has to wait for this reader
                     self._request_flush(bool(self.lines))  # urgent if lines are waiting
                     self._changed.notify()
                     await self.woken.wait()
@@ -269,12 +272,13 @@ class LogReader:
         # Several lines may have the cursor's timestamp. Those that were read before must be skipped.
         repeats_to_skip = self._lines_at_last_time
         is_past_cursor = self._lines_at_last_time == 0  # no line has been read yet, so none is skipped
+        # True while skipping lines that only look new: the clock was set back, and the cursor's line follows them.
         is_cursor_line_ahead = False
 
         async def pause() -> None:
             """Wait for more output. The runtime calls this when it has reached the end of the log."""
             nonlocal began_at
-            self.read_until = began_at
+            self.read_until = began_at  # every line that was written before this round of reading has been seen
             self._changed.notify()
             await wait_for_event(self.woken, POLL_S)
             self.woken.clear()

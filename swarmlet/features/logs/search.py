@@ -111,6 +111,7 @@ def search_archive(archive: LogArchive, stack: str, query: LogSearchQuery, deadl
                     gap_blocks.append(block)
                     continue
 
+                # Collect the block's matching lines within the period. A line's number indexes its time and stream.
                 numbered_lines = list(finder.find(lines.text) if finder else enumerate(lines.text.split(b"\n")))
                 findings.matches += [
                     Match(lines.times[line_number], source, lines.streams[line_number], text.decode())

@@ -43,6 +43,7 @@ async def set_node_pool(call: Call[NodePoolRequest]) -> WriteReply:
 
     if call.is_dry_run:
         _, lines = await call.compute_in_thread(lambda snapshot: changes.preview_pool(snapshot.reconcile_input, pool))
+        # This call raises, so a dry run never reaches the commit.
         call.end_dry_run("; ".join([f"save node pool {pool.name}", *lines]))
     return await call.commit(lambda state: changes.build_pool_update(state, agent.vault, pool, credentials))
 

@@ -190,6 +190,8 @@ def build_secret_rotation(
     """
     secret = require_secret(state, id_).value
     value_id = secret.current
+    # Without a signal (0), the value gets another id, which changes the services' templates and so replaces their
+    # tasks. With a signal the id stays, and the nodes update the files of the running tasks.
     if not signal:
         value_id = writes.set(secret, envelope)
     else:

@@ -51,6 +51,7 @@ class DecryptedTemplateCache:
             HostResourcesExhausted: If a field cannot be fetched, which is no fault of the task. Its message follows the
                 words "required resource unavailable on this node:".
         """
+        # Some fields are encrypted as a whole, and each is fetched once. Other fields contain single encrypted strings.
         values = {}
         for field, ciphertext in get_field_ciphertexts(task.template).items():
             if ciphertext not in self._decrypted:

@@ -200,6 +200,7 @@ class ActionRunner:
         source = operation.restore_from
         assert source is not None
         await self._begin_incoming(volume, operation)
+
         if source.kind is RestoreSourceKind.EMPTY:
             await store.finish_incoming(volume.id, operation.id)
         elif source.kind is not RestoreSourceKind.UPLOAD:

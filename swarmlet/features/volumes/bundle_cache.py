@@ -119,7 +119,7 @@ class BundleCache:
                 await asyncio.to_thread(contents.write, content)
 
             def unpack() -> None:
-                if strict_paths.exists(directory):
+                if strict_paths.exists(directory):  # another task has unpacked the same bundle during the download
                     return
                 self._check_space(index.disk_bytes)
                 staging = self._folder / f"{secrets.token_hex(8)}-{index.disk_bytes}"

@@ -183,6 +183,7 @@ class CopyWorker:
                 if action is None and self.report is None:
                     return assignment
 
+                # Run the action if it is due. Otherwise sleep until it is, or until the next check of the disk.
                 if action:
                     wait_s = self._planner.due_at(action, assignment) - _now()
                     if wait_s <= 0:
@@ -199,6 +200,7 @@ class CopyWorker:
         """Run an action, and cancel it if a change makes the planner choose another one."""
         async with asyncio.TaskGroup() as group:
             running = group.create_task(self._run_action(action, assignment))
+            # The loop wakes when the action ends, and whenever the assignment or the copy may have changed.
             running.add_done_callback(lambda _: woken.set())
             while not running.done():
                 await woken.wait()

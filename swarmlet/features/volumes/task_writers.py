@@ -60,28 +60,32 @@ class VolumeWriters:
 
     async def freeze(self, volumes: Collection[VolumeId], work: Work, limit_s: float) -> None:
         """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written."""
-        async with AsyncExitStack() as frozen:
+        async with AsyncExitStack() as cleanup:
+            # A runner supervises one task's container. "Settled" means that the container is known to be either running
+            # or inactive, and is not just being created or started.
             runners = await self._wait_until_settled(volumes)
             # Freeze a task for one caller at a time, because the first thaw would also end a second freeze.
             for runner in runners:
-                await frozen.enter_async_context(self._locks.setdefault(runner.task_state.task_id, asyncio.Lock()))
+                await cleanup.enter_async_context(self._locks.setdefault(runner.task_state.task_id, asyncio.Lock()))
 
-            runs_before = _list_runs(runners)
-            running = [runner for runner in runners if _running_container(runner)]
+            # Each start of a container has a number. Comparing these afterwards reveals a start during the freeze.
+            starts_before = _list_runs(runners)
+            runners_to_freeze = [runner for runner in runners if _running_container(runner)]
             # Check again, because a task may have begun to start during the wait for the locks.
             if not all(map(_is_settled, runners)):
                 raise StorageError("a task of the volumes is starting")
 
-            cgroups = [await self._require_cgroup(runner) for runner in running]
+            cgroups = [await self._require_cgroup(runner) for runner in runners_to_freeze]
+            # A task with a lease may write only until that lease ends, after which another node may take over.
             leased_task_ids = []
-            for runner in running:
+            for runner in runners_to_freeze:
                 task = runner.task_state.task
                 if task and task.template.needs_lease:
                     leased_task_ids.append(task.id)
             deadline = time.monotonic() + limit_s
             # Let each task's runner measure for how long its container is frozen.
-            for runner in running:
-                frozen.enter_context(runner.frozen_time.running())
+            for runner in runners_to_freeze:
+                cleanup.enter_context(runner.frozen_time.running())
             if cgroups:
                 # Thaw before any lease expires. A frozen container cannot stop itself at the end of its lease, and
                 # would write without a lease after the thaw.
@@ -93,15 +97,15 @@ class VolumeWriters:
 
             # A container that has started in the meantime was not frozen.
             runners_after = self._tasks.find_writers(volumes) or []
-            new_runs = _list_runs(runners_after) - runs_before
-            if new_runs or not all(map(_is_settled, runners_after)):
+            new_starts = _list_runs(runners_after) - starts_before
+            if new_starts or not all(map(_is_settled, runners_after)):
                 raise StorageError("a task of the volumes has started during the snapshot")
 
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""
         statuses = self._tasks.statuses
         has_started_writer = False
-        for runner in self._tasks.find_writers([volume]) or ():
+        for runner in self._tasks.find_writers([volume]) or ():  # None while the writers are not known
             task = runner.task_state.task
             container = _running_container(runner)
             status = statuses.get(runner.task_state.task_id)
@@ -135,7 +139,7 @@ class VolumeWriters:
             script = scripts.HAS_STARTED.get(await self._identify(runner, task, container))
             result = await self._run_script(runner, task, container, script, CHECK_TIMEOUT_S) if script else None
         except SwarmletError:
-            return False
+            return False  # the check could not run, so the caller asks again later
         return result is None or result.exit_code != scripts.NOT_YET
 
     async def _identify(self, runner: TaskRunner, task: Task, container: ContainerId) -> DatabaseKind | None:
@@ -183,7 +187,7 @@ def _is_settled(runner: TaskRunner) -> bool:
 
 
 def _list_runs(runners: Sequence[TaskRunner]) -> set[tuple[TaskId, int]]:
-    """Return the task and the number of the present run of each container that has been started."""
+    """Identify each container's latest start by its task's ID and its run number. Skip those that never started."""
     runs = set()
     for runner in runners:
         state = runner.task_state

@@ -1,4 +1,4 @@
-"""Builds the API representation of volumes and their operations."""
+"""Builds the API representation of volumes and their operations from a `snapshot` of the cluster's state."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -46,7 +46,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
             if problem.is_about(volume.stack, volume.name):
                 problems.append(str(problem))
         reports = _collect_reports(snapshot, volume)
-        snapshot_times = set[int]()
+        snapshot_times = set[int]()  # of the volume's periodic snapshots ("points in time"), on any node
         for report in reports.values():
             snapshot_times.update(report.points)
         is_replicated = volume.volume_class is VolumeClass.BTRFS and volume.options.replicas > 1

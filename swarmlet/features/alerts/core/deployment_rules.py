@@ -20,12 +20,13 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
         summary = describe_trouble(deployment)
         command = f"swarmlet history {stack} {deployment.number}"
         if deployment.status is DeploymentStatus.HELD:
-            # A user may be answering the question on a terminal right now.
+            # The deployment waits for approval. If a user has started it, they may be giving that on a terminal now.
             hold_s = MEDIUM_HOLD_S if deployment.origin is Origin.USER else 0.0
             key = AlertKey(AlertRule.DEPLOYMENT_HELD, stack, str(deployment.number))
             yield AlertCondition(key, summary, command, hold_s, stack=stack)
         elif deployment.origin is Origin.GIT and not deployment.position:
-            # Nobody watches a commit's deployment. The delay lets a transient failure be retried.
+            # The deployment of a commit has failed before it was activated (its `position` is still 0), and nobody
+            # watches such a deployment. The delay lets a transient failure be retried.
             key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)
             yield AlertCondition(key, summary, command, MEDIUM_HOLD_S, stack=stack)
 

@@ -133,7 +133,10 @@ class IncidentTracker:
     def _select_due(
         self, conditions: Iterable[AlertCondition], active: set[AlertKey], now: float
     ) -> list[AlertCondition]:
-        """Return the uninhibited conditions that have held long enough, critical ones first."""
+        """Return the conditions that have held long enough, critical ones first.
+
+        A condition is left out ("inhibited") while the alert for one of its root causes is among `active`.
+        """
         uninhibited = [condition for condition in conditions if active.isdisjoint(condition.explained_by)]
         # One alert may have several conditions with different hold times, and each gets its own timer.
         active_for_s = self._active_timers.update_durations(

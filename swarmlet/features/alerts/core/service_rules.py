@@ -68,6 +68,7 @@ class ServiceAlertRules:
         job = self._context.state.jobs.get(self._service.id)
         runs = {stored.value.number: stored.value for stored in self._context.state.job_runs_of(self._service.id)}
         last_number = job.value.last_number if job else 0
+        # Go back from the newest run, until one has succeeded or failed.
         for number in range(last_number, 0, -1):
             run = runs.get(number)
             # A missing run was pruned from the history, and may have succeeded.
@@ -134,11 +135,12 @@ class ServiceAlertRules:
             context.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else placed_count
         )
         ready_count = self._ready_count()
-        # A hold explains why no task starts, but not why the existing tasks fail.
+        # `service.hold` means that new tasks may not start yet. That explains missing tasks, but not failing ones.
         is_held_without_tasks = bool(service.hold) and not self._tasks
         if ready_count >= desired_count or is_held_without_tasks:
             return
 
+        # The alert is suppressed while the alert for one of its possible `causes` is active.
         unready = [(task, status) for task, status in self._tasks if not self._is_ready_or_done(task, status)]
         causes = [AlertKey(AlertRule.CRASH_LOOP, service.id), *self._possible_causes([task for task, _ in unready])]
         summary = f"{ready_count} of {desired_count} tasks are ready"
@@ -149,8 +151,8 @@ class ServiceAlertRules:
             summary += f": {problem.message}"
             causes += self._nodes_lost_since_deploy()
 
-        # Tasks get a grace period to start. If they are failing or cannot be placed, a second condition with a short
-        # hold time is yielded too, so that the alert fires sooner.
+        # A hold time is how long a condition must last before its alert fires. Tasks get a long one in order to start.
+        # If they are failing or cannot be placed, a second condition with a short one makes the alert fire sooner.
         health_check = spec.template.health_check
         if self._is_rolling:
             grace_s = spec.rollout.deadline_s

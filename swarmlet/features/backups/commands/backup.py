@@ -184,6 +184,7 @@ def _describe_backup(backup: BackupView) -> str:
 def _wait_until_idle(client: ApiClient, volume: str) -> VolumeBackupsView:
     """Show progress until the volume has no backup, test or restore under way and the cluster state is saved."""
     progress = ProgressPrinter()
+    # Without a timeout (None), the polling ends only at the `break`.
     for view in poll_until_timeout(partial(client.latest.call, GET_VOLUME_BACKUPS, volume), None, progress):
         if view.state in ("requested", "running", "testing", "restoring"):
             progress.update(f"{volume}: {view.state}")

@@ -159,6 +159,7 @@ def _advance_restoring_step(inputs: ReconcileInput, stored: Versioned[RestoreTes
     elif inputs.now - test.step_since >= RESTORE_TIMEOUT_S:
         yield build_test_result(inputs, stored, f"it was not restored within {format_duration(RESTORE_TIMEOUT_S)}")
     elif all(restore.is_finished for restore in restores):
+        # A test without services checks only the files, so it passes once they are restored.
         start = stored.build_update(step=RestoreTestStep.STARTING, step_since=inputs.now)
         yield start if test.services else build_test_result(inputs, stored, error="")
 
@@ -185,7 +186,7 @@ def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTest
         if service in unhealthy or _mounts_any(state, service, initializing_volumes):
             pending_services.append(service)
     if not pending_services:
-        yield build_test_result(inputs, stored, error="")
+        yield build_test_result(inputs, stored, error="")  # the test has passed
 
     # The copy also runs services that are not tested, which the tested ones may need.
     are_other_services_starting = any(service not in pending_services for service in unhealthy)

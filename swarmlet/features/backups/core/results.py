@@ -116,7 +116,7 @@ def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now:
     retention = merge_retention(retentions)
     # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
     suspect_times = [since for since in map(find_suspect_since, records) if since]
-    suspect_since = min(suspect_times, default=0.0)
+    suspect_since = min(suspect_times, default=0.0)  # 0 protects no backup
 
     steps = [build_state_outdated(state, run.repository, now)]
     for (stored, _), record in zip(parts, records, strict=True):

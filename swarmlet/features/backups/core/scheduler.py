@@ -159,7 +159,7 @@ class _SchedulingPass:
         # A volume of another stack may now have this name. That volume must not get this record's backups or restores.
         volume = stored_volume.value if stored_volume and stored_volume.value.stack == record.stack else None
         if record.run:
-            return None
+            return None  # `_supervise_run` handles a backup in progress
         if record.restore_operation or record.pending_restore:
             return _continue_restore(self._inputs, stored, volume)
         if volume is None and record.request:
@@ -190,6 +190,7 @@ class _SchedulingPass:
     def _plan_due_attempt(self, record: VolumeBackups, volume: Volume) -> dict[str, object] | None:
         """Return the record's field updates for starting the backup that is due now, or None if no backup is due."""
         if record.request:
+            # A requested backup is due at once, and starting it consumes the request.
             return {"request": None}
         if (policy := self._policies.get(volume.name)) is None:
             return None
@@ -272,7 +273,7 @@ class _SchedulingPass:
                 # A long run gives up its slot, so that it does not block the backups of other stacks.
                 if self._now < run.started_at + SLOT_TIMEOUT_S:
                     slot_release_times.append(run.started_at + SLOT_TIMEOUT_S)
-        self._wake_times += slot_release_times
+        self._wake_times += slot_release_times  # plan again when a slot becomes free
         used_slots = len(slot_release_times)
         return used_slots < NODE_RUNS_MAX and stack not in running_stacks
 

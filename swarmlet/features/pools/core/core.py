@@ -220,7 +220,7 @@ def _summarize_plan_inputs(
     for node_id, node in run.inputs.observed.nodes.items():
         node_conditions.append((is_available(run.inputs, node_id), node.facts, node.problems))
     candidate_ids = {candidate.stored.value.id for candidate in drain_candidates}
-    listed_servers = [pool.log.latest.servers for pool in run.pools]
+    listed_servers = [pool.log.latest.servers for pool in run.pools]  # from each provider's latest server listing
     return run.inputs.state.revision, needs_capacity, run.may_remove, node_conditions, candidate_ids, listed_servers
 
 
@@ -234,6 +234,7 @@ def _forget_finished_calls(pool: PoolView) -> None:
             del log.creates[machine_id]
 
     for server, call in list(log.deletes.items()):
+        # A delete matters while its machine has a record, or the provider's latest listing has one of its servers.
         is_relevant = server.machine_id in machine_ids or server.machine_id in log.latest.servers
         if not call.is_running and not is_relevant:
             del log.deletes[server]

@@ -224,7 +224,8 @@ def _await_join(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine])
         # The server exists, is being created, or may still show up in a listing, so keep waiting.
         run.explain(pool, f"is {machine.state} as {format_offer(machine.offer)}, {machine.reason}", machine)
     else:
-        # The cause is the create call's error. If this leader has no such call, an earlier leader made it.
+        # Even a listing that began `UNCONFIRMED_S` after the request shows no server. The cause is the create call's
+        # error. If this leader has no such call, an earlier leader made it.
         cause = pool.log.creates.get(machine.id) or "the leader changed"
         start_deletion(run, pool, stored, f"its server did not appear ({cause})", is_failure=True)
 
@@ -249,9 +250,12 @@ def _replace_if_dead(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mach
 
 
 def _advance_deletion(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine]) -> bool:
-    """Delete a machine's servers, and its record once they are gone. Return whether a new listing is needed."""
+    """Delete a machine's cloud servers, and its record once the provider's server listings show that they are gone.
+
+    Return True if the machine now waits for a new listing, which the caller then requests.
+    """
     machine = stored.value
-    log = pool.log
+    provider_calls = pool.log
     # Check for data again: a volume may have been created on the node while the deletion was being committed. The node
     # is removed by now, so no further data can arrive.
     if obstacle := find_removal_obstacle(run.inputs, machine.node):
@@ -259,9 +263,11 @@ def _advance_deletion(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mac
         return False
     run.explain(pool, f"is being deleted: {machine.reason}", machine)
 
-    listed_servers = log.latest.servers.get(machine.id, ())
+    # `latest` is the provider's last listing of this cluster's servers.
+    listed_servers = provider_calls.latest.servers.get(machine.id, ())
+    # The server's ID is empty if neither the create call nor a listing has revealed it.
     recorded_server = Server(machine.server_id, run.cluster_id, machine.id)
-    delete_call = log.deletes.get(recorded_server)
+    delete_call = provider_calls.deletes.get(recorded_server)
     is_deleted = delete_call is not None and not delete_call.is_running and delete_call.error is None
     # Listings may lag, so the server in the machine's record is deleted even if no listing shows it.
     remaining_servers = set(listed_servers)
@@ -269,21 +275,23 @@ def _advance_deletion(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mac
         remaining_servers.add(recorded_server)
     _delete_servers(run, pool, remaining_servers)
 
+    # Decide whether the server is gone. Until then the record stays, so that the server counts towards the pool's caps.
     is_delete_refused = delete_call is not None and isinstance(delete_call.error, ProviderRefused)
     if delete_call is not None and is_deleted:
         # The delete has succeeded, so it takes only one later listing without the server.
-        is_gone = not listed_servers and log.latest.started_at >= delete_call.ended_at
+        is_gone = not listed_servers and provider_calls.latest.started_at >= delete_call.ended_at
     elif not recorded_server.id or is_delete_refused:
         # No server is known, or the provider refused the delete because the server is not this machine's. The record
         # stays until a late create can no longer take effect, and several listings show no server.
         waiting_since = max(machine.since, run.inputs.clock_jumped_at)  # a jump of the clock restarts the wait
         late_create_deadline = waiting_since + LATE_CREATE_WINDOW_S
-        is_gone = not _is_creating(pool, machine) and log.has_been_absent(machine.id, late_create_deadline)
+        is_gone = not _is_creating(pool, machine) and provider_calls.has_been_absent(machine.id, late_create_deadline)
     else:
         return False  # the delete call has not succeeded yet, so a listing would not help
 
     if is_gone:
         transaction = stored.build_delete(f"machine {machine.name} is gone")
+        # The pool remembers the machine's ID as "retired", so that a server that still appears later is deleted too.
         run.propose(transaction.merge(pool.build_history_update(retired=_append_retired_id(pool, machine))))
     return not is_gone  # until the server is gone, another listing is needed
 

@@ -278,6 +278,7 @@ class _Planner:
         existing_offers = [machine.offer for machine in self.dry_run_machines if machine.pool == spec.name]
         for stored in pool.machines:
             existing_offers += [stored.value.offer] * (1 + pool.count_duplicates(stored.value))
+        # Leftovers are in the provider's latest server listing, although their machines are deleted ("retired").
         for machine_id, servers in pool.log.latest.servers.items():
             if machine_id not in self._run.inputs.state.machines and machine_id in pool.history.retired:
                 # The machine's record is gone, so the size of its leftover server is unknown. Assume the highest price.

@@ -259,5 +259,5 @@ def cancel(volume: VolumeArgument, _dry_run: DryRunOption = False, yes: YesOptio
         client.call(CANCEL_VOLUME_OPERATION, operation.id),
         f"{', '.join(operation.volumes)}: {operation.kind} cancelled",
     )
-    if operation.reason:
+    if operation.reason:  # the leader began this operation by itself, for example to drain a node
         print(f"warning: the cluster will start it again while {operation.reason}", file=sys.stderr)

@@ -120,7 +120,7 @@ def _find_volume(client: ApiClient, name: str) -> VolumeView | None:
 
 def _upload(client: ApiClient, operation: VolumeOperationView, chunks: Iterable[bytes]) -> None:
     """Send an import's archive. If that fails, cancel the import, so that the user can try again at once."""
-    is_sent = False
+    is_sent = False  # `read_all` sets it once the session has taken the last chunk
 
     def read_all() -> Iterator[bytes]:
         nonlocal is_sent

@@ -303,6 +303,7 @@ class CopyPlanner:
             # Sealing does not end a container that is already running, so `is_mounted` is checked separately.
             is_done = not pending_role_change and not facts.is_mounted and not awaits_restored_data
             return OperationStep.STOPPING if is_done else None
+        # The target is prepared once it has all the data ("staged"), or has made a move's first copy.
         return OperationStep.PREPARING if is_staged or self._precopied_operation_id == operation.id else None
 
     def _measure_replica_age(self, facts: CopyFacts, operation: VolumeOperation, now: float) -> float | None:

@@ -69,7 +69,11 @@ def _record_first_starts(inputs: ReconcileInput, decisions: Decisions) -> None:
 
 
 def _find_idle_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGroup, list[Volume]]]:
-    """Yield the groups that may need work, have no operation, and whose primary is intact."""
+    """Yield the placement groups that may need a move or replicas, each with its volumes on the primary's node.
+
+    A placement group is a set of volumes and services that must share a node. A group is skipped if an operation is
+    running on it, or if its primary is not intact.
+    """
     state = inputs.state
     usage = None
     handled_names = set[str]()
@@ -102,7 +106,7 @@ def _is_draining(inputs: ReconcileInput, node: NodeId) -> bool:
 
 
 def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume], decisions: Decisions) -> bool:
-    """Start the move that a drain or a conversion needs, and return whether there was one."""
+    """Start the move that a node's drain or a conversion to btrfs needs, and return whether a move was started."""
     state = inputs.state
     source = volumes[0].node
     is_leaving = _is_draining(inputs, source) and not immovable_reason(state, group)

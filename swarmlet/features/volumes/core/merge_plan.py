@@ -117,10 +117,13 @@ class MergePlanner:
     def _find_replaceable_versions(self, listing: Listing, is_rollback: bool) -> dict[str, dict[int, Entry]]:
         """Return the part of `_versions_by_path` that the delivery of a bundle may overwrite or delete."""
         history = SentHistory(self._listings)
+        # Bundles are numbered in deploy order. `target` is the number of this one, which comes last if it is new.
         positions = (position for position, sent in enumerate(self._listings) if sent is listing)
         target = next(positions, len(self._listings))
-        present_identities = {entry.identity for entry in listing.entries}
+        present_identities = {entry.identity for entry in listing.entries}  # an identity is a path and its file type
 
+        # An old version may be overwritten if the bundle still has that entry. If the bundle lacks it, the history of
+        # deploys decides whether it may be deleted.
         replaceable: defaultdict[str, dict[int, Entry]] = defaultdict(dict)
         for path, versions in self._versions_by_path.items():
             removals = dict[int, Removal]()

@@ -127,7 +127,11 @@ class _Progress:
         return self._succeed()
 
     def _decide_copying(self) -> Transaction | None:
-        """Decide on a move, a restore or a snapshot."""
+        """Return the transaction that advances or completes a move, a restore or a snapshot; None while it must wait.
+
+        The steps are PREPARING (copy while the tasks run), STOPPING (the source stops the tasks and "seals" its copy
+        against new mounts) and FINALIZING (copy the last changes).
+        """
         operation = self._operation
         match operation.step:
             case OperationStep.PREPARING if self._has_completed(operation.target, OperationStep.PREPARING):
@@ -152,7 +156,10 @@ class _Progress:
         return None
 
     def _decide_failover(self) -> Transaction | None:
-        """Decide on a failover: fence the primary, wait for the target, check the loss of writes, and commit."""
+        """Return a failover's next transaction, or None while it must wait.
+
+        A failover fences the primary, waits for the target, checks the loss of writes, and then commits.
+        """
         inputs = self._inputs
         operation = self._operation
         # Abort at any step if the primary returns with its data, because it has writes that the replica lacks.
@@ -201,7 +208,7 @@ class _Progress:
 
     def _find_loss(self, volume: Volume, report: CopyReport, age_s: float | None) -> DataLoss | None:
         """Return the time window of the writes that the failover loses in a volume, or None if it loses none."""
-        fenced_at = self._operation.step_since
+        fenced_at = self._operation.step_since  # the current step, FINALIZING, began once the primary was fenced
         # An operator may promote ("adopt") data that the target already has, instead of a replica.
         adopted_epoch = self._operation.adopted.get(volume.name)
         if adopted_epoch is not None and adopted_epoch >= volume.epoch:
@@ -290,8 +297,8 @@ class _Progress:
             return f"the tasks on {self._name(operation.source)} are not known to have stopped: see 'swarmlet ps'"
 
         target = self._inputs.observed.nodes.get(operation.target)
-        is_settled = target is not None and target.facts is not None and not target.facts.is_new
-        if not is_available(self._inputs, operation.target) or not is_settled:
+        is_past_startup = target is not None and target.facts is not None and not target.facts.is_new
+        if not is_available(self._inputs, operation.target) or not is_past_startup:
             return ""  # the target is away or has just started, so its reports may still arrive
         if len(reports) < len(self._volumes):
             return f"{self._name(operation.target)} did not begin its part: see its agent's log"

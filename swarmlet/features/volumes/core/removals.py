@@ -71,6 +71,10 @@ class SentHistory:
     def _classify_copy(
         self, holders: dict[int, Entry], position: int, last: int | None, target: int, origin: BundleOrigin
     ) -> Removal:
+        """Return the fate of the copy of an entry that the version at `position` delivered.
+
+        `holders` has the entry in each version that contains it. The other arguments are those of `find_deletable`.
+        """
         entry = holders[position]
         sender = self._origins[position]
         removal = classify_removal(entry, sender, origin)
@@ -81,6 +85,7 @@ class SentHistory:
             return Removal.KEPT
 
         # An entry that one deploy has kept stays. Otherwise a later deploy would delete it without showing that.
+        # So check the versions up to the target, and the one that the volume has, wherever they lack the entry.
         successors = set(range(position + 1, target))
         if last is not None:
             successors.add(last)

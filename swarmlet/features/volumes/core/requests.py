@@ -390,6 +390,7 @@ def find_snapshot_node(inputs: ReconcileInput, volume: Volume, snapshot: str, no
     """Return the available node that holds a snapshot, preferring the primary. `node` limits the search."""
     known_names = set[str]()
     holders = (node,) if node else (volume.node, *sorted(inputs.state.nodes))
+    # The names accumulate for the error message. The first node that adds the wanted name is its holder.
     for holder in holders:
         if report := live_report(inputs, holder, volume):
             known_names.update(info.name for info in report.snapshots)

@@ -69,6 +69,7 @@ class HostPathProber:
 
     async def probe(self, path: str) -> PathState:
         """Return what is at a path, or UNKNOWN if its file system does not respond in time."""
+        # Callers share one thread per path. That thread removes the path from `_pending` when it has a result.
         if path not in self._pending:
             if len(self._pending) >= THREADS_MAX:
                 return PathState.UNKNOWN

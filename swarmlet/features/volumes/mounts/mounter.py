@@ -91,6 +91,7 @@ class VolumeMounter:
         # Each round takes one provisioning step with the leader. The last round finds everything provisioned.
         for _ in range(PROVISIONING_STEPS_MAX + 1):
             task, volumes = self._check_state(task)
+            # The leader must first have recorded the volumes that the image's VOLUME instructions declare.
             is_registered = not unregistered_targets(self._state(), task, image_volumes)
             if is_registered and all(volume.is_provisioned for volume in volumes.values()):
                 for mount in task.template.mounts:
@@ -133,6 +134,7 @@ class VolumeMounter:
 
     async def remove_disposable_volumes(self, changed: ChangeSignal) -> None:
         """Delete the engine's disposable volumes once no service and no local task names them, until cancelled."""
+        # `prepare` also adds to `_used_volume_names`, so that a volume that is used only briefly is noticed too.
         is_cleaned_up = False
         with subscribe_to_signals(changed, self._tasks.tasks_released) as woken:
             while True:

@@ -99,7 +99,7 @@ async def _read_reply(job: Job) -> PathFailure | None:
     while not line.endswith(b"\n"):
         chunk = await job.read()
         if not chunk:
-            await job.wait()
+            await job.wait()  # raises the job's own error, if it has failed
             raise StorageError("the volume helper did not reply")
         line += chunk
     fields = json.loads(line)

@@ -153,6 +153,7 @@ def build_restore_release(state: ClusterState, stack: StackName) -> Transaction:
 
 def next_scheduled(policy: BackupPolicy, after: float) -> float:
     """Return the policy's first scheduled Unix time after the given one."""
+    # Infinity stands for a schedule that never matches again.
     return parse_schedule(policy.schedule, policy.time_zone).next_after(after) or float("inf")
 
 

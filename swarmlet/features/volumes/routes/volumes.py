@@ -157,7 +157,7 @@ async def remove_snapshot(call: Call) -> WriteReply:
     agent = call.agent
     snapshot = call.path["snapshot"]
     volume, node = await locate_snapshot(call, snapshot)
-    inputs = agent.take_snapshot().reconcile_input
+    inputs = agent.take_snapshot().reconcile_input  # a view of the cluster's state, unrelated to volume snapshots
     operation = inputs.state.operation_of(volume)
     snapshot_by_volume = builders.find_snapshot_set(inputs, volume, snapshot, node)
 
@@ -167,6 +167,7 @@ async def remove_snapshot(call: Call) -> WriteReply:
     if operation and (operation.snapshot == snapshot or is_being_restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
     if call.is_dry_run:
+        # This call raises, so a dry run deletes nothing.
         call.end_dry_run(f"delete the snapshot {snapshot} of volume {', '.join(snapshot_by_volume)}")
 
     # Look up all volumes before deleting anything. The order is reversed so that the requested snapshot, which is the

@@ -28,7 +28,7 @@ async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes],
             async with helper.start("tar-extract", tree=tree, is_gzip=is_gzip) as job:
                 while chunk is not None:
                     tail = (tail + chunk[-len(END_OF_ARCHIVE) :])[-len(END_OF_ARCHIVE) :]
-                    if not await job.write(chunk):
+                    if not await job.write(chunk):  # tar has stopped reading
                         break
                     deadline.reschedule(loop.time() + stall_timeout_s)
                     chunk = await anext(source, None)

@@ -97,6 +97,7 @@ class HelperClient:
         with ExitStack() as sockets:
             try:
                 control = sockets.enter_context(await self._connect())
+                # The job gets one end of each socket pair, which is sent with the request and then closed here.
                 stdin, job_stdin = map(sockets.enter_context, socket.socketpair())
                 stdout, job_stdout = map(sockets.enter_context, socket.socketpair())
                 request = json.dumps({"operation": operation, "arguments": arguments}).encode()

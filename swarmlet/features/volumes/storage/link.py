@@ -38,6 +38,7 @@ async def connect(bridge: Callable[[Channel], Awaitable[None]], work: Callable[[
         bridge: Connects the channel that it is given to the other side, until that side has finished.
         work: The local side.
     """
+    # Two queues form an in-memory channel between `work` and `bridge`. They are named from the viewpoint of `work`.
     outbound = _Queue()
     inbound = _Queue()
 
@@ -96,6 +97,7 @@ class Link:
         """
         loop = asyncio.get_running_loop()
 
+        # Data in either direction postpones `deadline`, the stall timeout that is entered below.
         def record_progress(size_bytes: int) -> None:
             if not deadline.expired():
                 deadline.reschedule(loop.time() + self.stall_timeout_s)
@@ -174,11 +176,12 @@ class _Queue:
     async def get(self) -> bytes:
         await self._wait_until(lambda: bool(self._messages))
         if not self._messages:
-            raise EOFError
+            raise EOFError  # the queue is closed and empty
         self._changed.set()
         return self._messages.pop(0)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until the condition holds or the queue is closed."""
         while not (condition() or self.closed.is_set()):
             self._changed.clear()
             await self._changed.wait()

@@ -173,6 +173,7 @@ class Snapshotter:
             if part.data.is_btrfs:
                 await self._disk.clone(part.ref.id, part.data, part.tree)
                 return
+            # Hash the source while it is frozen, so that the copy can be compared with it after the thaw.
             source_digests[part], _ = await run_all(
                 read_digest(helper, locate(part.ref.id, part.data), is_final=True),
                 self._run_rsync(part, count, is_thorough=is_thorough),

@@ -192,7 +192,7 @@ class VolumeStore:
         """Make a sealed copy the primary again, after an operation has failed and left the epoch unchanged."""
 
         def restore(marker: Marker) -> Marker:
-            marker.require_data(ref, may_be_sealed=True)
+            marker.require_data(ref, may_be_sealed=True)  # raises unless this node has the data of that epoch
             return marker.changed(role=CopyRole.PRIMARY)
 
         await self._disk.update(ref.id, restore)
@@ -201,6 +201,7 @@ class VolumeStore:
         """Make the data of an earlier epoch the primary of `ref`'s epoch, after an operator has chosen this copy."""
 
         def switch(marker: Marker) -> Marker:
+            # Unless this is a repeated call, raise if the data that the operator has chosen is no longer here.
             if not marker.is_primary_at(ref.epoch):
                 marker.require_data(ref.model_copy(update={"epoch": found_epoch}), may_be_sealed=True)
             return marker.changed(name=ref.name, epoch=ref.epoch, role=CopyRole.PRIMARY, acknowledged={})
@@ -250,7 +251,7 @@ class VolumeStore:
     async def finish_incoming(self, volume: VolumeId, operation: str) -> None:
         """Mark an incoming copy as complete when it is meant to be empty, or after `run_restic` has filled it."""
         async with self._fill_incoming(volume, operation) as tree:
-            if tree:
+            if tree:  # None if the copy is complete already
                 # An empty directory was synced when it was created.
                 has_files = await self._disk.call(lambda: any(self._disk.path_of(volume, tree).iterdir()))
                 if has_files:
@@ -420,6 +421,7 @@ class VolumeStore:
         """Delete a replica that is no longer needed, or the snapshots that a primary kept for its replicas."""
 
         def discard(marker: Marker) -> Marker:
+            # A replica consists only of its sync snapshots, so it is no longer one without them.
             role = CopyRole.STALE if marker.role is CopyRole.REPLICA else marker.role
             return marker.without(*marker.sync_snapshots).changed(role=role, acknowledged={})
 

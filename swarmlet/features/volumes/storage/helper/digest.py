@@ -87,7 +87,7 @@ def walk_tree(
 
     With `is_live`, programs may be changing the tree, so an entry that cannot be read is skipped instead of raising.
     """
-    pending = [os.fsencode(root)]
+    pending = [os.fsencode(root)]  # the stack of a depth-first walk
     while pending:
         path = pending.pop()
         try:

@@ -70,6 +70,7 @@ def fork(work: Callable[[], object]) -> int:
     """Run a function in a child process that dies with this one, and return its process id."""
     if pid := os.fork():
         return pid
+    # This is the child, which must never return into the caller's code.
     status = 1
     try:
         call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL.value, 0, 0, 0)

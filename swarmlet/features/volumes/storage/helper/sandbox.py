@@ -26,6 +26,7 @@ def run_in_sandbox(directory: Path, command: list[str], environment: dict[str, s
     if not all(re.fullmatch(NAME_PATTERN, name) for name in (command[0], *files)):
         raise Refused("the names of the program and its files may not be paths")
     program = sys.executable if command[0] == PYTHON else find_program(command[0])
+    # Python also needs its own installation, this package and, if it is installed, the decryption tool `sops`.
     sops = shutil.which("sops")
     python_paths = [sys.prefix, sys.base_prefix, str(PACKAGE), *([sops] if sops else [])]
     enter_sandbox(directory, python_paths if command[0] == PYTHON else ())
