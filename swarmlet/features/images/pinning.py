@@ -102,6 +102,8 @@ class ImagePinner:
 
         A dry run does not require the images that the deploy would build. `digests` gives fixed digests by service.
         """
+        # Decide for each service whether its tag keeps the digest that the cluster already knows (a "kept" image), or
+        # is looked up in its registry again (a "pull"). Then resolve all images at once.
         requested = {name: _with_digest(service, digests.get(name)) for name, service in spec.services.items()}
         kept_images = {name: await self._find_kept(service) for name, service in spec.services.items()}
         to_pull = self._select_services_to_pull(spec, kept_images)
@@ -109,8 +111,10 @@ class ImagePinner:
         for name, service in requested.items():
             lookups[name] = await self._plan_service_lookup(service, kept_images[name], is_pulled=name in to_pull)
         await self._run_lookups({lookup for lookup in lookups.values() if lookup}, is_dry_run)
-        self.warnings = []
-        pulled = []
+
+        # Rewrite each service with its result, and collect the reasons to refuse the deploy.
+        self.warnings = []  # a retried transaction calls this method again
+        confirmed_services = []
         services = {}
         refusals = list[AdmissionRefusal]()
         for name, service in requested.items():
@@ -121,16 +125,17 @@ class ImagePinner:
             if is_pinned and lookup and not lookup.keys and template.pull_policy is PullPolicy.NEVER:
                 # `never` forbids a pull from upstream. A node must still get the pinned image from the cluster.
                 template = template.model_copy(update={"pull_policy": PullPolicy.MISSING})
+            # With a `stale_reason`, the image came from the cluster's cache, and the registry has not confirmed it.
             if name in to_pull and outcome.image is not None and not outcome.image.stale_reason:
-                pulled.append(name)
-            written = service.image_as_written
+                confirmed_services.append(name)
+            name_as_written = service.image_as_written
             manifest = outcome.image.manifest if outcome.image else self._find_recorded(template)
             architectures = list_architectures(manifest) if manifest else None
             services[name] = service.model_copy(
                 update={
                     "template": template,
                     # The name from the Compose file is stored only if pinning has changed it.
-                    "written_image": "" if written == template.image else written,
+                    "written_image": "" if name_as_written == template.image else name_as_written,
                     "placement": service.placement.model_copy(update={"architectures": architectures}),
                 }
             )
@@ -142,8 +147,10 @@ class ImagePinner:
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
             raise AdmissionError(*refusals)
-        fixed = [name for name, service in requested.items() if _has_digest(service.template.image)]
-        self._sources = None if is_dry_run else PinSources(pulled, fixed)
+
+        # Remember where the digests came from, for `build_pins`.
+        services_with_digest = [name for name, service in requested.items() if _has_digest(service.template.image)]
+        self._sources = None if is_dry_run else PinSources(confirmed_services, services_with_digest)
         return spec.model_copy(update={"services": services})
 
     async def pin_template(self, template: TaskTemplate) -> TaskTemplate:
@@ -187,6 +194,7 @@ class ImagePinner:
         deployed = stored.value.spec.template
         is_same_tag = deployed.image.partition("@")[0] == resolved.name.partition("@")[0]
         manifest = self._find_recorded(deployed) if is_same_tag and deployed.signed_by == resolved.signed_by else None
+        # A new digest would replace the service's tasks, although every node would get the same image as before.
         if manifest and has_same_content(
             manifest, resolved.manifest, self._agent.get(ImageServices).resolver.list_machines()
         ):
@@ -194,7 +202,7 @@ class ImagePinner:
         return outcome
 
     async def _list_candidates(self, name: str) -> list[ImageReference]:
-        """Return the upstream images that a name can mean."""
+        """Return the upstream images that a name can mean: for a short name, one for each search registry."""
         image = parse_remote_name(name)
         if image is None or is_pushed(image.repository):
             return []
@@ -234,14 +242,19 @@ class ImagePinner:
     async def _plan_service_lookup(
         self, service: ServiceSpec, kept: KeptImage | None, *, is_pulled: bool
     ) -> _Lookup | None:
-        """Return how to resolve a service's image, or None if no registry is to be asked about it."""
+        """Return how to resolve a service's image, or None if no registry is to be asked about it.
+
+        Args:
+            kept: The image that the service's tag means without a pull, if the cluster knows one.
+            is_pulled: Whether this deploy looks the tag up in its registry again.
+        """
         template = service.template
         name = template.image
-        if _has_digest(service.image_as_written):
+        if _has_digest(service.image_as_written):  # the Compose file names a digest
             return self._plan_lookup(template)
-        if _has_digest(name):  # the request has fixed it
+        if _has_digest(name):  # the deploy request has added a digest
             return self._plan_lookup(template, await self._qualify_fixed(name, kept), is_from_cluster=True)
-        if kept is None and not is_pulled:
+        if kept is None and not is_pulled:  # only under `pull_policy: never`
             return self._plan_lookup(template)
 
         if template.pull_policy is PullPolicy.NEVER:
@@ -264,6 +277,7 @@ class ImagePinner:
         return ""
 
     def _note_unbuilt(self, service: ServiceSpec) -> None:
+        """In a dry run, note that a service's image is not built yet, so it can be neither verified nor scanned."""
         self.unbuilt |= {service.template.image}
         self.unverified[service.template.image] = "it must first be built with 'swarmlet image build'"
         if get_vulnerability_policy(self._state, self._stack).action is VulnerabilityAction.BLOCK:
@@ -273,14 +287,18 @@ class ImagePinner:
     def _plan_lookup(self, template: TaskTemplate, kept: str = "", *, is_from_cluster: bool = False) -> _Lookup | None:
         """Return how to resolve a template's image, or None if no registry is to be asked about it.
 
-        `is_from_cluster` resolves an image in spite of `pull_policy: never`, which otherwise leaves it to the nodes.
+        Args:
+            kept: The full name and digest to resolve instead of the template's image, or "".
+            is_from_cluster: Resolve the image in spite of `pull_policy: never`, which otherwise leaves it to the nodes.
         """
         name = template.image
         policy = effective_policy(self._state, self._stack)
         image = ImageReference.parse(name)
         if image is None or not may_pull_image(self._principal, self._stack, name):
             return None
+        # If the policy names signers for this image, one of their keys must have signed it.
         keys = tuple(signer.public_key for signer in signers_for_image(image, policy.signers))
+        # The stack's policy may limit the registries. Any other registry is not even contacted.
         if policy.registries and not any(map(image.is_within, policy.registries)) and not is_pushed(image.repository):
             self.unverified[name] = "only allowed registries are queried"
             return None
@@ -296,8 +314,8 @@ class ImagePinner:
 
         async def run(lookup: _Lookup) -> None:
             try:
-                if not lookup.keys and await self._is_only_on_nodes(lookup):
-                    self._outcomes[lookup] = _Outcome()
+                if not lookup.keys and await self._is_only_on_nodes(lookup):  # without `keys`, it needs no signature
+                    self._outcomes[lookup] = _Outcome()  # no image and no error: the name stays as it is
                     return
                 image = await self._resolve(lookup, is_dry_run)
                 self._outcomes[lookup] = _Outcome(image, is_outdated=await self._is_outdated(lookup, image))
@@ -322,7 +340,7 @@ class ImagePinner:
         return await resolve(lookup.kept or lookup.name, lookup.keys, is_dry_run=is_dry_run)
 
     async def _is_outdated(self, lookup: _Lookup, resolved: ResolvedImage) -> bool:
-        """Return whether the registry says at once that a pull would replace a kept image."""
+        """Return whether a tag that keeps its earlier digest has moved upstream. False if the registry is slow."""
         is_kept = bool(lookup.kept) and not _has_digest(lookup.name)
         if not is_kept or resolved.stale_reason or lookup.pull_policy is PullPolicy.NEVER:
             return False
@@ -332,8 +350,9 @@ class ImagePinner:
         assert image is not None, "it was resolved"
         resolver = self._agent.get(ImageServices).resolver
         digest = await resolver.peek_digest(image, COURTESY_WAIT_S)
-        if digest in ("", image.digest):
+        if digest in ("", image.digest):  # the registry gave no digest in time, or the tag has not moved
             return False
+        # The tag has moved. Ignore that if the new image is known to differ only for platforms that no node has.
         newest = find_image(self._state, replace(image, digest=digest))
         return newest is None or not has_same_content(newest, resolved.manifest, resolver.list_machines())
 
@@ -411,10 +430,12 @@ class ImagePinner:
         return template
 
     def _find_problems(self, service: ServiceSpec, outcome: _Outcome, *, is_pinned: bool) -> Iterator[tuple[str, str]]:
+        """Yield the admission rule and the message of each reason to refuse a service's image."""
         name = service.template.image
         if outcome.is_missing and _is_pushed_name(name):
             advice = "build or push it, or see 'swarmlet image ls'"
             yield "unknown-image", f"{name} is not in the cluster's registry: {advice}"
+        # A missing upstream image is accepted if the service has fallen back on the digest that is already deployed.
         elif outcome.is_missing and self.refuses_missing and not is_pinned:
             is_absent = isinstance(outcome.error, ImageNotFound)
             advice = ", and no node has it: correct the name, or push the image" if is_absent else ""
@@ -423,7 +444,7 @@ class ImagePinner:
             yield "wrong-architecture", problem
 
     def _check_architectures(self, service: ServiceSpec, manifest: ImageManifest) -> str:
-        """Return why the service cannot have an image: it fits no node, or not the nodes that run the service now."""
+        """Return why an image fits no node, or not the nodes that run the service now. Return "" if it is usable."""
         snapshot = self._agent.take_snapshot()
         supported = list_architectures(manifest)
         # Collect the architecture of each node that the service could use if its image ran everywhere.

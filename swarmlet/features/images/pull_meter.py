@@ -34,7 +34,7 @@ class PullMeter:
     async def run(self, publish: Callable[[NodePulls | None], None]) -> None:
         """Publish the progress whenever it has changed, until cancelled. Short pulls are never published."""
         published: dict[str, PullProgress] = {}
-        seen_at: dict[str, float] = {}
+        seen_at: dict[str, float] = {}  # by repository hash: when a pull was last seen running
         while True:
             if not (published or self._running):
                 self._has_started.clear()

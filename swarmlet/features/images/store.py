@@ -156,6 +156,7 @@ class BlobStore:
 
         uploads = self.directory / "uploads"
         quarantine = self.directory / "quarantine"
+        # A file that belongs to no open upload is a leftover, for example from before a restart.
         stale = [uploads / name for name in await self.run(_list_files, uploads) if name not in self.uploads]
         quarantined = await self.run(_list_files, quarantine)
         for name, quarantined_at in quarantined.items():

@@ -104,6 +104,7 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
     tasks = local_node.tasks if local_node else {}
     problems = local_node.problems if local_node else {}
 
+    # Each gauge is built from a mapping whose keys are tuples of label values. Every liveness is listed, even with 0.
     nodes = Counter[tuple[str, ...]]({(liveness,): 0 for liveness in Liveness})
     nodes.update((node.liveness,) for node in observed.nodes.values())
     yield _labeled_gauge("swarmlet_nodes", "Nodes by liveness, as seen from here", "liveness", nodes)
@@ -172,6 +173,7 @@ def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
     pools = snapshot.state.node_pools
     machines = [stored.value for stored in snapshot.state.machines.values()]
 
+    # Keys are tuples of label values. Every pool is listed in every state, so that no series disappears at 0.
     counts = Counter[tuple[str, ...]]()
     for name in pools:
         for state in MachineState:
@@ -205,11 +207,12 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
     inputs = agent.take_snapshot().reconcile_input
     values: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in VOLUME_METRICS}
     faults: dict[tuple[str, ...], float] = {}
-    latest = find_latest_operations(inputs.state)
+    latest_operations = find_latest_operations(inputs.state)
     usage = VolumeUsage(inputs.state)
+    # Keys are tuples of label values: (volume, kind) for a fault, and (volume, role) for a copy on this node.
     for name, stored in inputs.state.volumes.items():
         volume = stored.value
-        for fault in find_faults(inputs, volume, latest.get(volume.id), usage):
+        for fault in find_faults(inputs, volume, latest_operations.get(volume.id), usage):
             faults[name, fault.kind] = 1
         if report := inputs.observed.copy_report(agent.node_id, volume.id):
             readings = (report.used_bytes, report.free_bytes, report.capacity_bytes, replica_lag_s(inputs, report))
@@ -232,7 +235,7 @@ def _volume_metrics(agent: AgentContext) -> Iterator[Metric]:
 
 def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
     """Yield the time of each volume's newest backup, and whether its last backup, check or test restore failed."""
-    times: dict[tuple[str, ...], float] = {}
+    last_success_times: dict[tuple[str, ...], float] = {}
     failed: dict[tuple[str, ...], float] = {}
     for name, stored in records_of(state).items():
         if name not in state.volumes:
@@ -241,13 +244,13 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
         volume_id = state.volumes[name].value.id
         newest_backup = record.newest_of(volume_id)
         last_test = record.last_test_of(volume_id)
-        times[(name,)] = newest_backup.created_at if newest_backup else 0
+        last_success_times[(name,)] = newest_backup.created_at if newest_backup else 0
         failed[name, "backup"] = bool(record.error or (newest_backup and newest_backup.warning))
         failed[name, "check"] = bool(record.check_error or record.missing)
         failed[name, "test"] = bool(last_test and last_test.error)
 
     yield _labeled_gauge(
-        "swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", times
+        "swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", last_success_times
     )
     yield _labeled_gauge(
         "swarmlet_backup_failed", "1 if the last backup, check or test restore failed", "volume step", failed

@@ -89,6 +89,7 @@ def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool
         credited_units = max(free_units, 2)  # doubling a score near zero would give no advantage
         return 2 * credited_units
 
+    # `shortages` has the nodes that have reported a lack of memory or disk space.
     best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=score_free_memory, default=None)
     if node not in candidates:
         return False
@@ -156,8 +157,10 @@ def build_scan_request(state: ClusterState, image: str, stack: str, now: float) 
     scanner = get_scanner_state(state)
     if (scan := assessment.scan) is None:  # the image is not in the cluster's registry, so it cannot be scanned
         return Transaction((), ())
+    # There is nothing to write either if the result is current, and its reports are still in the registry.
     if assessment.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE) and has_referrers(state, scan):
         return Transaction((), ())
+    # Add the stack to those that wait for the scan. A recorded failure delays the next attempt, so clear all failures.
     requested = scan.model_copy(update={"requested_by": tuple(sorted({*scan.requested_by, stack})), "failure": None})
     stored = state.tables[IMAGE_SCANS].objects.get(f"{scan.repository}@{scan.digest}")
     transaction = build_write(requested, stored, f"scan of {image} requested")
@@ -224,6 +227,7 @@ def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator
         if scans and get_vulnerability_policy(state, stack_of(service)).action != VulnerabilityAction.IGNORE:
             needed_scans += ((scan, stack_of(service)) for scan in scans)
 
+    # After syft or grype could not be started, the steps that run them wait for the retry. Otherwise this is 0.
     tools_due_at = _retry_time(scanner.tool_failure)
     if scanner.candidate is not None:  # a new database waits for grype to validate it
         yield Step(Action.ACCEPT_DATABASE, tools_due_at)

@@ -137,6 +137,7 @@ class Scanner:
         candidate = self._scanner_state.candidate  # a new database that grype has not accepted yet
         started_at = time.monotonic()
         node = self._consensus.node_id
+        # None if this node is recorded as the scanner already.
         takeover = build_takeover(self._state, node, self.tools.grype_image)
         # Forgetting a scan needs no memory or disk space. Nor does a database check if downloads are disabled.
         is_check_without_url = step.action is Action.CHECK_DATABASE and not self.url
@@ -159,6 +160,7 @@ class Scanner:
             else:
                 await self._scan(scan)
         except NoRoom as shortage:
+            # Record that this node lacks memory or disk space, so that another voter can take over.
             if self._scanner_state.shortages.get(node) != str(shortage):
                 await self._update_scanner_state(shortages=self._scanner_state.shortages | {node: str(shortage)})
             await asyncio.sleep(INTERRUPTED_PAUSE_S)
@@ -199,6 +201,7 @@ class Scanner:
         if not self.url and current is None:
             raise ScanFailed("scanning.database_url is empty")
         built_at = current.built_at if current else 0.0
+        # None means that there is no newer database, or that downloads are disabled.
         blob = await download_database(self._outbound, self._distributor, self.url, built_at) if self.url else None
         if blob is not None:
             manifest = await upload_artifact(self._distributor, DATABASE_REPOSITORY, [(artifacts.DATABASE, blob)])

@@ -183,6 +183,7 @@ class ScanTools:
             return archive.rename(self.input / f"vulnerability{suffix}").name
 
         name = await asyncio.to_thread(prepare)
+        # grype unpacks the archive into the output directory, and then reports the database's age and schema.
         mount = {"/db": self._output}
         too_old = f"{self.grype_image} is too old for the vulnerability database"
         try:

@@ -54,6 +54,7 @@ def list_logged_causes(service: ServiceFacts) -> list[RootCause | None]:
     """Return the root cause that each log line of a service's running tasks suggests, or None for that line."""
     texts = []
     for task in service.tasks:
+        # `task.now` is a snapshot of the task's current run, if its node supplied one.
         if live_snapshot := task.now:
             texts += [line.text for line in live_snapshot.lines]
     return classify_log_lines(texts)

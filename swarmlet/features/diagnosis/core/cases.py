@@ -380,7 +380,7 @@ def _is_last_error(cause: RootCause, following_lines: Sequence[_ClassifiedLine])
 
 
 def build_task_case(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskUnderDiagnosis | None:
-    """Determine a task's symptom and the run that shows it. Return None if there is nothing to examine."""
+    """Determine a task's symptom and the container run that shows it. Return None if there is nothing to examine."""
     # A ready task that crashed once and now fails its requests is diagnosed by the present failure, not by the crash.
     live_snapshot = task.now
     if task.is_desired and task.is_ready and live_snapshot and len(failed_runs(task)) == 1:

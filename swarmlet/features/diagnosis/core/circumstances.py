@@ -71,6 +71,7 @@ def describe_changes(revision: RevisionFacts, now: float) -> Iterator[str]:
         changes = "; ".join(revision.changes) or "at most the value of a variable"
         yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
 
+    # A baseline records the conditions under which a revision became healthy. The policy can change without a deploy.
     for baseline in revision.baselines:
         if baseline.policy_changes:
             changes = "; ".join(baseline.policy_changes)
@@ -134,6 +135,7 @@ def _describe_spread(cases: Sequence[TaskUnderDiagnosis]) -> Iterator[str]:
 def _describe_new_nodes(cases: Sequence[TaskUnderDiagnosis], revision: RevisionFacts) -> Iterator[str]:
     """Yield a line if tasks fail on nodes other than the nodes on which the service became healthy."""
     nodes = {case.task.node for case in cases}
+    # A baseline records where this revision, or the last healthy one, ran when it became healthy.
     for baseline in revision.baselines:
         if baseline.nodes and (new_nodes := nodes.difference(baseline.nodes)):
             yield (

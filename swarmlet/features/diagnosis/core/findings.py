@@ -111,7 +111,7 @@ def _sort_by_rank(problems: list[_Problem]) -> list[_Problem]:
 
 
 def _select_problems_in_scope(facts: DiagnosisFacts, problems: dict[str, list[_Problem]]) -> list[_Problem]:
-    """Return the problems to report for the services and tasks that the user asked about."""
+    """Return the problems to report for the services and tasks that the user asked about (the scope)."""
     scope = facts.scope
     selected = []
     for service_id in scope.services:
@@ -137,7 +137,8 @@ def _select_problems_in_scope(facts: DiagnosisFacts, problems: dict[str, list[_P
 
 def _is_in_scope(problem: _Problem, scope: DiagnosisScope) -> bool:
     """Return whether a problem affects the selected tasks, and is worth reporting on its own."""
-    # A latent problem is reported only when it explains the failure of a caller.
+    # A latent problem, such as a stopped service, is no failure by itself. It is reported only when it explains the
+    # failure of a caller.
     if problem.hypothesis.is_latent:
         return False
     return scope.tasks is None or not set(scope.tasks).isdisjoint(problem.tasks)
@@ -172,7 +173,7 @@ def _find_service_problems(
     facts: DiagnosisFacts, service: ServiceFacts, host_faults: dict[str, Hypothesis]
 ) -> list[_Problem]:
     """Diagnose a service and its tasks, and return its problems, best first. `host_faults` is keyed by node name."""
-    # Diagnose each task, unless its node's fault already explains it.
+    # Diagnose each task, unless its node's fault already explains it. A `case` is a task together with its symptom.
     problems: list[_Problem] = []
     by_cause: dict[RootCause, list[_Problem]] = {}
     for task in service.tasks:
@@ -190,6 +191,7 @@ def _find_service_problems(
             by_cause.setdefault(hypothesis.cause, []).append(_Problem(service.id, hypothesis, (case,)))
     problems += _merge_task_problems(by_cause)
 
+    # Add a fault of the service as a whole, such as tasks that no node can run.
     if service_fault := diagnose_service(service):
         if service_fault.cause in BLOCKING_CAUSES:  # an unavailable volume explains why tasks do not start
             problems = [problem for problem in problems if not _is_failed_start(problem)]
@@ -257,6 +259,7 @@ def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list
 def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Problem]]) -> Iterator[_Problem]:
     """Yield the problems of called services that could be the cause of a caller's `problem`."""
     caller_hypothesis = problem.hypothesis
+    # A bare symptom says how the caller fails (it crashes, or fails its probe), but not why.
     is_bare_symptom = caller_hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL
     # A hypothesis about a failed call names the callees. For any other, consider every service that the task calls.
     is_failed_call = bool(caller_hypothesis.callees)
@@ -346,6 +349,7 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], *, with_
     ]
     for affected_problem in affected_problems[:CHAIN_STEPS_MAX]:
         evidence += _describe_affected_service(facts, affected_problem)
+    # `root.cases` are the examined tasks that show the root cause, the clearest first. A node's fault has none.
     if root.cases and with_peers:
         evidence += timeline.describe_peers(root.cases[0])
 
@@ -416,6 +420,8 @@ def _quote_headline(problem: _Problem) -> str:
     if not problem.cases or is_self_explanatory:
         return ""
     case = problem.cases[0]
+    # A group is one message with all its repeats. Collect the warnings and errors, the most relevant first. Those of a
+    # ready task count only if they were printed around a failure.
     notable_groups = []
     for line in timeline.rank_own_lines(case):
         is_warning_or_error = line.group.severity >= SEVERITY_WARNING
@@ -463,6 +469,7 @@ def _describe_effect(problem: _Problem) -> str:
     if case is None:
         # Without an examined task, `origin` is a faulty node, which the previous step of the chain has named.
         return f"{problem.owner} {'has a task there' if hypothesis.origin else hypothesis.summary}"
+    # Name the task's failed call, if any, and then its visible symptom.
     describes_own_failed_call = hypothesis.callees and not hypothesis.origin
     effects = [hypothesis.summary] if describes_own_failed_call else []
     if case.is_failing:

@@ -1,4 +1,4 @@
-"""Selects the lines that best show a failure, by time and by the dependency graph.
+"""Selects the log lines that best show why a task (a `case`) fails, from its own and related services' output.
 
 A line is relevant if it appears around the measured failures, if the last healthy revision did not print it, or if it
 reads like an error. Lines are only quoted here, so a poor choice cannot name a wrong cause.
@@ -104,12 +104,13 @@ def describe_first_exit(case: TaskUnderDiagnosis) -> Iterator[str]:
 
 
 def describe_peers(case: TaskUnderDiagnosis) -> Iterator[str]:
-    """Yield what a task's dependencies and callers printed around its failures, their exits and their changes."""
-    peers = find_peers(case)
+    """Yield evidence from a failing task's peers: the services that it calls, and the services that call it."""
+    peer_tasks = find_peers(case)
     failure_times = list_failure_times(case)
+    # Quote the peers' log lines that are most relevant to this task's failures, with a limit for each peer.
     since = min(failure_times, default=case.facts.at) - RECENT_WORK_S
     ranked_lines = []
-    for peer in peers:
+    for peer in peer_tasks:
         peer_lines = _rank_lines(peer, _collect_lines(peer.service, since), failure_times)
         for line in peer_lines[:LINES_PER_PEER_MAX]:
             ranked_lines.append(line._replace(text=f"{peer.service.id}: {line.text}"))
@@ -117,7 +118,8 @@ def describe_peers(case: TaskUnderDiagnosis) -> Iterator[str]:
     for line in ranked_lines[:PEER_LINES_MAX]:
         yield line.text
 
-    for peer in peers:
+    # Then report the peers' own crashes and deploys.
+    for peer in peer_tasks:
         for event in describe_history(peer):
             yield f"{peer.service.id}: {event}"
 
@@ -131,32 +133,32 @@ def describe_history(case: TaskUnderDiagnosis) -> Iterator[str]:
 
 
 def find_peers(case: TaskUnderDiagnosis) -> list[TaskUnderDiagnosis]:
-    """Return a task of each direct or indirect dependency, nearest first, and then of each caller."""
+    """Return one task of each related service: the dependencies of `case`, nearest first, and then its callers."""
     services = case.facts.services
-    # Pick one task of each service that the task calls, and of each service in its stack.
+    # Only the services that the task calls and those in its stack are considered. One task represents each of them.
     candidates = [services[service_id] for service_id in calls.find_called_services(case)]
     candidates += [service for service in services.values() if service.stack == case.service.stack]
-    candidate_cases = {}
+    task_by_service = {}
     for service in candidates[:CANDIDATES_MAX]:
-        if candidate_case := pick_case(case.facts, service):
-            candidate_cases[service.id] = candidate_case
+        if representative_task := pick_case(case.facts, service):
+            task_by_service[service.id] = representative_task
 
-    # Search the dependencies breadth first, starting at the task itself. `reached` is also the queue: the loop visits
-    # its entries in order while it grows.
-    reached = {case.service.id: case}
-    for position in range(PEERS_MAX):
-        if position >= len(reached):
+    # Follow the calls breadth first, starting at the task itself. A dict keeps its insertion order, so `visited` is
+    # also the queue: the calls of its entries from `queue_head` on have not been followed yet.
+    visited = {case.service.id: case}
+    for queue_head in range(PEERS_MAX):
+        if queue_head >= len(visited):  # the queue is empty
             break
-        caller = list(reached.values())[position]
+        caller = list(visited.values())[queue_head]
         for service_id in calls.find_called_services(caller):
-            if service_id in candidate_cases and service_id not in reached:
-                reached[service_id] = candidate_cases[service_id]
+            if service_id in task_by_service and service_id not in visited:
+                visited[service_id] = task_by_service[service_id]
 
-    # Append the callers.
-    for service_id, other in candidate_cases.items():
-        if case.service.id in calls.find_called_services(other):
-            reached[service_id] = other
-    return list(reached.values())[1 : PEERS_MAX + 1]  # the first entry is the task itself
+    # Append the services that call the task's service directly.
+    for service_id, possible_caller in task_by_service.items():
+        if case.service.id in calls.find_called_services(possible_caller):
+            visited[service_id] = possible_caller
+    return list(visited.values())[1 : PEERS_MAX + 1]  # the first entry is the task itself
 
 
 def pick_case(facts: DiagnosisFacts, service: ServiceFacts) -> TaskUnderDiagnosis | None:

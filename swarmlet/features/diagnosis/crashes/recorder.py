@@ -251,6 +251,7 @@ class CrashRecorder:
 
     async def _collect_task_evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
         """Return one task's crash records, with a snapshot of its current run if the query asks for it."""
+        # A task that is no longer on this node has only its archived records.
         watched = self._watched.get(task_id)
         live_snapshot = None
         if watched is None or (task := watched.local_state.task) is None:

@@ -235,6 +235,7 @@ class TaskSnapshotCollector:
         template = self._task.template
         history = self._history
         diagnostics = self._diagnostics
+        # A limit that was never read from the cgroup is taken from the task's template. None means no limit.
         gauge_updates = {
             "memory_limit_bytes": history.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
             "pids_limit": history.gauges.pids_limit or template.limits.pids or None,

@@ -70,6 +70,7 @@ def collect_local_facts(
         stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal.can_read(id_)
     ]
     in_scope = frozenset(scope.services)
+    # The cause may lie in any service that shares a network with a stack in scope, so collect those networks.
     stacks = {service.stack for service in readable_services if service.id in in_scope}
     networks: set[str] = set()
     published_ports: list[int] = []

@@ -198,8 +198,8 @@ def _merge_evidence(
             called_service = snapshot.state.services[called_id].value
             services[called_id] = service_facts(snapshot, vault, called_service, facts.scope)
 
-    # The caller may be limited to one stack, so hide the health of nodes that are not in scope and run none of its
-    # tasks.
+    # The user may be limited to one stack, so hide the health of the nodes that are not in scope and run no task of
+    # these services.
     shown_hosts = set(facts.scope.hosts)
     for service in services.values():
         shown_hosts.update(task.node for task in service.tasks)

@@ -75,6 +75,7 @@ class BuildContext:
         values = {name: variables.get(name) if value is None else value for name, value in spec.args.items()}
         self.args = {name: value for name, value in values.items() if value is not None}
 
+        # Read the Dockerfile and the ignore rules. An ignore file named after the Dockerfile takes precedence.
         names = [spec.dockerfile] if spec.dockerfile else ["Dockerfile", "Containerfile"]
         dockerfile = self._find_file(names) or self._root / names[0]
         self.dockerfile = spec.dockerfile_inline or dockerfile.read_text("utf-8-sig", "replace")

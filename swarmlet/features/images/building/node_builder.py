@@ -107,6 +107,7 @@ class ImageBuilder:
             base_images[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
 
         network = await self._inputs.ensure_network()
+        # Podman streams one JSON object per line, with either build output (`stream`) or an `error`.
         async with engine.build(self._encode_build_parameters(request, base_images, network), context) as output:
             while line := await output.readline():
                 message = json.loads(line)
@@ -180,6 +181,7 @@ class ImageBuilder:
         """Compress a layer and store it in the registry, unless a recent build has already stored it."""
         blob = None
         distributor = self._distributor
+        # A diff id is the digest of the uncompressed layer. Popping it makes the entry the newest when it is put back.
         if digest := self._blob_by_diff_id.pop(diff_id, ""):
             with suppress(SwarmletError):  # garbage collection may have deleted the blob since
                 blob = await distributor.commit(repository, digest)

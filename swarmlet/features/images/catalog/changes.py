@@ -155,6 +155,7 @@ def build_blob_removal(state: ClusterState, repository: str, digest: str) -> Tra
         raise blob_unknown(repository, digest)
     if manifest := find_linking_manifest(state, repository, digest):
         raise CatalogError(ErrorCode.DENIED, f"{digest} is part of {manifest.digest}: remove that first", 409)
+    # Only this repository's upload is forgotten. Garbage collection deletes the blob once nothing refers to it.
     blob = state.image_blobs[digest]
     uploads = {name: at for name, at in blob.value.uploads.items() if name != repository}
     short_digest = digest[: len("sha256:") + 12]

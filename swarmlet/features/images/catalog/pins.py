@@ -49,6 +49,8 @@ def find_kept_image(
         service: The service as its Compose file declares it, with a tag and no digest.
         candidates: The full names that its image can mean, in the order of the search registries.
     """
+    # In order of precedence: a tag loaded from an archive, a pin that `swarmlet image pull` has left for the next
+    # deploy (`is_pending`), the digest that the stack runs now, its recorded pin, and the cluster's cache.
     if deployed := _find_deployed(state, stack, service, candidates):
         candidates = [deployed]
     for image in candidates:
@@ -76,35 +78,38 @@ def build_pin_updates(
     state: ClusterState, stack: StackName, services: Iterable[ServiceSpec], sources: PinSources, now: float
 ) -> Transaction:
     """Return the part of a deploy that remembers the digests of its tags. `services` have their pinned images."""
-    users_by_tag: dict[tuple[str, str], list[tuple[ServiceSpec, ImageReference]]] = {}
+    services_by_tag: dict[tuple[str, str], list[tuple[ServiceSpec, ImageReference]]] = {}
     for service in services:
         if image := parse_followed_tag(state, service):
-            users_by_tag.setdefault((image.repository, image.tag), []).append((service, image))
+            services_by_tag.setdefault((image.repository, image.tag), []).append((service, image))
 
     writes = []
-    for users in users_by_tag.values():
-        # Their digests differ only after a rollback of one service. Each then keeps its own while it is deployed.
-        service, image = users[0]
+    for services_with_tag in services_by_tag.values():
+        # One pin is stored per tag, for the first service that uses the tag. The services' digests differ only after
+        # a rollback of one of them, and each service then keeps its own digest while it is deployed.
+        service, image = services_with_tag[0]
         stored = find_pin(state, stack, image)
-        previous = stored.value if stored else None
-        has_moved = previous is None or previous.digest != image.digest
-        if previous and previous.is_pending and has_moved and service.name in sources.fixed:
-            # An `image pull` that came after this image was fetched is left for the next deploy.
+        previous_pin = stored.value if stored else None
+        has_moved = previous_pin is None or previous_pin.digest != image.digest
+        if previous_pin and previous_pin.is_pending and has_moved and service.name in sources.fixed:
+            # The request has named the digest, and `swarmlet image pull` has left another one pending. If that pull
+            # came after the named image was fetched, its pin stays for the next deploy.
             fetched_at = state.image_manifests[image.repository][image.digest].value.created_at
-            if previous.pulled_at > fetched_at:
+            if previous_pin.pulled_at > fetched_at:
                 continue
 
-        # Only an interval needs the time of every pull. Without one, a deploy that changes nothing writes nothing.
-        has_interval = any(user.pull_refresh_s is not None for user, _ in users)
+        # Determine when the registry last confirmed the tag (0 if unknown). Only a service with a refresh interval
+        # needs the time of every pull. Without one, a deploy that changes nothing writes nothing.
+        has_interval = any(spec.pull_refresh_s is not None for spec, _ in services_with_tag)
         if service.name in sources.pulled and (has_moved or has_interval):
             pulled_at = now
-        elif previous:
-            pulled_at = previous.pulled_at
+        elif previous_pin:
+            pulled_at = previous_pin.pulled_at
         else:
             tag = state.image_tags.get(image.repository, {}).get(image.tag)
             pulled_at = tag.value.updated_at if tag and tag.value.digest == image.digest else 0.0
         pin = ImagePin.of(stack, image, pulled_at)
-        if pin != previous:
+        if pin != previous_pin:
             writes.append(build_write(pin, stored))
     return merge_all(writes, f"pin the images of {stack}")
 
@@ -135,6 +140,7 @@ def _find_deployed(
     """Return the pinned image with which the service runs its tag, or else with which another service does."""
     tags = {(image.repository, image.effective_tag) for image in candidates}
     specs = [stored.value.spec for stored in services_of_stack(state, stack).values()]
+    # Check the service's own deployed spec first.
     for spec in sorted(specs, key=lambda spec: (spec.name != service.name, spec.name)):
         image = ImageReference.parse(spec.template.image)
         if image is None or not image.digest:

@@ -66,6 +66,7 @@ def build_on_node(
         context.pack(packed, prepare_for_node(dockerfile, context.args, stack), secrets.values())
         chunks = iter(partial(packed.read, READ_BYTES), b"")
         try:
+            # The node sends the `BuiltImage` as JSON on its output stream, and the build's log on its error stream.
             result = bytearray()
             with open_session(client, BUILD_IMAGE, stack, body=request) as session:
                 session.communicate(chunks, result.extend, show_lines)

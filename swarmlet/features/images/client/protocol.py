@@ -93,7 +93,7 @@ class Repository:
 
         def attempt() -> None:
             nonlocal upload
-            offset = _find_upload_offset(self.client, upload) if upload else None
+            offset = _find_upload_offset(self.client, upload) if upload else None  # None: start a new upload
             if upload is None or offset is None:
                 upload = _send(self.client, ApiRequest("POST", f"{self._path}/blobs/uploads/"))
                 offset = 0

@@ -199,6 +199,7 @@ class ArchivePusher:
                 self._progress(diff_id, "exists", known_blob.size_bytes, known_blob.size_bytes)
                 return known_blob
 
+        # Gzip the layer unless it is gzipped already. The blob's digest is that of the compressed bytes.
         with self._archive.open(file_name) as source, tempfile.TemporaryFile(prefix="swarmlet-layer-") as compressed:
             is_compressed = source.read(len(GZIP_MAGIC)) == GZIP_MAGIC
             if not is_compressed:

@@ -84,6 +84,7 @@ def pull(
     client = connect()
     progress = ProgressPrinter()
     request = build_validated_request(ImagePullRequest, name=image, nodes=nodes or [])
+    # Each call copies files for a limited time, so the request is repeated until nothing is pending.
     for reply in poll_until_timeout(lambda: client.call(PULL_IMAGE, body=request), None, progress):
         request.name = reply.image  # pinned to a digest, in case the tag moves between the requests
         for warning in reply.warnings:

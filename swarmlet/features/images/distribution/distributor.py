@@ -155,6 +155,7 @@ class Distributor:
             )
 
         def add_upload(blob: ImageBlob) -> dict[str, object]:
+            """Return the fields to change in the blob's record. `record` calls this again on each retry."""
             return {
                 "uploads": blob.uploads | {repository: self.calls.clocks.now()},
                 "copies": max(copies, blob.copies),
@@ -178,7 +179,7 @@ class Distributor:
             await self.ensure(repository, digest)
         with self.server.grant(node, digest):
             async with aclosing(self.calls.network.stream(node, COPY, self.calls.build_request(digest))) as heartbeats:
-                async for _ in heartbeats:
+                async for _ in heartbeats:  # the stream ends once the node has stored the blob
                     pass
 
     async def replicate(self, digest: str, count: int, nodes: Sequence[NodeId]) -> tuple[list[NodeId], list[str]]:

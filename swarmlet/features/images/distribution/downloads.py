@@ -228,14 +228,15 @@ class Downloads:
                         yield chunk
                     elif not await wait_for_event(changed, HEARTBEAT_S) and download.kind is SourceKind.UPSTREAM:
                         yield HEARTBEAT
-                result = await asyncio.shield(task)
+                # The shield keeps the shared download running if this reader is cancelled.
+                size_or_error = await asyncio.shield(task)
 
             # The download has ended. Fail if it failed, or if the bytes yielded so far came from a rejected attempt.
             # A shared download may have been started for another repository, whose failure does not count here.
-            if isinstance(result, SwarmletError) and download.repository == repository:
+            if isinstance(size_or_error, SwarmletError) and download.repository == repository:
                 if is_fetcher and download.upstream_error:
                     raise BlobUnavailable(download.upstream_error)
-                raise result
+                raise size_or_error
             if followed_upload and followed_upload.digest != digest:  # the file that was yielded is not the blob
                 raise TransferFailed(f"a source has sent wrong content for blob {digest[:19]}")
             await self.ensure(repository, digest)  # downloads again if another repository's download has failed
@@ -341,6 +342,7 @@ class Downloads:
                         sources.appendleft(source)  # retried at once
                     else:
                         sources.append(source)  # a peer that broke off is retried after all other sources
+                # The registry is given up. Tell the peers that wait for this node's download (see `follow`).
                 elif is_upstream_source:
                     download.upstream_error = str(error)
                     download.changed.notify()
@@ -354,6 +356,7 @@ class Downloads:
         repository = download.repository
         digest = download.digest
         upload = download.upload
+        # Open a stream from a peer or from the upstream registry, starting after the bytes that are already here.
         if source.kind is not SourceKind.UPSTREAM:
             may_fetch = source.kind is SourceKind.FETCHER
             request = self._calls.build_request(

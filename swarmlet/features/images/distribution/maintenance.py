@@ -66,13 +66,14 @@ class BlobMaintenance:
         ):
             while True:
                 woken.clear()
+                # Any write to the cluster state wakes this loop, so check that something relevant has changed.
                 blobs = self._calls.state.image_blobs
                 versions = self._read_table_versions()
                 is_due = due_at > 0 and due_at <= time.monotonic()
                 if files_changed.is_set() or versions != swept_versions or is_due:
                     files_changed.clear()
                     try:
-                        delay_s = await self.sweep()
+                        delay_s = await self.sweep()  # None if no periodic sweep is needed
                     except (SwarmletError, TimeoutError) as error:
                         log.info("blob_maintenance_interrupted", error=str(error))
                         delay_s = STALL_S

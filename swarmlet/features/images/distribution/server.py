@@ -123,7 +123,7 @@ class BlobServer:
                 if done:
                     break
                 yield
-            copying.result()
+            copying.result()  # raises if the download has failed
         finally:
             copying.cancel()
 

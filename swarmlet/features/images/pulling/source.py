@@ -46,9 +46,9 @@ class ImageSource:
         repository = image.repository
         if not is_pushed(repository):
             await asyncio.to_thread(check_host_policy, image)
-        root = await self._find_manifest(image)
-        converted = await self._convert(image, root)
-        endpoint = PullEndpoint(root.digest, converted, partial(distributor.stream, repository))
+        root_manifest = await self._find_manifest(image)
+        converted = await self._convert(image, root_manifest)
+        endpoint = PullEndpoint(root_manifest.digest, converted, partial(distributor.stream, repository))
 
         def measure() -> PullProgress:
             """Count each layer's bytes that were sent to Podman or downloaded to this node, whichever is more."""

@@ -56,6 +56,7 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     architectures = set(map(normalize_architecture, agent.get(ImageServices).resolver.list_machines()))
     if (supported := list_architectures(image)) is not None and architectures.isdisjoint(supported):
         warnings.append(f"no node can run it, because it is built for {', '.join(platforms_of(image))}")
+    # A `stale_reason` says why the registry has not confirmed the tag.
     if resolved.stale_reason:
         warnings.append(f"the cached image is used: {resolved.stale_reason}")
     elif not (is_pushed(image.repository) or is_loaded(agent.consensus.replica.state, image)):

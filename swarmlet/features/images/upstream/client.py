@@ -50,7 +50,7 @@ class UpstreamRegistries:
         self._outbound = outbound
         self._read_engine_environment = read_engine_environment
         self._shared: dict[str, tuple[float, _Access]] = {}
-        """By repository, with the time of expiry."""
+        """The settings and tokens that recent shared clients have used: by repository, with the time of expiry."""
         self._limits: _Limits = {}
 
     @asynccontextmanager

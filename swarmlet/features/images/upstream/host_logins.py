@@ -47,6 +47,7 @@ def _read_files(settings: HostSettings, image: ImageReference) -> str:
         Path(environment.get("XDG_CONFIG_HOME", home / ".config"), "containers/auth.json"),
         Path(environment.get("DOCKER_CONFIG", home / ".docker"), "config.json"),
     )
+    # In each file, a credential helper for the registry comes first, and then the most specific stored login.
     for file in files:
         content = json.loads(file.read_text())
         helper = (content.get("credHelpers") or {}).get(image.registry)
@@ -89,6 +90,7 @@ def _run_helper(settings: HostSettings, helper: str, registry: str) -> str:
         reason = f"status {process.returncode}: {redact(process.stderr or process.stdout)[-300:]}"
     except (OSError, ValueError, KeyError, subprocess.SubprocessError) as error:
         reason = f"{type(error).__name__}: {getattr(error, 'strerror', '')}"
+    # Only a failed helper gets here. Its output goes to the agent's log, and not into the user's error.
     log.warning("credential_helper_failed", program=program, registry=registry, reason=reason)
     raise UpstreamDenied(
         f"{program} gave no credentials (see the agent's log, or run 'swarmlet image login {registry}')"

@@ -120,6 +120,7 @@ class ImageResolver:
         """
         if (image := parse_remote_name(name)) is None:
             raise ImageNotFound("it does not name an image in a registry")
+        # A digest that the cluster has recorded needs no registry, unless its signature must be verified.
         if not keys and (manifest := self._find_fully_recorded(image)):
             return _build_result(image, manifest)
         if not self._is_voter(self._calls.node_id):
@@ -184,7 +185,7 @@ class ImageResolver:
                     manifest_names.append(name)
                 return content
 
-            await find_signatures(fetch, manifest.digest)
+            await find_signatures(fetch, manifest.digest)  # called only so that `fetch` fills `manifest_names`
             for name in manifest_names:
                 is_digest = ":" in name  # `sha256:…`, as opposed to a tag
                 artifact = replace(image, digest=name) if is_digest else replace(image, tag=name, digest="")
@@ -262,7 +263,8 @@ class ImageResolver:
             raise ImageNotFound("it is not cached")
         with suppress(ImageUnverified):
             return await _verify(image, cached, cached.signatures, keys)
-        # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts.
+        # No recorded signature matches, but `cache_signatures` may have stored other signatures as artifacts in the
+        # cluster's own registry. `_resolve_pushed` searches there.
         return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)
 
     async def _resolve_pushed(

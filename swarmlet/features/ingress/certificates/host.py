@@ -110,7 +110,7 @@ class IngressCertificates:
         current = {host: prepared.message for host, prepared in self._prepared.items()}
         is_full_update = has_all_certificates and not self._has_sent_all
         changed_hosts = current if is_full_update else diff_keys(self._sent, current)
-        changes = {host: current.get(host) for host in changed_hosts}
+        changes = {host: current.get(host) for host in changed_hosts}  # None removes a host's certificate
         if changes:
             yield ControlKind.HOST_CERTIFICATES, changes, is_full_update
 
@@ -237,6 +237,7 @@ class IngressCertificates:
             return _PreparedCertificate(record, (pem, is_trusted), now + REISSUE_AFTER_S)
 
         # Clients trust a certificate only while it is valid, so it is prepared again when validity begins or ends.
+        # An expired certificate never changes again, which `inf` expresses.
         is_trusted = record.valid_from <= now < record.expires_at
         changes_at = next((at for at in (record.valid_from, record.expires_at) if now < at), inf)
         return _PreparedCertificate(record, (record.chain.encode() + key, is_trusted), changes_at)

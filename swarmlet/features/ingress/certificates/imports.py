@@ -95,6 +95,7 @@ class CertificateImporter:
         for _ in range(ATTEMPTS_MAX):
             state = self._records.state
             if (key_creation := self._vault.plan_missing_data_key(state)) is not None:
+                # The data key encrypts the private key, so commit it first and then start over with the new state.
                 await self._records.commit(key_creation)
                 continue
             certificate = Certificate(

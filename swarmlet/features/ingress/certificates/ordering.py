@@ -154,7 +154,7 @@ class AcmeOrderManager:
         if changes := self._plan_state_changes(state, names, account, now):
             for change in changes:
                 await self._records.commit(change)
-            return 0.0
+            return 0.0  # the state has changed, so start a new pass at once
         if account is not None and now >= self._backoff_until:
             try:
                 return await self._send_due_requests(state, names, account, now)
@@ -219,6 +219,7 @@ class AcmeOrderManager:
         self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount], now: float
     ) -> float:
         """Send all due requests and return the seconds until the next pass. Raises `CaUnreachable`."""
+        # Skip the orders that are backing off after a failure, and forget their poll times. A new order is due at once.
         orders = [stored for stored in state.tables[ORDERS].objects.values() if stored.value.wait_until <= now]
         self._order_poll_at = {stored.key: self._order_poll_at.get(stored.key, 0.0) for stored in orders}
         if not orders:
@@ -328,7 +329,7 @@ class AcmeOrderManager:
                 return 0.0
             case AbandonOrder():
                 await self._abandon_order(stored, step)
-        return POLL_S
+        return POLL_S  # also for `WaitForCa`, which has nothing to execute
 
     async def _store_certificate(self, state: ClusterState, stored: Versioned[CertificateOrder], pem: bytes) -> None:
         """Check a downloaded chain against the order's private key, then store it and delete the order."""

@@ -91,7 +91,7 @@ async def import_certificate(call: Call[CertificateImport]) -> WriteReply:
     if call.is_dry_run:
         # Parse the pair only to raise an error if it is invalid.
         ValidatedCertificate.from_pem((host,), chain_pem, key_pem, call.now())
-        call.end_dry_run(f"import a certificate for {host}")
+        call.end_dry_run(f"import a certificate for {host}")  # does not return
     await wait_for_feature_level(agent)
     await agent.get(CertificateImporter).import_certificate(host, chain_pem, key_pem, call.now())
     return WriteReply(revision=agent.consensus.store.revision)

@@ -104,7 +104,10 @@ def build_run_to_completion_job(group: PodGroup, pod: Document) -> Document:
 
 
 def _build_job(member: PodMember, key: str, job: Document) -> Document:
-    """Build a Job whose name depends on its content, because Kubernetes refuses changes to a Job."""
+    """Build a Job whose name depends on its content, because Kubernetes refuses changes to a Job.
+
+    `key` is the Compose key under which the user is warned about that.
+    """
     member.notes.add(key, "each version is a new Job that runs when it is applied, even if it has run in swarmlet")
     name = member.names.name_with_suffix(short_hash(json.dumps(job, sort_keys=True)))
     return member.names.build_manifest("batch/v1 Job", name, **job)

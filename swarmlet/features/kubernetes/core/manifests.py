@@ -99,6 +99,7 @@ def _build_members(
 ) -> list[PodMember]:
     """Bundle each service with its Kubernetes names and an empty list of warnings, as the container to export."""
     names = _assign_names(stack, specs)
+    # A service is awaited if another service waits for it to complete successfully.
     awaited_names = set[str]()
     for spec in specs:
         awaited_names.update(init_dependencies(spec))
@@ -143,6 +144,7 @@ def _assign_names(stack: str, specs: Sequence[ServiceSpec]) -> Mapping[str, Kube
             if mount.kind is MountKind.VOLUME:
                 mounted_volumes.add(name_volume(stack, spec, mount))
 
+    # Derived names, such as `web-published`, must not collide with the name of a service, a pod or an alias.
     reserved_names = frozenset([*service_labels.values(), *shared_pod_names.values(), *collect_aliases(specs)])
     claim_names = unique_dns_labels(sorted(mounted_volumes))
     names = {}

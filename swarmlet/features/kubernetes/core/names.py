@@ -75,6 +75,7 @@ def unique_dns_labels(
     for original_name in original_names:
         name = to_dns_label(original_name, length_max)
         suffix = original_name
+        # After each collision the suffix is hashed again, which gives another name to try.
         while name in used:
             suffix = short_hash(suffix)
             stem = name[: length_max - len(f"-{suffix}")].rstrip("-")

@@ -78,6 +78,7 @@ def _build_ingress_rules(member: PodMember, stack: Sequence[PodMember]) -> Itera
         networks = _list_networks(member.names.stack, member.spec)
         sources = tuple(AllowedSource(network=network) for network in sorted(networks))
 
+    # A source is an address range, or else a service or a network, which becomes a selector for this stack's pods.
     for source in sources:
         ports = omit_empty(ports=_build_policy_ports(product(source.ports, ("tcp", "udp"))))
         if source.addresses:

@@ -47,6 +47,7 @@ def build_scheduling_fields(member: PodMember) -> Document:
         podAntiAffinity=_build_pod_affinity(member, required=one_per_node, anti=True),
     )
 
+    # Spreading over a node label is only a preference, so it must never keep a pod from being scheduled.
     spread_constraints = []
     for label in placement.spread:
         spread_constraints.append(

@@ -78,6 +78,7 @@ def _select_aliases(member: PodMember, stack: Sequence[PodMember]) -> list[str]:
     for alias, owners in owners_by_alias.items():
         if member.spec.name not in owners or alias in own_names:
             continue
+        # The alias becomes a Service's name, so it must be a DNS label that refers to this service alone.
         if len(owners) == 1 and alias == to_dns_label(alias) and alias not in taken:
             aliases.append(alias)
         else:

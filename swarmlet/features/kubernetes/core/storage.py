@@ -220,39 +220,45 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
     spec = member.spec
     names = member.names
     notes = member.notes
-    volume = name_volume(names.stack, spec, mount)
+    volume_name = name_volume(names.stack, spec, mount)
     uses = _list_volume_uses(member, storage, mount)
-    claim = names.volumes[volume]
+    claim = names.volumes[volume_name]
     is_global = spec.mode is ServiceMode.GLOBAL
 
     # An anonymous volume is temporary if it belongs to a job, or to a service that is not pinned to its data.
     if not mount.source and (storage.group.is_job or not spec.pin_to_data):
         return storage.add_volume(member, name, {"emptyDir": {}})
-    _note_lost_volume_options(member, mount, volume)
+    _note_lost_volume_options(member, mount, volume_name)
 
     # The kind of storage depends on whether other pods mount the volume, and on whether each replica has its own.
     is_used_by_other_pods = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
     # A volume is per replica if it is anonymous, or if its name has the replica's number.
-    is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
+    is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume_name))
     # So is a volume of a service with `volume_mode: per-replica`, provided that one of its writers has that mode.
     if spec.volume_mode is VolumeMode.PER_REPLICA:
         for use in uses:
             if use.user.spec.volume_mode is VolumeMode.PER_REPLICA and not use.mount.read_only:
                 is_per_replica = True
     loses_sharing = is_used_by_other_pods and (is_per_replica or is_global)
-    notes.add_if(loses_sharing, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
+    notes.add_if(
+        loses_sharing, "volumes", f"its copies of {volume_name} are no longer shared with other services", BREAKS
+    )
 
+    # A global service gets a directory on each node, a per-replica volume gets a StatefulSet's claim template, and any
+    # other volume gets a single claim.
     if is_global:
         path = f"/var/lib/{names.stack}/{claim}"
-        notes.add("volumes", f"{volume} is a path on each node, {path}: a claim would be shared by all nodes")
+        notes.add("volumes", f"{volume_name} is a path on each node, {path}: a claim would be shared by all nodes")
         return storage.add_volume(member, name, {"hostPath": {"path": path, "type": "DirectoryOrCreate"}})
     if is_per_replica and not storage.group.is_job:
-        return _add_claim_template(member, storage, volume)
+        return _add_claim_template(member, storage, volume_name)
 
-    notes.add_if(is_per_replica, "x-swarmlet.volume_mode", f"all pods of a Job share one claim for {volume}", BREAKS)
+    notes.add_if(
+        is_per_replica, "x-swarmlet.volume_mode", f"all pods of a Job share one claim for {volume_name}", BREAKS
+    )
     is_shared = is_used_by_other_pods or _has_several_pods(spec)
     notes.add_if(is_shared, "volumes", f"pods share {claim}, which needs a storage class for ReadWriteMany", BREAKS)
-    _add_claim(member, storage, claim, volume, is_shared=is_shared)
+    _add_claim(member, storage, claim, volume_name, is_shared=is_shared)
     return storage.add_volume(member, name, {"persistentVolumeClaim": {"claimName": claim}})
 
 

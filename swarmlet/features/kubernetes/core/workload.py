@@ -57,6 +57,7 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
         return build_run_to_completion_job(group, pod)
     _note_restarts(group)
 
+    # The pod keeps running. Build the spec fields that differ between the three kinds of controller.
     kind_fields: Document
     if kind == "DaemonSet":
         # By default, swarmlet updates a third of the replicas at a time. A parallelism of 0 means all at once.

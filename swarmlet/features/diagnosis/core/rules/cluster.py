@@ -42,6 +42,7 @@ def examine_no_tasks(service: ServiceFacts) -> Hypothesis | None:
         return None
     summary = f"has no tasks: {reason}"
     advice = "start it, or stop calling it"
+    # This may well be intended, so it is latent: it is reported only if it explains a caller's failure.
     return Hypothesis(RootCause.NO_TASKS, EvidenceStrength.MEASURED, summary, (), advice, command, is_latent=True)
 
 

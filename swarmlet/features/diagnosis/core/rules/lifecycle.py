@@ -100,6 +100,7 @@ class FailingProbeRule(TaskDiagnosisRule):
             hypothesis = self.build_hypothesis(
                 case, EvidenceStrength.LOGGED, f"{summary}, which {misconfiguration}", output
             )
+            # A common mistake gets its own advice: the port is right, but the program listens only on loopback.
             probed_addresses = [
                 address for address in case.run.listening_ports if address.endswith(f":{template.probed_port}")
             ]
@@ -132,6 +133,7 @@ class SlowStartRule(TaskDiagnosisRule):
         if run.was_ready or ends_with_error or not is_overdue:
             return None
 
+        # A program that is still starting refuses the probe's connections, and listens on no port at all.
         probe = case.failed_probe
         if probe:
             is_port_closed = bool(_CONNECTION_REFUSED.search(f"{probe.message}\n{probe.output}"))

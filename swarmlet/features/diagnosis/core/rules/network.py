@@ -39,6 +39,7 @@ class ForbiddenCallRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a hypothesis if networks, `allow_from` or the egress policy block one of the task's calls."""
+        # The clue is the task's own error message about a failed call, if it printed one.
         clue = calls.find_connection_error_clue(case, *calls.CALL_ERRORS)
         score = score_measurement(clue) + EXPLANATION_BONUS  # a blocked call also triggers the other network rules
 
@@ -202,7 +203,7 @@ class UpstreamTimeoutRule(TaskDiagnosisRule):
             return None
 
         for task in case.facts.services[suspects[0]].tasks:
-            snapshot = task.now
+            snapshot = task.now  # of the callee's current run
             if snapshot and (throttling := describe_cpu_throttling(snapshot.gauges)):
                 summary = f"times out waiting for {suspects[0]}"
                 hypothesis = self.build_hypothesis(

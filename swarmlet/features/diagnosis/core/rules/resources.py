@@ -125,7 +125,7 @@ class LimitRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the counter is at its limit, scored higher if the task says so too."""
-        clue = case.clues.get(self.cause)
+        clue = case.clues.get(self.cause)  # the task's error message about this resource, if any
         reading = self.read(case)
         usage = case.run.gauges
         if not reading.is_exhausted:

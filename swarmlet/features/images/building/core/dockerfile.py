@@ -158,6 +158,7 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
                 "BuildFailed", f"{problem}: download it with RUN, write ./$NAME, or build on your machine"
             )
 
+        # Split an `ARG` into one instruction per name. A name without a given value keeps its own default.
         if keyword == "ARG":
             for token in instruction.words:
                 name = token.partition("=")[0]

@@ -53,7 +53,7 @@ class ImageReplacer:
         self._stage_names = [self._instructions[start].stage_name for start in self._stage_starts]
 
         # A `FROM` sees only the platform's variables and the arguments before the first stage.
-        self._variables = _describe_platform("TARGET", self.platforms.target)
+        self._variables = _describe_platform("TARGET", self.platforms.target)  # TARGETOS, TARGETARCH and so on
         self._variables |= _describe_platform("BUILD", self.platforms.native)
         for instruction in self._instructions[: self._stage_starts[0]]:
             if instruction.keyword != "ARG":
@@ -133,7 +133,7 @@ class ImageReplacer:
             value = self._variables.get(name, "")
             # As in a shell, an operator with a colon treats an empty variable as unset.
             is_set = bool(value) if operator.startswith(":") else name in self._variables
-            if operator.endswith("+"):
+            if operator.endswith("+"):  # `${NAME:+word}` gives the word only if NAME is set
                 return self._expand(alternative) if is_set else ""
             return self._expand(alternative) if operator.endswith("-") and not is_set else value
 

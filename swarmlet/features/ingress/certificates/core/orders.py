@@ -199,6 +199,7 @@ def plan_order_retry(
     # back off much further.
     retries = UNREACHABLE_NAME_RETRIES if failed_names and not has_valid_certificate else RETRIES
     wait_s = max(retries.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
+    # Forget the failed attempt's URL and challenges, so that the retry creates a new order at the CA.
     waiting_order = order.model_copy(
         update={"url": "", "asked_at": 0.0, "challenges": (), "failures": failures, "wait_until": now + wait_s}
     )

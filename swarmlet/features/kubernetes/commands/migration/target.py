@@ -31,6 +31,7 @@ class RecordStore:
 
     def read(self) -> Record | None:
         """Return the record, or None if no migration has begun."""
+        # There is at most one. Its `resourceVersion` is kept, to make the next write a compare-and-swap.
         for config_map in self._kubectl.get("configmap", self._metadata["name"]):
             self._metadata["resourceVersion"] = config_map["metadata"]["resourceVersion"]
             return Record.model_validate_json(config_map["data"]["record"])

@@ -127,7 +127,7 @@ class VolumeCopier:
         """Pipe the snapshot into a script in the pod, and check that the pod has received exactly the bytes sent."""
         name = self._copy.volume.name
         hasher = hashlib.sha256()
-        sent_digest = None
+        sent_digest = None  # stays None, and so fails the check below, unless `feed` sends the whole snapshot
 
         def feed(write: Write) -> None:
             nonlocal sent_digest

@@ -107,7 +107,7 @@ class Migration:
     def _make_plan(self) -> Plan:
         """Read both clusters' state and return the plan. Raises `ActionFailed` if the migration cannot proceed."""
         kubectl = self._kubectl
-        source = self._client.latest
+        source = self._client.latest  # the swarmlet cluster's API
         namespace = self._kubectl.namespace
         kubectl.run(f"reach Kubernetes at {kubectl.server}", "get", "--raw=/api", "--request-timeout=20s")
         if not kubectl.get("namespace", namespace):
@@ -169,7 +169,7 @@ class Migration:
         wait_until_ready(kubectl, workloads, self._progress, timeout_s, STABLE_S)
 
         # Commit only if nobody has changed the source's images or volumes since they were copied.
-        source = self._client.latest
+        source = self._client.latest  # the swarmlet cluster's API
         export_query = ExportQuery(**dict(self._options.export))
         export = retry(lambda: source.call(EXPORT_KUBERNETES, self._stack, query=export_query))
         volumes = retry(lambda: source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack)))

@@ -140,20 +140,21 @@ def _check_volumes(plan: Plan) -> Iterator[str]:
     for name in sorted(set(plan.skipped) - exported_names):
         yield f"--skip-volume {name}: the stack uses no such volume: see 'swarmlet volume ls {plan.export.stack}'"
 
+    # Each volume that is not skipped must be copyable, into a claim that some exported pod mounts.
     mounted_claims = set[str]()
     for _, claims in list_pods(plan.export.documents):
         mounted_claims |= claims
-    refreshed_claims = set()
+    claims_to_fill = set()
     for entry in plan.export.volumes:
         if entry.volume in plan.skipped:
             continue
-        refreshed_claims.add(entry.claim)
+        claims_to_fill.add(entry.claim)
         obstacle = _find_obstacle(plan.volumes.get(entry.volume), is_mounted=entry.claim in mounted_claims)
         if obstacle:
             yield f"volume {entry.volume} {obstacle}: to migrate without its data, pass --skip-volume {entry.volume}"
 
     # If an earlier attempt filled a claim that this attempt skips, a workload would start on the outdated copy.
-    for claim in sorted(set(plan.record.claims) - refreshed_claims):
+    for claim in sorted(set(plan.record.claims) - claims_to_fill):
         name = f"{CLAIM.lower()}/{claim}"
         if name in plan.existing:
             yield f"{name} may have an outdated copy from an earlier attempt: delete it"

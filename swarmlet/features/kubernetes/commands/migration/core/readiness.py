@@ -52,6 +52,7 @@ def find_dependents(owner: Object, objects: Sequence[Object]) -> Iterator[Object
     for candidate in objects:
         owner_references = candidate["metadata"].get("ownerReferences", ())
         if any(reference["uid"] == owner["metadata"]["uid"] for reference in owner_references):
+            # Recurse along the owner references: from a Deployment to its ReplicaSets, and on to their pods.
             yield from find_dependents(candidate, objects)
         elif candidate["kind"] == CLAIM and candidate["metadata"]["name"] in claims_of(owner["spec"]):
             yield candidate
