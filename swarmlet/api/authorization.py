@@ -152,6 +152,7 @@ def _find_owner(path: Mapping[str, str], state: ClusterState) -> str | None:
 
 
 def _withheld_error(stack: str) -> web.HTTPForbidden:
+    """Build the error for a copy of a stack (a clone) whose sensitive data has not been removed yet."""
     return web.HTTPForbidden(
         text=f"The clone {stack} is not available yet. Its sanitizer has not succeeded. Try again later."
     )

@@ -135,7 +135,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
             return build(state)
 
         if self.is_dry_run:
-            await self.end_with_plan(await preview_change(self.agent, build_authorized))
+            await self.end_with_plan(await preview_change(self.agent, build_authorized))  # always raises `DryRunEnded`
         on_submit = partial(note_for_audit, self.request)
         self.revision, self.committed = await commit_change(self.agent, build_authorized, on_submit)
         return WriteReply(revision=self.revision)
@@ -178,6 +178,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         plan.warnings += warnings
         plan.sent_paths += sent_paths
         plan.risks += risks
+        # The plan must not reveal the tasks of stacks that the caller may not read.
         plan.other_stacks = [task for task in plan.other_stacks if self.principal.can_read(task.service)]
         raise DryRunEnded(plan)
 

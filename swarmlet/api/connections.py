@@ -116,7 +116,7 @@ class ApiListener:
         if not authenticator.allows_handshake(address):
             reject_connection(accepted)
             return
-        if (context := await authenticator.tls.context()) is None:
+        if (context := await authenticator.tls.context()) is None:  # this node has no certificate
             await _respond_and_drain(accepted, NO_TLS)
             accepted.close()
             return

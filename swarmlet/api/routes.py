@@ -122,7 +122,7 @@ async def _serve(route: Route, request: web.Request) -> web.StreamResponse:
 
     try:
         reply = await route.handler(call)
-    except DryRunEnded as ended:
+    except DryRunEnded as ended:  # a dry run leaves its handler this way, at the point where it would commit
         return json_response(ended.plan, ended.plan.revision)
     if call.is_dry_run and endpoint.dry_run is DryRun.PLAN:
         raise EndpointMisuse(f"the dry run of {endpoint.route} ended without a plan")

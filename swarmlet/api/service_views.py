@@ -122,6 +122,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         state = ServiceState.PROGRESSING
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
 
+    # A service is down if it should serve but has no ready task, unless it is merely starting normally.
     lacks_ready_task = desired_count > 0 and not ready and outage.is_meant_to_serve(service)
     is_between_tasks = bool(stopping) or not problem
     is_down = lacks_ready_task and (
@@ -175,10 +176,11 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
 def _is_starting(snapshot: ClusterSnapshot, service: Service, wanted: list[Task], is_between_tasks: bool) -> bool:
     """Return whether a normal start explains why a service has no ready task.
 
-    `is_between_tasks` says that nothing delays a new task, except perhaps an old one that is stopping.
+    `wanted` are the tasks that should run. `is_between_tasks` says that nothing delays a new task, except perhaps an
+    old one that is stopping.
     """
     if not outage.has_served(snapshot.state, service):
-        return True
+        return True  # no rollout has succeeded yet, and a slow first start is no outage
     if not wanted:
         return is_between_tasks
     first_created_at = min(task.created_at for task in wanted)
@@ -207,6 +209,8 @@ def _choose_status_word(view: ServiceView, *, has_finished: bool) -> str:
             return "running"
         # No rollout is running here. Without a rollout record, the leader has not seen the new revision yet.
         return "degraded" if rollout is not None and view.ready < view.desired else "updating"
+
+    # From here on the service is healthy, so a problem is only a warning.
     if view.problem:
         return "warning"
     if is_job or has_finished:
@@ -330,6 +334,7 @@ def _describe_rolled_back_files(state: ClusterState, service: Service) -> str:
 
 
 def _still_runs(snapshot: ClusterSnapshot, task: Task) -> bool:
+    """Return whether a task's node is alive and reports the task as neither stopped nor exited."""
     status = snapshot.task_status(task)
     ended = status is None or status.phase in (Phase.STOPPED, Phase.EXITED)
     return not ended and snapshot.observed.liveness(task.node) is Liveness.ALIVE
@@ -484,7 +489,7 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
         return JobProgress(desired=0, ready=0, state=ServiceState.HEALTHY)
     run = job_run_awaited_by_deploy(state, service)
     if run is None:
-        if service.is_skipped:
+        if service.is_skipped:  # it runs only once, and has already run on this data
             return JobProgress(desired=0, ready=0, state=ServiceState.HEALTHY)
         return JobProgress(desired=policy.completions, ready=0, state=None)
     match run.state:

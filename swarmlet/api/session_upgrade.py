@@ -88,12 +88,12 @@ class UpgradedConnection(asyncio.Protocol):
     async def _run_handler(self, handle_session: SessionHandler) -> None:
         """Run the session handler, report its failure to the client, and wait for the client to disconnect."""
         try:
-            await handle_session(self)
+            await handle_session(self)  # the handler calls `accept`, which sends the 101 and sets `_is_accepted`
             if not self._is_accepted:
                 raise SessionFailed("the task's node did not respond")
         except SwarmletError as error:
             if not self._is_accepted:
-                raise
+                raise  # the connection still speaks HTTP, so the error becomes an ordinary error response
             self._write(FrameType.FAILED.frame(str(error).encode(errors="replace")))
         # Closing the connection here could reset it and discard output that the client has not read. So further input
         # is read and discarded until the client closes.

@@ -147,6 +147,7 @@ class ApiClient(BaseApiClient):
                         )
                         response = opened.enter_context(connection.getresponse())
                 except (OSError, http.client.HTTPException) as error:
+                    # This raises if the node may have applied a request that is unsafe to repeat.
                     attempts.record_no_response(address, error, is_connected)
                     continue
 

@@ -137,7 +137,7 @@ def get_bearer_token(name: str, context: SavedContext) -> str | None:
                 raise ActionFailed(
                     "LoginEnded", f"the context {name!r} was modified concurrently: run the command again"
                 )
-            if latest.login.is_past_lifetime_fraction(REFRESH_AT_FRACTION):
+            if latest.login.is_past_lifetime_fraction(REFRESH_AT_FRACTION):  # no other command has refreshed it
                 latest.login = _refresh_login(latest.login)
             context.login = latest.login
     return context.login.id_token

@@ -157,6 +157,7 @@ class FailoverAttempts:
         self._last_api_error: ApiError | None = None
         self._was_distrusted = False
         self._was_slow = False
+        # `discovery_failures` is set if the user gave no address, and no local agent's socket was found.
         self._advice = _advise_without_address() if discovery_failures else ""
 
     def sort_by_last_failure(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:

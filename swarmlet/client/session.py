@@ -47,6 +47,7 @@ class OpenSession:
         self._send_lock = threading.Lock()
         """Held while one frame is sent, so that the frames of two threads do not interleave."""
         self._failure: BaseException | None = None
+        """The exception of the input thread, which the reader raises in place of the connection error that follows."""
         self.exit_code: int | None = None
         connected.setblocking(False)
         opening_frame = self._receive()

@@ -97,6 +97,7 @@ class SshDestination(NamedTuple):
             with ssh_end:
                 process = _start_ssh(command, ssh_end.fileno(), stderr_file.fileno())
             on_failure.callback(process.terminate)
+            # Nothing else waits for ssh after a successful start, so it would remain a zombie process.
             threading.Thread(target=process.wait, name="ssh reaper", daemon=True).start()
             if _await_greeting(client_end):
                 on_failure.pop_all()  # cancels the cleanup, so that the socket and ssh stay open

@@ -73,7 +73,7 @@ class StepResult(Struct, frozen=True):
     transactions: Sequence[Transaction] = ()
     """Committed one by one; each may fail alone. A step that needs a write's outcome calls `Term.commit` itself."""
     wake_at: float = inf
-    """The cluster time at which the next step is due even if nothing changes."""
+    """The cluster time at which the next step is due even if nothing changes. Infinity requests no such step."""
     problems: Sequence[str] = ()
     """Shown in `swarmlet status` until the next step."""
     faults: Mapping[str, Exception] = {}
@@ -277,7 +277,7 @@ class DutyRunner:
         await self._retry_interruptions(self._consensus.read_barrier)
 
         step = duty.begin(term)
-        self._refusals = term.refusals
+        self._refusals = term.refusals  # the same dict, so that `problems` sees what `Term.commit` records later
         with subscribe_to_signals(changed, term.woken, *duty.signals) as woken:
             while True:
                 woken.clear()

@@ -110,11 +110,13 @@ class Authenticator:
         """Count a request against its principal's limits. Raises `HTTPTooManyRequests`."""
         # Unix socket users, the dashboard's watches and admins are exempt, so that they keep access under overload.
         is_limited = (
-            caller.user is None
+            caller.user is None  # only a Unix socket client has a uid
             and not caller.is_paced  # the agent paces the dashboard's watches itself
             and principal is not TOKEN_FILE_PRINCIPAL
             and not principal.has_permission(Permission.ADMINISTER)  # cluster-wide, so a stack's admin is limited
         )
+
+        # A connection counts as unauthenticated until its first valid credential assigns it to a principal.
         is_first_request = self.connections.is_unauthenticated(caller.descriptor)
         self.connections.assign_principal(caller.descriptor, principal.name, is_limited=is_limited)
         if is_first_request:

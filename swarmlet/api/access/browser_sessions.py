@@ -154,6 +154,8 @@ class BrowserSessions:
         nonce = secrets.token_bytes(NONCE_BYTES)
         now = time.time()
         ciphertext = AESGCM(_derive_from_secret(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
+
+        # Drop the expired logins, and add the new one.
         records = {key: record for key, record in self._records.items() if record.expires_at > now}
         self._records = records
         records[_derive_from_secret(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)

@@ -105,6 +105,7 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
     must_forward = is_upload_on_other_voter or (agent.is_worker() and _requires_voter(request))
     if not must_forward:
         response = await handler(request)
+        # A worker shows placeholders for the values that it cannot decrypt, so it tries to get a voter's response.
         if agent.is_worker() and _has_undecrypted_values(request, response):
             complete_response = await _read_from_voter(request)
             return response if complete_response is None else complete_response
@@ -229,6 +230,7 @@ class ForwardedRequestHandler:
 
         Raises `RemoteError`, with the HTTP status as its code, if the route rejects the session.
         """
+        # The route's handler talks to the client directly on `channel`. Its HTTP response matters only as a rejection.
         async with aclosing(self(worker, forwarded, channel)) as parts:
             status, _ = decode_head(await anext(parts))
             if status >= HTTPStatus.BAD_REQUEST:

@@ -45,6 +45,7 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
 
     agent = request.app[AGENT]
     principal = await request.app[AUTHENTICATOR].authenticate(caller, _read_headers(request))
+    # A clone is a copy of a stack with its data. Access to it may be suspended until that data has been sanitized.
     request[PRINCIPAL] = withhold_unsanitized_clones(agent, principal)
     request.app[AUTHENTICATOR].enforce_rate_limit(caller, principal)
     principal = request[PRINCIPAL]
@@ -101,7 +102,7 @@ async def _end_when_revoked(request: web.Request) -> None:
         while principal.grants == request[PRINCIPAL].grants:
             await asyncio.sleep(RECHECK_EVERY_S)
             principal = await request.app[AUTHENTICATOR].authenticate(request[CALLER], _read_headers(request))
-    except Exception as error:
+    except Exception as error:  # usually `Unauthenticated`: the credential was revoked or has expired
         log.info("request_aborted", principal=principal.name, exc_info=not isinstance(error, web.HTTPException))
     if request.transport is not None:
         request.transport.abort()

@@ -80,8 +80,10 @@ class ApiTls:
         """The CA root under which the current certificate was issued. A new root causes a renewal."""
         self._signed_at = -inf
         self._checked_at = -inf
+        """The monotonic time of the last read of the certificate files, or of the last failed renewal."""
         self._context: ssl.SSLContext | None = None
         self._context_inputs: tuple[bytes, set[str]] = (b"", set())
+        """The certificate chain and the client CA roots from which `_context` was built."""
         self._problem = ""
 
     @property

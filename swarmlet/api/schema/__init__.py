@@ -47,6 +47,8 @@ class ApiModel(CheckedModel):
         fields = cls.model_fields.keys()
         if not given.keys() <= fields:
             raise TypeError(f"{cls.__name__} has no field {', '.join(given.keys() - fields)}")
+
+        # `given` collects the field values: first the keyword arguments, then what each source adds.
         for source in sources:
             source_type: type = type(source)
             missing = (

@@ -58,6 +58,7 @@ class AuditLog:
         self._flush_requested = asyncio.Event()
         self._read_lock = asyncio.Lock()
         self._failure = ""
+        """The error of the last attempt to write to disk, or empty if that attempt succeeded."""
 
     def record(
         self,
@@ -161,7 +162,10 @@ class AuditLog:
     def _find(
         self, query: AuditQuery, buffered: Mapping[AuditTrail, list[AuditRecord]], last_sequence: int
     ) -> AuditPage:
-        """Search the records up to sequence number `last_sequence`, ignoring concurrent writes."""
+        """Search the records up to sequence number `last_sequence`, ignoring concurrent writes.
+
+        Each category of records (trail) has its own files and buffer, so the trails are merged by sequence number.
+        """
 
         def read_trail(trail: AuditTrail) -> Iterator[AuditRecord]:
             """Iterate over one trail: newest first without a cursor (`query.after`), otherwise oldest first."""

@@ -256,7 +256,10 @@ class Memberlist:
     # Effects
 
     def _step(self, event: events.Event) -> list[events.Effect]:
-        """Feed an event to the core, then execute and return its effects."""
+        """Feed an event to the core, then execute and return its effects.
+
+        An effect that fails at once, such as a skipped exchange, re-enters this method to report the failure.
+        """
         now = time.monotonic()
         effects = self._gossip.step(event, now)
         for effect in effects:

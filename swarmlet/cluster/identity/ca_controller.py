@@ -240,7 +240,10 @@ class CaController:
     async def _submit_with_retry(
         self, plan: Callable[[ClusterState, float], Transaction | None], *, dry_run: bool = False
     ) -> bool:
-        """Plan and submit a transaction, retrying on conflict. Return whether there was anything to write."""
+        """Plan and submit a transaction, retrying on conflict. Return whether there was anything to write.
+
+        Each attempt calls `plan` with the latest state. `plan` returns None if there is nothing to write.
+        """
         await self._catch_up()
         now = await self._now()
         async with self._write_lock:

@@ -74,7 +74,7 @@ class JoinClient:
             try:
                 return await attempt(address)
             except NodeRemoved:
-                raise
+                raise  # a removal is final, so no other address is tried
             except JoinRefused as error:
                 refusals.append(f"{address}: {error}")
             except TimeoutError:
@@ -130,6 +130,7 @@ class JoinClient:
                 raise JoinUnanswered(f"{certificate.name} is not a voter")
 
             self.voters[certificate.node] = address
+            # The timeout also covers the caller's block, which gets more time than the greeting.
             deadline.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
             yield stream, greeting
 

@@ -80,11 +80,12 @@ class JoinServer:
 
             # The same port also serves release downloads.
             if self.on_download is not None and message.startswith(DOWNLOAD_PREFIX):
-                deadline.reschedule(None)
+                deadline.reschedule(None)  # the download handler enforces its own timeout
                 await self.on_download(stream, message, encoded_greeting, source)
                 deadline.reschedule(asyncio.get_running_loop().time() + GREETING_TIMEOUT_S)
                 await stream.wait_closed()
                 return
+
             try:
                 request = decode(JoinRequest, message)
             except ValueError as error:

@@ -96,11 +96,14 @@ class CertificateRenewer:
         return [expiry_warning] if expiry_warning else []
 
     async def _renew(self) -> bool:
-        """Renew the certificate if due, and return whether a leader is reachable."""
+        """Renew the certificate if due, and return False if no leader is known or the attempt failed."""
         try:
             if (leader := self._consensus.leader_id) is None:
                 self._revert_to_former_certificate()
                 return False
+
+            # The trust bundle (the saved root CAs and node identities) came from disk or from a peer. Check it once
+            # against a state that the leader confirms.
             if not self._is_bundle_confirmed:
                 bundle_before = self._trust.bundle
                 await self._consensus.read_barrier()
@@ -108,6 +111,7 @@ class CertificateRenewer:
                 # replaced during the wait, which may be newer still; the next round then repeats the check.
                 self._is_bundle_confirmed = self._trust.bundle is bundle_before
                 self._trust.update_from_state(self._consensus.replica.state, is_certain=self._is_bundle_confirmed)
+
             if self._needs_renewal_request():
                 await self._request_renewal(leader)
         except SwarmletError as error:

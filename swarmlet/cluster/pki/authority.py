@@ -194,6 +194,7 @@ def parse_node_certificate(chain: str) -> NodeCertificate:
         leaf = x509.load_pem_x509_certificate(chain.encode())
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+        # Unless there is exactly one node URI, the unpacking raises `ValueError`, which is handled below.
         (node,) = (uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX))
         return NodeCertificate(
             NodeId(node),

@@ -103,6 +103,7 @@ def _sort_chain(leaf: x509.Certificate, certificates: list[x509.Certificate]) ->
     unplaced_by_subject = {
         certificate.subject: certificate for certificate in certificates if certificate.subject != certificate.issuer
     }
+    # Follow the issuer names upwards. Each certificate is popped when used, so a cycle of issuers ends too.
     chain = [leaf]
     while (issuer := unplaced_by_subject.pop(chain[-1].issuer, None)) is not None:
         chain.append(issuer)

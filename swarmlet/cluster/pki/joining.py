@@ -72,9 +72,11 @@ class JoinRequest(FrozenModel):
     name: str = Field(pattern=NAME_PATTERN)
     keys: PublicKeys
     secret: str = Field(default="", repr=False)
+    """The join token's secret. Empty if a member only refreshes its certificate."""
     has_log: bool = False
     """Whether the node has a Raft log, which it must not bring into another cluster."""
     relay_key: str = ""
+    """The public TLS key of the node's data plane."""
     signature: str = ""
 
     def sign_with(self, key: NodeKey, nonce: str) -> "JoinRequest":
@@ -205,6 +207,7 @@ def build_join_transaction(state: ClusterState, vault: Vault, request: JoinReque
     recorded_certificate = state.tables[NODE_CERTIFICATES].objects.get(request.node)
     transaction = transaction.merge(build_write(in_use, recorded_certificate))
 
+    # A new node also gets an identity. A member keeps the identity and role that it has.
     if member is None:
         identity = NodeIdentity(
             node=request.node,

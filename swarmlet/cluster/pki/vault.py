@@ -205,7 +205,7 @@ class Vault:
         if not keys or not self.is_data_key_holder(state):
             return None
         if not usable_keys and self.is_awaiting_data_key(state):
-            return None
+            return None  # another voter has the key, and has yet to share it with this node
 
         # The first usable key is the current one. Create a new key if there is none, or if the current key is known to
         # a party that is no longer a voter or backup recipient.

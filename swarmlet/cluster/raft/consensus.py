@@ -231,6 +231,7 @@ class Consensus:
             group.create_task(self.leader_calls.run())
             while True:
                 # Tick the core until it fails. A disk failure is retried; every other failure is fatal.
+                # Callbacks report a failure through `_fail`, which sets `_failure` and fires the timer.
                 while self._failure is None:
                     self._post(events.Tick())
                     await self._tick_timer.wait()
@@ -258,6 +259,7 @@ class Consensus:
         """Whether this node is the only voter, so that exactly the entries on its disk are committed."""
         members = self.raft.membership
         are_voters_changing = bool(members.outgoing)
+        # `lost_tail` is set if the disk has lost entries that this node had acknowledged.
         return members.voters == {self.node_id} and not are_voters_changing and self.raft.lost_tail is None
 
     async def _apply_own_log(self) -> None:
@@ -327,7 +329,7 @@ class Consensus:
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
         transaction = await self.hooks.encrypt_texts(self, transaction)
 
-        if transaction.request is not None:
+        if transaction.request is not None:  # the caller has set the request ID, for retries of its own
             result = await self._submit(transaction, timeout_s, fence)
         else:
             request = self._sessions.acquire()
@@ -401,6 +403,7 @@ class Consensus:
         growth_bytes = self.quota.reserve(self.store, transaction)
         request, result = self._requests.add_proposal(transaction)
         if growth_bytes:
+            # The space is reserved only while the proposal is pending. Once applied, it counts in the store's size.
             result.add_done_callback(lambda _: self.quota.release(growth_bytes))
         # Batch proposals while a disk write is in progress. A lone proposal is not delayed.
         enqueue = self._requests.add_to_batch if self._pending_writes else self._post

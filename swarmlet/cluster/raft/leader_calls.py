@@ -204,7 +204,7 @@ class LeaderClient:
 
     async def _await_response(self, response: asyncio.Future[ResponseT], deadline: float) -> ResponseT:
         """Wait for one attempt's response. Raises `_Interrupted` at the deadline or when the leader changes."""
-        self._pending[response] = deadline
+        self._pending[response] = deadline  # `leader_changed` and `run` fail the futures in this table
         self._has_pending.set()
         try:
             return await response

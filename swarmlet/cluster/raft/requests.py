@@ -28,6 +28,7 @@ class PendingProposal(Struct):
     """The encoded transaction result; empty for a membership change."""
     transaction: Transaction | None
     term: int = 0
+    """The term in which the core appended the proposal to the log, or 0 until then."""
 
 
 class PendingRaftRequests:
@@ -57,6 +58,7 @@ class PendingRaftRequests:
         """Add a proposal to the batch for the next disk write. Raises `TooManyWrites`."""
         size_bytes = self._batch_bytes + len(proposal.data)
         if len(self._batch) >= BATCH_MAX or size_bytes > BATCH_BYTES_MAX:
+            # Undo `add_proposal`, since the core will never see this proposal.
             self._proposed.pop(proposal.request).result.cancel()
             raise TooManyWrites
         self._batch.append(proposal)

@@ -152,7 +152,7 @@ class SnapshotManager:
         pacer = EventLoopPacer()
         index = machine.applied_index
         view = machine.store.view()
-        epoch = machine.epoch
+        epoch = machine.epoch  # increases whenever the whole state is replaced
         data = await encode_snapshot_incrementally(view, index, self._stage, pacer)
         if machine.epoch != epoch:
             return  # the state was replaced meanwhile, so this snapshot is obsolete

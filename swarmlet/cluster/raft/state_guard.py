@@ -88,6 +88,8 @@ class StateDivergenceGuard:
                 self._publish_hashes()
                 await self._compare_and_repair()
                 await asyncio.sleep(CHECK_INTERVAL_S)
+
+                # Wait for a change. A diverged node also wakes up when its next repair attempt is due.
                 until_next_repair_s = self._next_attempt_at - time.monotonic()
                 if self._consensus.machine.is_diverged:
                     await wait_for_event(woken, until_next_repair_s)
@@ -172,7 +174,7 @@ class StateDivergenceGuard:
             raise StateTransferFailed("a leader's snapshot replaced the state meanwhile")
         machine.replace_diverged_state(store)
         self.counters["heals"] += 1
-        self._comparison = StateHashComparison()
+        self._comparison = StateHashComparison()  # the last comparison was about the replaced state
         self._publish_hashes()
         log.warning("state_repaired", peer=peer, index=machine.applied_index, revision=store.revision)
 

@@ -110,8 +110,8 @@ class StateMachine:
         if snapshot.last_index <= self.applied_index:
             return
         self.received = snapshot
-        self._buffered_entries.clear()
-        self.applied.notify()
+        self._buffered_entries.clear()  # they precede this snapshot, which includes their effects
+        self.applied.notify()  # wakes `SnapshotManager`, which decodes and installs the snapshot
 
     def install_snapshot(self, snapshot: Snapshot, store: Store) -> None:
         """Replace the state with a decoded snapshot and apply the buffered entries."""

@@ -109,6 +109,7 @@ class StateTransfer:
         if machine.is_diverged:
             raise StateTransferFailed("this peer's own state may have diverged")
 
+        # The view is a fixed copy, so the chunks match the header although the store changes during the transfer.
         view = machine.store.view()
         yield encode_message(_StateHeader, _StateHeader(machine.applied_index, machine.store.state_hash()))
         for chunk in view.snapshot_chunks():

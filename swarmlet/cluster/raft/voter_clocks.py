@@ -98,6 +98,7 @@ class VoterClocks:
                 self._time.follow(leader_time, self._wall(), time.monotonic())
 
     async def _fetch_leader_time(self) -> float | None:
+        """Return the leader's cluster time, or None if no other node leads or the leader does not respond."""
         leader = self._consensus.leader_id
         if leader is None or leader == self._consensus.node_id:
             return None
@@ -139,7 +140,7 @@ class VoterClocks:
         )
 
     async def fetch_clock_offsets_s(self) -> list[float]:
-        """Wait for all other voters and return their clock offsets, for alerts. Return none if this process stalled."""
+        """Wait for all other voters and return their clock offsets, for alerts. Empty if this process stalled."""
         started_at = time.monotonic()
         others = self._consensus.raft.membership.voters - {self._consensus.node_id}
         responses = await asyncio.gather(*map(self._fetch_offset_s, others))

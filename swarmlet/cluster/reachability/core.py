@@ -34,6 +34,7 @@ def find_public_address(
     """Return the address to advertise instead of the configured one, if a voter needs another.
 
     None means that the configured address is fine. `NO_ADDRESS` means that this node does not accept connections.
+    `previous` is the earlier result, and each report says at which addresses one voter could connect to this node.
     """
     if not reports:
         return previous
@@ -93,6 +94,7 @@ class PeerRoute(Struct):
     """The results of this node's checks of one peer's addresses."""
 
     candidates: tuple[Address, ...] = ()
+    """The peer's known addresses, in order of preference."""
     liveness: Liveness = Liveness.ALIVE
     verified: Address | None = None
     """The best address at which the peer was last reached."""

@@ -73,6 +73,7 @@ class RouteFinder:
         membership = self._membership
         nodes = membership.observed().nodes
         peers = {peer_id: node for peer_id, node in nodes.items() if peer_id != self._network.node_id}
+        # Keep the check results of known peers, and drop those of peers that gossip has forgotten.
         self._routes = {peer_id: self._routes.get(peer_id) or PeerRoute() for peer_id in peers}
 
         due_peers = []
@@ -119,7 +120,7 @@ class RouteFinder:
             self._checking.discard(node)
         if candidates == route.candidates:
             route.record_check(working, time.monotonic())
-        self._membership.connectivity_changed.notify()
+        self._membership.connectivity_changed.notify()  # wakes `run`, which selects the routes again
 
     async def _find_first_working(self, node: NodeId, candidates: tuple[Address, ...]) -> Address | None:
         """Dial all addresses concurrently, and return the earliest in the list that reaches the node, if any."""

@@ -114,6 +114,7 @@ def read_backup(path: Path, take_images: Take = discard_chunk) -> tuple[BackupHe
     state_chunks: list[bytes] = []
     try:
         with path.open("rb") as file:
+            # The call returns the header, and fills `state_chunks` through the callback.
             return _read_verified(file, state_chunks.append, take_images), state_chunks
     except OSError as error:
         raise BadBackup(f"{path}: {error.strerror or error}") from error
@@ -150,6 +151,7 @@ def _read_verified(file: BinaryIO, take_state: Take, take_images: Take) -> Backu
             take_images(content)
         kind, content = _read_frame(file, digest)
 
+    # The trailer repeats the total size of the chunks, and the SHA-256 after it covers all the preceding bytes.
     if kind != END or content != _encode_trailer(size_bytes):
         raise BadBackup("it is damaged: chunks are missing, or there are two headers")
     if _read_exactly(file, DIGEST_BYTES) != digest.digest():

@@ -226,6 +226,7 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
         ]
         if not confirmed(report_lines):
             return None
+        # The new, empty log records these entries as lost, which keeps the node from voting until it has them again.
         return archive_raft_log(directory.raft_log, "damaged", progress._replace(lost_index=last_index, lost_term=term))
 
 

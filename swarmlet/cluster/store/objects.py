@@ -5,8 +5,8 @@ sum modulo 2^128, so it does not depend on order, and a change only subtracts th
 Source: AdHash (Bellare and Micciancio, "A New Paradigm for Collision-free Hashing", 1997, §5). LtHash is the same with
 longer sums.
 
-A 128-bit sum does not resist deliberate collisions, and need not: peers share a key and trust each other. The hash
-detects faults, which go unnoticed with probability 2^-128.
+A 128-bit sum does not resist deliberate collisions, and need not: the hash only has to detect accidental faults,
+which go unnoticed with probability 2^-128.
 """
 
 import struct

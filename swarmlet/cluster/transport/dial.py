@@ -90,7 +90,7 @@ async def dial(
         PeerUnavailable: On any failure, within the two timeouts.
     """
     handshake_timeout_s = HANDSHAKE_TIMEOUT_S if allows_slow_handshake else CONNECT_TIMEOUT_S
-    placeholder = _PendingProtocol()
+    placeholder = _PendingProtocol()  # buffers early data, until the peer is authenticated and `protocol` takes over
     # The error type and message depend on the phase that fails: first the TCP connect, then the TLS handshake.
     error_type: type[PeerUnavailable] = NoConnection
     timeout_message = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"

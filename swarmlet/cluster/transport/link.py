@@ -179,7 +179,7 @@ class PeerLink:
 
     async def _select_path(self, address: Address) -> Address:
         """Return the address to dial: the peer's own, or the local end of a tunnel. Raises `NoConnection`."""
-        needs_detour = self._needs_detour
+        needs_detour = self._needs_detour  # set if the last dial could not reach the host; applies only once
         self._needs_detour = False
         self.is_detour = False
         if isinstance(self._target, Address):
@@ -205,6 +205,7 @@ class PeerLink:
 
     def _on_lost(self, client: RpcClient) -> None:
         """Handle the loss of the current connection, and dial again if the redial policy says so."""
+        # Ignore a client that was already replaced, since an aborted connection reports its loss only later.
         if self.connection is client:
             self._client = None
             self._address = None

@@ -87,10 +87,13 @@ class ServedConnection(PeerProtocol):
         return self._relay_server is not None and self._relay_server.is_idle
 
     def serve(self, transport: asyncio.BaseTransport, *, is_rpc: bool) -> None:
-        """Hand the connection to an RPC or relay server, once its peer is authorized."""
+        """Hand the connection to an RPC or relay server, once its peer is authorized.
+
+        A relay is a client's TCP connection that the peer forwards to this node.
+        """
         assert self.proof is not None
         self.peer = self.proof.node
-        self.close_after(HELLO_TIMEOUT_S)
+        self.close_after(HELLO_TIMEOUT_S)  # the peer's first frame (its hello) cancels this in `_on_hello`
         server_args = self.peer, self._listener.handlers, self._listener.scope, self._on_hello, self.connection_lost
         server: RpcServer | RelayServer
         if is_rpc:
@@ -206,6 +209,7 @@ class PeerListener:
         self._authenticated_hosts: dict[str, None] = {}
         """Source addresses that members have authenticated from, newest last. May differ from advertised ones."""
         self.connections: dict[ServedConnection, DescriptorReservation] = {}
+        """The open connections, each with its share of the file descriptor budget."""
         self.counters = ListenerCounters()
 
     @property
@@ -347,6 +351,7 @@ class PeerListener:
                 await self._on_join(connection.accepted, handshake.host)
                 self._drop(connection)
                 return
+            # A successful handshake calls `connection.connection_made`, which authorizes and serves the peer.
             await self._take_over(connection, is_relay=ALPN_RELAY.encode() in client_hello)
         except ClosedWithoutData:
             self.counters.empty_connections += 1

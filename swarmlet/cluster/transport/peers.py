@@ -313,6 +313,7 @@ class PeerNetwork:
         """
         is_temporary = not keep_open and address not in self._links
         link = self._link_to(address)
+        # Keep the client that the call will use, to read the peer's identity from it afterwards.
         client = link.client()
         response = await self.call(address, rpc, request)
         if is_temporary and self._links.get(address) is link and not link.is_busy:

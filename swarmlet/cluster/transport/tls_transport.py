@@ -125,7 +125,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         try:
             if not self._is_established:
                 data = self._continue_handshake(data)
-            has_ended = self._decrypt(data, chunks)
+            has_peer_closed = self._decrypt(data, chunks)
         except ssl.SSLError as error:
             self._fail(error)
             return
@@ -134,7 +134,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._send_replies()
         if chunks and not self._is_closing:
             self._protocol.data_received(b"".join(chunks))
-        if has_ended:
+        if has_peer_closed:
             self._on_close_notify()
         elif not chunks and self._account is not None:
             # Nothing was delivered, so the bytes are buffered here and count against the connection's memory.
@@ -269,7 +269,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLWantReadError:
             if self._handshake_input_bytes == HANDSHAKE_INPUT_BYTES_MAX:
                 raise ssl.SSLError(f"the TLS handshake is larger than {HANDSHAKE_INPUT_BYTES_MAX} bytes") from None
-            return b""
+            return b""  # the handshake needs more input
+
+        # The handshake is complete. Take back the input that OpenSSL has not used, which belongs to later records.
         unused = self._incoming.read()
         self._handshake_input_bytes -= len(unused)
         self._on_established()
@@ -291,7 +293,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             start = end
             try:
                 chunk = self._tls.read(RECORD_BYTES_MAX)
-            except ssl.SSLWantReadError:
+            except ssl.SSLWantReadError:  # the whole record yielded no plaintext
                 self._count_control_record()
                 continue
             except ssl.SSLZeroReturnError:

@@ -116,7 +116,8 @@ class Tunnels:
             entrance = _Entrance()
             tunnel_task = self._scope.spawn(self._run_tunnel(gateway, target, entrance))
             try:
-                # The wait covers both hops: to the gateway, and from there to the target.
+                # The task completes `entrance.address`: with a loopback address once the target accepts, or with None
+                # on failure. The wait covers both hops: to the gateway, and from there to the target.
                 await asyncio.wait([entrance.address], timeout=2 * CONNECT_TIMEOUT_S)
             finally:
                 if not entrance.address.done():

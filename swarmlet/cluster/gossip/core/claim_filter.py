@@ -163,12 +163,15 @@ class UnauthorizedGossipFilter(GossipComponent):
     # Records
 
     def _filter_delta(self, delta: NodeDelta) -> NodeDelta | None:
-        """Reduce a batch of record writes from an untrusted sender to the new writes that their owner has signed."""
+        """Reduce a batch of record writes from an untrusted sender to the new writes that their owner has signed.
+
+        The owner is the node that wrote the records. Return None to drop the whole batch.
+        """
         owner = delta.node_id
         generation = delta.generation
         if self._is_trusted_about(owner):
             return delta
-        copy = self._records.get_copy(owner)
+        copy = self._records.get_copy(owner)  # this node's replica of the owner's records
         if generation < copy.generation:
             return None  # the writes are from an earlier run of the owner's agent
         if self._signers.name_of(owner) is None:

@@ -255,6 +255,7 @@ class FailureDetector(GossipComponent):
             return
 
         entry.needs_stream = False
+        # Computed before the new sample is added, so that a slow ack does not raise its own threshold.
         timely_round_trip_s = max(settings.probe_timeout_max_s, entry.round_trip.response_time_s)
         if round_trip_s is not None and not probe.is_interrupted:
             # Late acks are sampled too. Otherwise a distant peer, whose first acks are all late, would never be

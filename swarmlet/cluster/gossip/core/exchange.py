@@ -145,6 +145,7 @@ class StateExchanger(GossipComponent):
         self._partners: deque[NodeId] = deque(maxlen=PARTNERS)
         """The peers that this node catches up from in a large cluster, in rotation."""
         self._next_triggered_at = -inf
+        """The earliest time for the next batch of exchanges that an event has triggered, as opposed to the timer."""
         self._next_periodic_at = now + self._random_interval_s()
 
     # Scheduling
@@ -225,7 +226,7 @@ class StateExchanger(GossipComponent):
     def on_request(self, payload: bytes, sender: NodeId | None, now: float) -> None:
         """Merge the state in a peer's request and emit the response."""
         state = self._decode_and_filter(payload, sender)
-        reply = b""
+        reply = b""  # stays empty if the request is invalid or wants no response
         if state is not None:
             self._merge(state, now)
             if state.wants_response:
@@ -329,6 +330,8 @@ class StateExchanger(GossipComponent):
             self._liveness.notify_accused(claim, state.sender)
 
         for delta in state.deltas:
+            # Only this node writes its own records. A peer's copy of them is never merged, only checked for leftovers
+            # of an earlier run of this agent.
             if delta.node_id == self._local.node_id:
                 last_version = max((last for _, last in delta.spans), default=0)
                 self.supersede_stale_own_records(delta.generation, last_version, now)

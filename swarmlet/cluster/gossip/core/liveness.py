@@ -95,6 +95,7 @@ class LivenessTracker(GossipComponent):
         """Apply a node's announcement that it is alive.
 
         The announcement of a node that was unknown until now is rebroadcast only if `rebroadcast_if_unknown` is set.
+        Return `RETURNED` if the node was dead or had left, and None in all other cases.
         """
         if alive.node_id == self._local.node_id:
             local = self._local.member
@@ -196,6 +197,7 @@ class LivenessTracker(GossipComponent):
         else:
             self._confirm_suspicion(verdict)
         if refused:
+            # A closed port means that the host is up but the agent is gone, so a refutation is unlikely.
             self._suspicions[node_id].shorten(self._settings.suspicion_refused_s)
             self._cached_deadline = None
 
@@ -292,7 +294,7 @@ class LivenessTracker(GossipComponent):
                 self._broadcaster.cancel_broadcast(("suspect", entry.node_id, accuser))
         self._store_member(member, now)
         if before.address != member.address:
-            entry.round_trip = RoundTripEstimator()
+            entry.round_trip = RoundTripEstimator()  # the samples were measured at the old address
         if before.name != member.name or (before.liveness not in LIVE and member.liveness in LIVE):
             self._conflicts.check_duplicate_name(member)
 

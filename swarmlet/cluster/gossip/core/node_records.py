@@ -34,6 +34,7 @@ class NodeRecordsReplica(Struct, eq=False):
     node_id: NodeId
     generation: int = 0
     known: KnownVersions = field(default_factory=KnownVersions)
+    """The version numbers of the writes that this replica has seen."""
     floor: int = 0
     """The highest version of a deletion whose tombstone has been purged."""
     fingerprint: int = 0

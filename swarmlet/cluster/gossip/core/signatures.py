@@ -57,6 +57,7 @@ def _signed_bytes(message: Member | Record | LivenessVerdict) -> bytes:
     """Return the bytes that a message's signature covers. A leading tag distinguishes the message types."""
     match message:
         case Member(node_id, name, address, generation, incarnation, versions, liveness):
+            # Suspect and dead count as "alive", so that the node's own signature stays valid after a peer's verdict.
             kind = "left" if liveness is Liveness.LEFT else "alive"
             return encode((kind, node_id, name, address, generation, incarnation, versions))
         case Record(node_id, generation, version, key, value):

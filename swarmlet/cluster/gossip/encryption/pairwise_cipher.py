@@ -66,6 +66,7 @@ class EncryptionSession(Struct):
     address: Address | None = None
     """The address to which this session's last datagram was sent."""
     window: ReplayWindow = field(default_factory=lambda: ReplayWindow(0))
+    """The counters of recently received packets, by which replays are recognized."""
     counter: int = 0
     """The number of packets sent in this session. It is also the nonce of the last packet."""
 

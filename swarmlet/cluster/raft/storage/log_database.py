@@ -97,7 +97,7 @@ class LogDatabase:
             path.chmod(0o600)
             progress_file = ProgressFile(progress_file_path(path))
             sync_directory(path.parent)
-            cleanup.pop_all()
+            cleanup.pop_all()  # success: keep the connection open
             return cls(path, connection, progress_file)
 
     def close(self) -> None:

@@ -161,6 +161,7 @@ class RaftStorage:
 
     def _write(self, group: list[tuple[Persist, OnDone]]) -> None:
         """Write a batch in one transaction, and report the outcome to each write's callback."""
+        # After a failure nothing more is written, since the log must have no gaps.
         error = self._failure or self._try_database_operation(
             lambda database: database.write(persist for persist, _ in group)
         )
@@ -168,7 +169,10 @@ class RaftStorage:
             self._call_listener(partial(on_done, persist.sequence), error)
 
     def _next_group(self) -> list[tuple[Persist, OnDone]] | None:
-        """Wait for work and return the next batch of writes, empty for other work, or None when closed."""
+        """Wait for work and return the next batch of writes, or None once the storage is closing and drained.
+
+        The batch is empty if the thread woke up only for background work or to sync the progress file.
+        """
         with self._work_available:
             # If the progress file has unsynced writes, wake up to sync it even if no work arrives.
             needs_sync = self._failure is None and not self._database.progress_file.is_synced

@@ -1,7 +1,7 @@
 """A stream multiplexer without I/O: bytes in and events out, method calls in and bytes out.
 
 `Connection` is one endpoint. The socket's owner passes incoming data to `receive`, handles the events, and writes the
-output of `take`, which is ordered by priority. Keep-alive gets the time from `tick`.
+output of `take_outgoing_frames`, which is ordered by priority. Keep-alive gets the time from `tick`.
 
 - Either side can open bidirectional streams. Each direction ends separately, normally (`end`) or with an error
   (`fail`); `reset` ends both. These are the states of HTTP/2 (RFC 9113, sections 5.1 and 8.1).

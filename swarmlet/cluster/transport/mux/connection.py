@@ -82,6 +82,7 @@ class Connection:
         """Whether any bytes have arrived since the last keep-alive check."""
         self._owes_pong = False
         self._silent_since: float | None = None
+        """Since when this side has waited for the peer without receiving anything. None before the first `tick`."""
         self._pings_sent = 0
         """Pings sent since the peer fell silent."""
 
@@ -208,6 +209,7 @@ class Connection:
     def _on_data(self, frame: Frame, events: list[Event]) -> None:
         """Check a DATA frame against the flow-control windows, and append its events to `events`."""
         _, flags, number, payload, is_first_part = frame
+        # A large frame may be delivered in parts. The fixed per-frame cost is charged only for the first.
         cost_bytes = len(payload) + frames.FRAME_COST_BYTES if is_first_part else len(payload)
         if not self._read_window.record_received(cost_bytes):
             raise ProtocolViolation("data exceeds the connection's flow control window")

@@ -191,6 +191,7 @@ class FrameReader:
     def _continue_partial_frame(self, data: bytes, frames: list[Frame]) -> int:
         """Append the next part of a partly delivered DATA frame to `frames`, and return the number of bytes used."""
         size = len(data)
+        # Hold back a small piece that does not finish the frame, until more has arrived.
         if size < min(self._remaining_bytes, PART_BYTES_MIN):
             self._buffered = data
             return size

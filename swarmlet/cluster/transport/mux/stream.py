@@ -161,6 +161,8 @@ class MessageAssembler:
             self._parts.append(data)
             # Withhold credit while a complete message is unread, so that messages cannot pile up.
             return 0 if self._complete else self._release_partial_credit()
+
+        # The message is complete. Its remaining credit is returned only when `pop_message` takes it.
         if self._parts:
             self._parts.append(data)
             data = b"".join(self._parts)

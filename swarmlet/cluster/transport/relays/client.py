@@ -8,7 +8,7 @@
 - A free connection goes to the newest waiter (LIFO; Maurer, "Fail at Scale", ACM Queue 2015), since the oldest is about
   to time out, which would waste the connection. A dial continues even if its waiter is gone.
 - A peer without an address offers its connections (`offers`), and also closes those that idle.
-- A connection to a vanished host is aborted when its data stays unacknowledged for too long, or by `drop`.
+- A connection to a vanished host is aborted when its data stays unacknowledged for too long.
 """
 
 import asyncio
@@ -79,6 +79,7 @@ class RelayClient(RelayConnection):
         self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, method="", body=header), ends_message=True)
         self.flush_output()
         try:
+            # `on_message` completes the future if the peer accepts. `on_end` and `connection_lost` fail it.
             return await self._pending_relay
         except asyncio.CancelledError:
             # The peer may still accept, and a relay without an owner must not stay open.
@@ -173,7 +174,7 @@ class RelayPool:
         while True:
             client = self._take_idle(target, address) or await self._wait_for_connection(target, address)
             self._dial_in_advance(target)
-            is_fresh = client.is_fresh
+            is_fresh = client.is_fresh  # whether it comes straight from a dial, rather than from the pool
             try:
                 transport = await client.open(header, factory)
             except RemoteError:
@@ -244,7 +245,7 @@ class RelayPool:
                 self._assign_or_pool(new_client)
         finally:
             queue.dials -= 1
-        self._start_needed_dials(queue)
+        self._start_needed_dials(queue)  # for the waiters that remain, now that this dial's slot is free
 
     async def _dial_fresh(self, target: NodeId, address: Address) -> RelayClient:
         """Open a new connection to a peer. Raises `PeerUnavailable`."""
@@ -277,7 +278,7 @@ class RelayPool:
         client = RelayClient(proof.node, NO_ADDRESS, self._on_connection_freed, self._forget)
         self.connections.add(client)
         client.attach(transport, proof)
-        client.flush_output()
+        client.flush_output()  # the peer closes a connection that sends no hello
         self._assign_or_pool(client)
 
     def has_offers(self, peer: NodeId) -> bool:

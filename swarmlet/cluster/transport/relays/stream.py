@@ -61,7 +61,7 @@ class RelayStream(asyncio.Transport):
             self._connection.on_relay_finished()
             asyncio.get_running_loop().call_soon(self._protocol.connection_lost, None)
         else:
-            self._wire.close()
+            self._wire.close()  # the peer may still send data for this relay, so the connection can't be reused
 
     def abort(self) -> None:
         """Abort the relay and its underlying connection."""

@@ -43,6 +43,7 @@ class RpcClient(RpcSession):
         """The receive buffer of each open streaming or bidirectional request."""
         self._notifications: dict[tuple[str, StreamPriority], Stream] = {}
         self.has_responded = False
+        """Whether the peer has sent anything beyond its hello, which shows that the connection has worked."""
         self._end_error: PeerUnavailable | None = None
         """The error that ended this client, raised for all later requests."""
 

@@ -104,7 +104,7 @@ class RpcServer(RpcSession):
             self.mux.reset(stream, ResetReason.REFUSED)
             return
         if message is None:
-            return
+            return  # more parts of the message are still to come
 
         method = self._notification_streams.get(stream)
         if method is not None:

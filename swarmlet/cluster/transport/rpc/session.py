@@ -70,7 +70,7 @@ class RpcSession(MuxProtocol):
         stream = received.stream
         assembler = self._partial_messages.get(stream)
         if assembler is None:
-            if received.ends_message:
+            if received.ends_message:  # the whole message arrived in one piece
                 self.mux.mark_consumed(stream, received.cost_bytes)
                 return bytes(received.data)
 
@@ -107,6 +107,7 @@ class RpcSession(MuxProtocol):
             output = self.mux.take_outgoing_frames(self._buffer_bytes)
             if not output:
                 break
+            # If this fills the transport's buffer, it calls `pause_writing`, which sets `_is_full`.
             self.wire.write(b"".join(output))
         for stream, has_room in self._blocked_senders.items():
             if stream.queued_bytes <= STREAM_BACKLOG_BYTES or stream.is_closed:
