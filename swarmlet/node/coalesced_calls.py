@@ -117,6 +117,7 @@ class SharedImagePuller:
         self._pulls: dict[_PullKey, asyncio.Task[str]] = {}
         self._waiter_counts: Counter[asyncio.Task[str]] = Counter()
         """The number of callers that wait for each pull in progress."""
+        # The references are weak, so a stack's semaphore disappears with the last pull that uses it.
         self._pull_slots_by_stack: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._recently_ensured: dict[_PullKey, tuple[float, str]] = {}
         """When each image was last ensured, and its digest if it was pulled."""
@@ -179,6 +180,7 @@ class SharedImagePuller:
         if key not in self._inspections:
             inspection = asyncio.get_running_loop().create_task(self._inspect_image(image, timeout_s))
             self._inspections[key] = inspection
+            # The entry is removed when the call ends, so only concurrent callers share a result.
             inspection.add_done_callback(lambda _done: _mark_exception_retrieved(self._inspections.pop(key)))
         return await asyncio.shield(self._inspections[key])
 

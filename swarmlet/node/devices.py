@@ -139,6 +139,7 @@ def devices_in_use(
 
 def _has_released_devices(container: Container, status: TaskStatus | None) -> bool:
     """Return whether a container has released its devices. A running container never has."""
+    # Without a task status, only the container's own state can tell. A created container may still be started.
     if status is None:
         return container.state is ContainerState.EXITED
     return status.phase in FINISHED_PHASES and container.state is not ContainerState.RUNNING

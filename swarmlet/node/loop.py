@@ -110,6 +110,7 @@ class NodeReconciler:
         self._listing_problem = ""
 
         self._table = table
+        # These three are the shared table's own dictionaries, so its readers see every change made here.
         self._runners = table.runners
         self._statuses = table.statuses
         self._lease_ends = table.lease_ends
@@ -345,6 +346,7 @@ class NodeReconciler:
         for runner in self._runners.values():
             needed_ports = runner.task.template.host_ports if runner.task and runner.task_state.wants_to_run else ()
             blockers = (stopping_task_by_port[port] for port in needed_ports if port in stopping_task_by_port)
+            # One blocker at a time is enough, because this method runs again when a task stops. None unblocks the task.
             runner.set_blocked_by(next(blockers, None))
 
     def _start_runner(self, task_id: TaskId, has_no_container: bool) -> TaskRunner:
@@ -405,6 +407,7 @@ class NodeReconciler:
                 runner.assign(None, self._restriction_of(task_id))  # a runner without a task removes its container
 
         if not self._table.is_listed:
+            # This is the first listing. Until now, every volume counted as possibly mounted by an unknown container.
             self._table.mark_listed()
             self.recheck_volumes()
 

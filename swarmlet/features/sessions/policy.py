@@ -75,6 +75,8 @@ async def admit_debug_container(
     if refusals := list(check_image(state, task.service, pinned_template.image, now, exception_duration="1h")):
         raise AdmissionError(*refusals)
 
+    # The checked template stood for the whole service. The debug container takes only some of its fields, and so has
+    # none of the service's mounts, ports or environment.
     options = ContainerOptions(
         security=task_template.options.security,
         group_add=task_template.options.group_add,

@@ -70,6 +70,8 @@ class SessionRelay:
         node = self._call.agent.take_snapshot().node_name(task.node)
         try:
             async with asyncio.timeout(accept_timeout_s) as self._accept_deadline:
+                # This object is the RPC's channel. `duplex` calls `accept`, which lifts the timeout, then `send` and
+                # `receive` until the session ends. `send` sets `exit_code`.
                 await self._call.request.app[NETWORK].duplex(task.node, SESSION_RPC, node_request, self)
         except TimeoutError:
             raise PeerTimeout(task.node, "the request for a session", accept_timeout_s) from None
@@ -282,6 +284,7 @@ async def _run_audited_session(
             await run(session)
         finally:
             if session.accepted_task_id:
+                # These two records replace the generic audit record of the request.
                 call.request[ALREADY_AUDITED] = True
                 end = "interrupted" if session.exit_code is None else f"exit code {session.exit_code}"
                 record(

@@ -83,6 +83,7 @@ class LiveConfig:
         if not state.revision:
             return
         values = read_stored_values(state)
+        # Revisions are comparable only within one Raft log (lineage). The settings of another log always apply.
         if applied and applied.lineage == lineage:
             is_state_older = state.revision < applied.revision
             if is_state_older or values == applied.values:

@@ -255,6 +255,7 @@ def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
     """
     (class_node,) = ast.parse(inspect.getsource(model)).body
     assert isinstance(class_node, ast.ClassDef)
+    # Begin with the inherited fields. The recursion ends at the first base class that is not one of our models.
     (base,) = model.__bases__
     descriptions = field_descriptions(base) if issubclass(base, CheckedModel) else {}
 

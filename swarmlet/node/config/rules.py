@@ -86,6 +86,7 @@ def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
         )
     yield from _check_ingress_ports(config)
 
+    # An empty range is disabled, and so cannot overlap the other.
     cidrs = (config.proxy.task_addresses, config.proxy.service_addresses)
     ranges = [ipaddress.ip_network(cidr) for cidr in cidrs if cidr]
     if len(ranges) > 1 and ranges[0].overlaps(ranges[1]):

@@ -156,6 +156,7 @@ def _parse_device(value: object) -> NamedDevice | None:
             return value
         case str(name):
             device = NamedDevice(name, name)
+        # `rest` collects a table's unknown keys, which make the entry invalid.
         case {"name": str(name), "id": str(id_), **rest} if not rest and re.fullmatch(DEVICE_ID_PATTERN, id_):
             device = NamedDevice(id_, name)
         case {"name": str(name), **rest} if not rest:

@@ -104,6 +104,7 @@ class TarStreamReader:
         """Parse more data and yield entries, each followed by chunks of its content. Raises `BadArchive`."""
         remaining = memoryview(data)
         while remaining:
+            # Each round consumes `step_bytes` of the part that is due: an entry's content, its padding, or a header.
             if self._content_bytes_left:
                 step_bytes = min(self._content_bytes_left, len(remaining))
                 self._content_bytes_left -= step_bytes
@@ -203,6 +204,7 @@ class TarStreamReader:
     def _split_path_below_root(self, name: str) -> tuple[str, ...]:
         """Return a path's components without the root. Raises `BadArchive` if it is too long or leaves the root."""
         parts = name.removesuffix("/").split("/")
+        # The archive's first path defines the root for all later paths.
         self.root = self.root or parts[0]
         if len(name) > PATH_CHARS_MAX or len(parts) > DEPTH_MAX:
             raise BadArchive(f"the path {quote_for_message(name)} is too long")

@@ -112,6 +112,7 @@ class HostSettings:
         for folder in list_readable(*(directory / registry for directory in _list_certificate_folders())):
             for ca_file in folder.glob("*.crt"):
                 context.load_verify_locations(ca_file)
+            # In certs.d, `.crt` marks a CA, whereas `.cert` marks a client certificate with a `.key` file beside it.
             for certificate in folder.glob("*.cert"):
                 key = certificate.with_suffix(".key")
                 context.load_cert_chain(certificate, key, password="")  # nosec B106 # no prompt

@@ -56,6 +56,7 @@ def query_unused_connections(unused_s: float) -> set[int]:
         sent_ago_ms = info["tcpi_last_data_sent"]
         received_ago_ms = info["tcpi_last_data_recv"]
         is_same_tick = sent_ago_ms == received_ago_ms
+        # A connection awaits a reply if it sent last. Within one kernel tick, only the ping-pong flag gives the order.
         awaits_reply = inode in ping_pong_inodes if is_same_tick else sent_ago_ms < received_ago_ms
         if not awaits_reply and received_ago_ms >= unused_s * 1000:
             unused_inodes.add(inode)

@@ -57,6 +57,7 @@ async def read_lines(
         # Check before reading, so that output written just before the exit is still read.
         is_last_round = not follow or not is_running()
         try:
+            # `batches` never ends. It yields an empty batch when it has caught up with the writer.
             while lines := await asyncio.to_thread(next, batches):
                 for line in lines:
                     yield line
@@ -128,6 +129,7 @@ def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParse
                         may_follow_gap = False
                     yield lines
                 previous_file = os.fstat(file.fileno())
+        # An empty batch tells the caller that the log has been read to its end.
         if not follow:
             yield []
 

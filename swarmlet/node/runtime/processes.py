@@ -98,6 +98,7 @@ def _find_tagged_tree(candidates: list[ProcessStat], tag_assignment: bytes, know
     matching_pids = {
         process.pid for process in candidates if process.pid in known_pids or _has_tag(process.pid, tag_assignment)
     }
+    # Add one generation of descendants per round, until a round finds no new process.
     while True:
         ancestors = matching_pids | known_pids
         descendants = {process.pid for process in candidates if {process.parent, process.session} & ancestors}

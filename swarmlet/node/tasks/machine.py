@@ -78,6 +78,7 @@ class TaskStateMachine:
     def _advance(self, now: float) -> None:
         """Begin the next operation and probes if they are due, and work out when the timer must fire next."""
         state = self.task_state
+        # The timer is worked out anew in each step: every `_must_wait_until` call that has to wait brings it forward.
         self.wake_at = None
         self._is_lease_expiring = self._is_lease_missing_or_expiring(now)
 
@@ -218,7 +219,8 @@ class TaskStateMachine:
     def _does_readiness_apply(self) -> bool:
         """Return whether the readiness checks run and count. Without a declared one, they wait for the health check.
 
-        Peers can reach a starting task unless it is unready, and it may need them before it opens its routes' ports.
+        Other tasks can reach a starting task unless it is unready. The task may need them, for example to form a
+        database cluster, before it opens the ports of its ingress routes.
         """
         state = self.task_state
         has_declared_check = state.task is not None and state.task.template.readiness is not None
@@ -268,7 +270,8 @@ class TaskStateMachine:
         assert state.container is not None
         tracker.probe_at = None
         is_readiness = tracker is state.run.readiness
-        # Only a failed probe takes a sample, so a check that passes must not use up the request.
+        # If the probe fails, it may also measure the task (a sample), to tell a misconfiguration from a slow start.
+        # Samples are rate-limited, so a check that is passing must not use up the request for one.
         detector = None if tracker.health is Health.HEALTHY else state.run.misconfiguration
         sample = detector.request_sample(state.address, now) if detector else None
         self._effects.append(
@@ -328,7 +331,8 @@ class TaskStateMachine:
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and self._does_readiness_apply() and readiness is not Health.HEALTHY
         if health is Health.HEALTHY and self._awaits_first_port_probe():
-            # An unready task is dropped from its peers' routes, which would interrupt it at every restart of the agent.
+            # Until its port has been probed once, report the task as unknown rather than unready. Other tasks lose
+            # their routes to an unready task, which would interrupt it at every restart of the agent.
             health = Health.UNKNOWN
             unready = False
         is_ready = health is Health.HEALTHY and not unready
@@ -427,6 +431,7 @@ class TaskStateMachine:
         # The task has recently crashed, or fails a check.
         if phase is Phase.RUNNING and state.observation.is_open and state.observation.crashes and state.run.is_ready:
             return f"{state.restarts.failure or 'exited'} soon after its previous start"
+        # `evidence` says why the task is misconfigured and will never become ready.
         if state.run.evidence:
             return state.run.evidence
         messages = [tracker.message for tracker in (state.run.health, state.run.readiness) if tracker is not None]

@@ -89,7 +89,7 @@ class _NeededPort(NamedTuple):
 
 
 class MisconfigurationDetector:
-    """The evidence against one run of a container, until that run is first ready."""
+    """Collects evidence that a started container is misconfigured rather than slow, until it is first ready."""
 
     def __init__(self, template: TaskTemplate, health_check: HealthCheck | None, now: float) -> None:
         self.evidence = ""
@@ -111,6 +111,7 @@ class MisconfigurationDetector:
         if now < self._next_sample_at:
             return None
         self._next_sample_at = now + SAMPLE_INTERVAL_S
+        # A pod's members share their sockets, which then say nothing about this task. An empty address skips them.
         own_address = "" if self._template.pod else address
         # A request may make the program log a line, so it is sent only once everything else points to a wrong port.
         if self.evidence or not self._is_idle(now) or self._find_closed_port() is None:
@@ -128,6 +129,8 @@ class MisconfigurationDetector:
 
     def record_sample(self, sample: StartupSample, now: float, *, is_healthy: bool) -> None:
         """Record a sample and update `evidence`. `is_healthy` says whether the task passes its health check."""
+        # Each `_since` time says when a condition began, and is reset to now by a sample that breaks the condition.
+        # The task is "quiet" while it keeps its listeners, uses almost no CPU and logs nothing.
         previous = self._sample
         if previous is None or sample.listeners != previous.listeners:
             self._same_listeners_since = now
@@ -150,12 +153,16 @@ class MisconfigurationDetector:
             self._quiet_since = now  # so that the ports are not asked again with every sample
 
     def _has_lasted(self, since: float | None, now: float) -> bool:
+        """Return whether a condition has held for `EVIDENCE_S`, and the checks' start period is over."""
         return since is not None and now >= max(since + EVIDENCE_S, self._start_period_ends_at)
 
     def _is_idle(self, now: float) -> bool:
+        """Return whether the task has long used almost no CPU, logged nothing and used no outbound connection."""
         return self._has_lasted(self._quiet_since, now) and self._has_lasted(self._inactive_since, now)
 
     def _describe_missing_program(self, now: float) -> str:
+        """Return a message if the task has finished starting but its health check cannot run, or else ""."""
+        # A task that is still starting may yet install the program. One that listens or idles has finished starting.
         is_listening = bool(self._list_reachable_ports()) and self._find_closed_port() is None
         has_listened = is_listening and self._has_lasted(self._same_listeners_since, now)
         has_started = has_listened or self._is_idle(now)
@@ -164,13 +171,19 @@ class MisconfigurationDetector:
         return ""
 
     def _describe_wrong_port(self, sample: StartupSample, now: float) -> str:
+        """Return a message if the task listens on the wrong address or port, or "" if that is not certain."""
         closed = self._find_closed_port()
         if closed is None or not self._has_lasted(self._quiet_since, now):
             return ""
+
+        # The needed port is open, but only on loopback. That counts only for HTTP, because a database initializes its
+        # files through a temporary server on loopback.
         if any(listener.port == closed.port for listener in sample.listeners):
             if closed.protocol is not _Protocol.HTTP:
                 return ""
             return f"listens on port {closed.port} only on loopback, but {closed.needed_by} needs it on 0.0.0.0"
+
+        # The needed port is not open at all. Look for another port on which the application responds.
         if not self._is_idle(now):
             return ""
         for port, answer in sample.answers.items():
@@ -187,6 +200,7 @@ class MisconfigurationDetector:
         return tuple(sorted(self._list_reachable_ports().difference(self._template.scraped_ports)))
 
     def _find_closed_port(self) -> _NeededPort | None:
+        """Return the first port that a route or check needs but cannot reach, or None if all are reachable."""
         reachable_ports = self._list_reachable_ports()
         return next((needed for needed in self._needed_ports if needed.port not in reachable_ports), None)
 

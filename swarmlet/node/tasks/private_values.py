@@ -36,6 +36,7 @@ class TaskOutputFilter:
         self, environment: Mapping[str, str], secrets: Iterable[bytes] | None, arguments: Iterable[str] = ()
     ) -> None:
         """`secrets` holds the contents of the task's secrets, or is None if some of them can no longer be read."""
+        # Map each private text to the placeholder that replaces it.
         labels = {text: "${argument}" for text in arguments if len(text) >= SECRET_CHARS_MIN}
         labels |= label_variables(environment.items())
         labels |= label_variables(("secret", content.decode(errors="replace")) for content in secrets or ())

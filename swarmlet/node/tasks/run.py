@@ -62,9 +62,11 @@ class CurrentRun:
     def record_probe(self, tracker: HealthTracker, result: ProbeFinished, now: float) -> None:
         """Record the result of a probe of `health` or `readiness`."""
         tracker.record_probe_result(result.verdict, result.message, now)
+        # The readiness checks are passed one after another. The last one stays in place and keeps running.
         if tracker is self.readiness and tracker.health is Health.HEALTHY:
             self._begin_next_readiness_check(now)
 
+        # Until the run is first ready, its probes also feed the detector that tells a wrong setup from a slow start.
         if self.is_ready:
             self.misconfiguration = None
         if self.misconfiguration is None:
@@ -78,6 +80,7 @@ class CurrentRun:
     def end(self, now: float) -> float:
         """End the run, and return for how many seconds it was healthy."""
         healthy_for_s = self.health.healthy_for_s(now) if self.health else 0.0
+        # After a run that lasted long enough, the next run of a task without checks is healthy at once.
         self.is_proven = self.health is not None and now - self.started_at >= self._settings.steady_s
         self.health = None
         self.readiness = None

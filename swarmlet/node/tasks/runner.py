@@ -192,12 +192,14 @@ class TaskRunner:
 
     def handle_event(self, event: events.Event) -> None:
         """Step the state machine with an event and execute the resulting effects."""
+        # Keep the latest lease, so that it can be replayed to a state machine that replaces a failed one.
         if isinstance(event, events.LeaseExtended):
             self._last_lease_event = event
         is_paused_after_error = self._resumes_at is not None
         if self._machine.finished or is_paused_after_error:
             return  # the task is gone, or the machine that replaces the failed one will rediscover the state
 
+        # Effects and hooks must not call this method again. Operations and probes report later, from their own tasks.
         assert not self._is_stepping, "fed from inside an effect"
         self._is_stepping = True
         try:
@@ -221,6 +223,8 @@ class TaskRunner:
         """Fire the timers of the task's state machine until the task is fully removed."""
         while not self._machine.finished:
             self._stepped.clear()
+            # Sleep until the machine's timer is due or, after an internal error, until the machine is to be replaced.
+            # Any event that is handled meanwhile sets `_stepped`, because it may have changed that time.
             wake_at = self._machine.wake_at if self._resumes_at is None else self._resumes_at
             timeout_s = None if wake_at is None else max(0.0, wake_at - self._context.clock())
             try:

@@ -46,16 +46,19 @@ async def _measure(
         logged_at = [line.at async for line in lines]
 
     listeners = frozenset[Listener]()
-    is_waiting = False
+    has_active_connection = False
+    # Sockets are measured only if the task has a network of its own, and its process is visible from this host.
     if request.address and (pid := (await runtime.read_diagnostics(container)).pid):
         unused_inodes = await asyncio.to_thread(list_unused_connections, pid, SAMPLE_INTERVAL_S)
-        listeners, is_waiting = await asyncio.to_thread(read_sockets, Path(f"/proc/{pid}/net"), unused_inodes)
+        listeners, has_active_connection = await asyncio.to_thread(
+            read_sockets, Path(f"/proc/{pid}/net"), unused_inodes
+        )
 
     # The requests come last, so that the other measurements do not include their effects.
     ports = request.http_ports[:HTTP_PORTS_MAX]
     answers = await asyncio.gather(*(request_root_page(Address(request.address, port)) for port in ports))
     answers_by_port = dict(zip(ports, answers, strict=True))
-    return StartupSample(usage.cpu_s, max(logged_at, default=None), listeners, is_waiting, answers_by_port)
+    return StartupSample(usage.cpu_s, max(logged_at, default=None), listeners, has_active_connection, answers_by_port)
 
 
 def read_sockets(directory: Path, unused_inodes: Container[int] = ()) -> tuple[frozenset[Listener], bool]:

@@ -367,10 +367,11 @@ class LocalTaskState:
         self.pending_operation = None
         self.retries.reason = ""
         if self._saw_exit_during_operation:
-            # Discard the result. `needs_inspection` stays set, so another inspection follows.
+            # Discard the result. The reason for inspecting still holds, so another inspection follows.
             self._saw_exit_during_operation = False
         else:
             self._apply_listing(event.container, now)
+            # A new task counts as stable once an inspection confirms that it has stayed ready for long enough.
             self.observation.record_inspection()
 
     def _apply_listing(self, container: Container | None, now: float) -> None:
@@ -430,6 +431,7 @@ class LocalTaskState:
             return
 
         self._last_change_at = now
+        # During a start or an inspection the exit cannot be attributed to a run yet, so it is only noted.
         if isinstance(self.pending_operation, events.StartContainer | events.InspectContainer):
             self._saw_exit_during_operation = True
         elif self.container_state is ContainerState.RUNNING:
@@ -440,6 +442,7 @@ class LocalTaskState:
             else:
                 self.needs_inspection = True
         elif self.container_state is ContainerState.EXITED and self.exit_code is None:
+            # The exit is already known, and this event only supplies its missing code.
             self.exit_code = event.exit_code
 
     def _begin_run(self, now: float) -> None:

@@ -121,6 +121,7 @@ async def _decrypt_path(target: ScrapeTarget, path: str) -> str:
     if not is_encrypted_text(path):
         return path
     if target.decryptor is not None and is_encrypted_text(path, target.stack):
+        # `fetch` gets the plaintext from a voter if needed, after which `find` returns it. A failure is reported below.
         with suppress(SwarmletError):
             await target.decryptor.fetch([path])
         if plaintext := target.decryptor.find(path):

@@ -155,6 +155,7 @@ def _end_processes(command_line: re.Pattern[bytes]) -> None:
                     os.kill(pid, signal_number)
             signalled |= pids
             time.sleep(POLL_S)
+    # These processes were still there at the last check, after SIGKILL.
     if pids:
         raise ActionFailed("UninstallFailed", f"process {min(pids)} does not exit: reboot, and uninstall again")
 

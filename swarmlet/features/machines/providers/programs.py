@@ -46,6 +46,7 @@ def run_program(
         except ProviderFailed as error:
             raise ProviderFailed(f"{command[0]} was killed: {error}") from None
         finally:
+            # The program is still running only after an error or an exceeded limit. Kill it with its children.
             if process.returncode is None:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
@@ -86,6 +87,7 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadl
                         selector.unregister(key.fd)
                         process.stdin.close()
                 elif chunk := os.read(key.fd, CHUNK_BYTES):
+                    # `key.data` is the buffer that was registered with this pipe. An empty read means end of file.
                     key.data.extend(chunk)
                 else:
                     selector.unregister(key.fd)

@@ -71,6 +71,7 @@ def build_release(targets: Iterable[Target], package: Path = PACKAGE) -> Release
     manifest = {"id": release_id, "version": version, "feature_level": feature_level, "targets": sorted_targets}
 
     def write(path: Path) -> None:
+        # `cached` calls this function only if the cache does not have the archive yet.
         contents = {"packages": "".join(f"{name}\n" for name in PACKAGES).encode(), **code}
         contents["systems"] = "".join(f"{system.id}-{system.version} {system.python}\n" for system in SYSTEMS).encode()
         for name in ("install.sh", "unpack.py"):

@@ -47,6 +47,7 @@ async def record_release(call: Call[ReleaseRequest]) -> ReleasesView:
                 raise web.HTTPConflict(text=f"the archive lacks Python {python} on {architecture}: add that target")
         return build_release_change(state, f"release {release.id} uploaded", call.now(), **fields)
 
+    # The manifest is committed first, because the second transaction tags it and needs it to exist.
     await call.commit(partial(build_manifest_record, manifest=manifest))
     await call.commit(build)
     # Report this request's release, even if a concurrent upload has replaced it in the state since the commit.

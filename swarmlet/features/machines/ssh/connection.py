@@ -99,6 +99,7 @@ class HostConnection:
     def log_in(self) -> None:
         """Log in, and find out how to become root. ssh may prompt on the terminal. Raises `HostFailed`."""
         with self._start(["sh", "-c", LOGIN], LOGIN_TIMEOUT_S) as (process, errors, _):
+            # Read up to our greeting, and leave the session running. If the output ends first, the login has failed.
             banner = ""
             for line in _read_lines(process):
                 if line.startswith(f"{GREETING} "):

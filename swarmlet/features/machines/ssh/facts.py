@@ -117,6 +117,7 @@ def parse_facts(output: str, *, needs_password: bool) -> HostFacts:
     for line in output.splitlines():
         if line.startswith("fact:"):
             key, _, value = line.removeprefix("fact:").partition("=")
+            # A fact of several lines repeats its key, so each line is appended.
             reported[key] = f"{reported[key]}\n{value}".strip()
     return HostFacts(
         os_release=reported["os"],

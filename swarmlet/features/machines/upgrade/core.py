@@ -73,6 +73,7 @@ def decide(upgrade: Upgrade, survey: Survey) -> Decision:
     for node, member in survey.members.items():
         if failure := _find_failure(upgrade, upgrade.orders.get(node), member):
             return Decision(begin_rollback(upgrade, f"{member.name}: {failure}", survey.now))
+    # A step that has timed out fails the upgrade, unless this very round moves on to the next step.
     decision = _advance(upgrade, survey)
     is_same_step = decision.upgrade.step_started_at == upgrade.step_started_at
     if is_overdue and is_same_step:
@@ -162,6 +163,7 @@ def _advance(upgrade: Upgrade, survey: Survey) -> Decision:
         return _update(upgrade, f"{name}: {activity}")
     if report.phase is not Phase.STAGED:
         return _update(upgrade, f"{name}: {report.problem or 'installing'}")
+    # The release is installed. The restart may first have to wait for other voters, or for a change of leader.
     if preparation := _prepare_restart(upgrade, survey, node, pending):
         return preparation
     return _give_order(upgrade, survey, node, UpgradeOrder.SWITCH, "restarting")

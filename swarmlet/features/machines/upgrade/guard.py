@@ -65,6 +65,8 @@ def main() -> None:
             _revert(status, failure="")
         else:
             _save_status(status, phase=Phase.REVERTED)
+
+    # No trial or revert is in progress any more. While the link exists, systemd would start the guard again.
     FALLBACK.unlink(missing_ok=True)
     sync_directory(layout.ROOT)
 

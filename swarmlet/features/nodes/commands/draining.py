@@ -46,6 +46,7 @@ def wait_until_drained(
             )
 
         progress.update(f"remaining: {remaining}")
+        # A task that is using its stop grace period shows no progress, so the stall check allows for that time.
         longest_stop_grace_s = max(longest_stop_grace_s, drain.stop_grace_s)
         # Without a timeout, give up only when nothing progresses. Waiting for the drain's deadline or for a moving
         # volume is not a stall.

@@ -57,6 +57,7 @@ async def _follow(agent: AgentContext, principal: Principal, last_revision: int,
     """Write events until the client falls behind the retained history."""
     await response.write(f"id: {last_revision}\n: follow\n\n".encode())
     observed = agent.membership.observed()
+    # The epoch changes when the whole store is replaced, after which the client's revision may no longer exist.
     epoch = agent.consensus.machine.epoch
     keepalive_due_at = time.monotonic() + KEEPALIVE_S
     with subscribe_to_signals(agent.consensus.applied, agent.membership.changed) as woken:

@@ -55,6 +55,7 @@ async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
     await agent.authority.wait_for_rotation(agent.membership.observed)
     token_text, stored = await agent.authority.create_token(options, dry_run=call.is_dry_run)
     if call.is_dry_run:
+        # `end_dry_run` raises, and so ends the request with this description.
         hosts = "1 host" if options.uses == 1 else f"{options.uses} hosts"
         call.end_dry_run(
             f"create a token that joins {hosts} as {options.role} within {timedelta(seconds=options.ttl_s)}"
@@ -95,6 +96,7 @@ async def rotate_ca(call: Call[CaRotationRequest]) -> CaView:
     await agent.authority.rotate_root(request.overlap_s, dry_run=call.is_dry_run)
     state = agent.consensus.replica.state
     if call.is_dry_run:
+        # Describe the rotation that was only checked. `end_dry_run` raises, and so ends the request.
         old_root_id = signing_root(state).id
         overlap = timedelta(seconds=request.overlap_s)
         names = ", ".join(sorted(outdated_credentials(state, after_rotation=True)))

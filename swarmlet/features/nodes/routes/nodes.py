@@ -168,6 +168,7 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
     When a node stops being a voter, the cluster rotates its CA. This waits for that rotation.
     """
     agent = call.agent
+    # `build_transaction` fills these two lists as a side effect, from the state on which the change is based.
     former_voters: list[str] = []
     invalidated_tokens: list[str] = []
 

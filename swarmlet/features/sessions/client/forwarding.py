@@ -74,6 +74,8 @@ class PortForwarder:
     def _accept_loop(self) -> None:
         """Accept local connections until the forwarder is closed, and serve each in its own thread."""
         with self._listener:
+            # `acquire` blocks at the connection limit, until `_serve` releases a slot. Closing the forwarder makes
+            # `accept` fail, which ends the loop.
             while self._connection_slots.acquire():
                 try:
                     client_socket, _ = self._listener.accept()

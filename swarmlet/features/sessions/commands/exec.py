@@ -42,6 +42,7 @@ def exec_(
     Options go before the task. Exits with the command's exit code. The command is killed if you disconnect.
     """
     arguments = command or []
+    # Option parsing stops at the task, so a `--` or a misplaced option after it arrives as part of the command.
     if arguments[:1] == ["--"]:
         arguments = arguments[1:]
     elif arguments and arguments[0].startswith("-"):

@@ -200,6 +200,7 @@ class PodmanClientPool:
                         self._count_as_slotless(slot)
                 return await response
         finally:
+            # Cancelling does nothing to a finished future, so `cancelled()` then means that no response has arrived.
             response.cancel()
             has_responded = not response.cancelled() and not isinstance(response.exception(), TimeoutError)
             if has_responded:

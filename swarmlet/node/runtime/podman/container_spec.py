@@ -118,6 +118,7 @@ def _translate_options(options: ContainerOptions, devices: Sequence[str]) -> dic
         "mask": list(security.mask),
         "unmask": list(security.unmask),
         "log_configuration": {"driver": "none"} if options.logging.driver == "none" else log_file,
+        # Each namespace that is shared with the host has its own field, such as `pidns` or `ipcns`.
         **{f"{namespace.value}ns": {"nsmode": "host"} for namespace in options.host_namespaces},
     }
     return _drop_empty(fields)
@@ -163,6 +164,7 @@ def bridge_settings(network: str, spec: ContainerSpec | None = None) -> dict[str
     """
     network_settings: dict[str, str] = {}
     if spec is not None and spec.network.mac_prefix:
+        # The members of a pod share one interface, so the address is derived from the pod's name if there is one.
         mac_suffix = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
         network_settings = {"static_mac": f"{spec.network.mac_prefix}:{mac_suffix.hex(':')}"}
     return {"netns": {"nsmode": "bridge"}, "Networks": {network: network_settings}}

@@ -183,6 +183,7 @@ class _ConmonReaper:
             await asyncio.sleep(CLEANUP_DELAYS_S[fewest_attempts])
             sessions = frozenset(self._attempts_by_session)
             woken_sessions = await asyncio.to_thread(_wake_conmon_processes, sessions)
+            # A session stays in the table only if its conmon was not found and it has attempts left.
             for session in sessions:
                 attempts = self._attempts_by_session.pop(session) + 1
                 if session not in woken_sessions and attempts < len(CLEANUP_DELAYS_S):

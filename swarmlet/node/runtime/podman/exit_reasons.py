@@ -121,6 +121,7 @@ class ExitReasonTracker:
             paths=dict(observation.paths),
         )
 
+        # A running container's metrics are read now. Those of an exited one were read when its main process exited.
         if observation.running and observation.id in self._live_runs:
             gauges = await asyncio.to_thread(
                 read_container_gauges, self._live_runs[observation.id].cgroup_dirs, observation.pid
@@ -128,6 +129,7 @@ class ExitReasonTracker:
             return replace(diagnostics, gauges=gauges, pid=observation.pid)
         if observation.id in self._final_metrics:
             run_started_at, final_gauges = self._final_metrics[observation.id]
+            # The start time identifies a run. Metrics with another start time are from another run of this container.
             if run_started_at == observation.started_at:
                 return replace(diagnostics, gauges=await asyncio.shield(final_gauges))
         return diagnostics

@@ -100,6 +100,7 @@ class NetworkFences:
         for namespace, members in members_by_namespace.items():
             expiries = [leases[member.task] for member in members if member.task in leases]
             try:
+                # A namespace from which the last update removed the fence need not be entered again to remove it.
                 may_have_old_fence = namespace not in previously_unfenced
                 if expiries or may_have_old_fence:
                     with container_network_namespace(members[0]):
@@ -109,6 +110,7 @@ class NetworkFences:
             except FileNotFoundError:
                 continue  # the container has exited
             except (OSError, NftablesError) as error:
+                # A failure is reported only if the namespace needs a fence. A failed removal is just tried again.
                 if expiries:
                     problem = str(error)
 

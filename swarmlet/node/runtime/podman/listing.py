@@ -47,6 +47,7 @@ class ContainerLister:
 
         Returns None if Podman's list call hangs. The caller can then use `known_containers` instead.
         """
+        # While an earlier call still hangs, another would only hang too.
         if self._hanging_listing is not None and not self._hanging_listing.done():
             return None
         previous_ids = set(self.known_containers)
@@ -109,5 +110,6 @@ class ContainerLister:
         try:
             inspected = await self._engine.inspect_container(id_prefix)
         except (EngineRefused, NoSuchContainer):  # the prefix is ambiguous, or the container was just removed
+            # This recurses with a prefix that is one digit longer each time, up to `PREFIX_LENGTH_MAX`.
             return await self._list_in_parts(id_prefix, refused)
         return [inspected.to_summary()]

@@ -35,6 +35,7 @@ async def container_log(
     # Lenient check: an unreadable file only causes a new inspection.
     if observation is None or not await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
         observation = await observer.refresh(container_id)
+    # A container that has never started has no log.
     if observation.state is ContainerState.CREATED:
         return
     # Lenient check: an unreadable log is read through Podman's API instead.

@@ -45,6 +45,7 @@ class FirewallRuleRepairer:
 
     async def restore_rules(self) -> bool:
         """Restore missing rules and return whether any were restored. Raises `FirewallRulesLost` and engine errors."""
+        # If repairs repeatedly leave no visible rules, another firewall backend presumably holds them. Stop trying.
         if self._failed_repairs >= FAILED_REPAIRS_MAX:
             return False
         broken_networks = await _networks_without_rules(await self._find_networks_in_use())

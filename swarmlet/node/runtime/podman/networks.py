@@ -99,6 +99,7 @@ class BridgeNetworks:
 
     async def extra_hosts(self, options: ContainerOptions, network: str) -> list[str]:
         """Return `extra_hosts` with `host-gateway` resolved, since Podman 4.3 rejects it. Raises `EngineRefused`."""
+        # Each entry is "NAME:ADDRESS".
         entries = [entry.partition(":") for entry in options.extra_hosts]
         if options.network is not NetworkMode.BRIDGE:
             gateway = LOOPBACK

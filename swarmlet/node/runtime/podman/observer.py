@@ -125,6 +125,7 @@ class ContainerObserver:
             raise
 
         observation = await self._exit_reasons.add_exit_reason(observation, previous)
+        # The cache derives start and exit events by comparing this observation with the previous one.
         events = self.state_cache.observe(observation)
         if observation.running:
             is_new_run = previous is None or not previous.running or previous.started_at != observation.started_at
@@ -201,6 +202,7 @@ class ContainerObserver:
         """Wait for a container to exit, and return whether it did within `timeout_s`."""
         exit_event = self._exit_events.setdefault(container_id, asyncio.Event())
         ends_at = asyncio.get_running_loop().time() + timeout_s
+        # Each inspection, here or in the background, updates the cache and sets `exit_event` if it finds the exit.
         while (last := self.state_cache.last_observation(container_id)) is not None and last.running:
             remaining_s = ends_at - asyncio.get_running_loop().time()
             if remaining_s <= 0:

@@ -58,6 +58,7 @@ class PodManager:
             try:
                 yield name
             except EngineRefused:
+                # Podman refused to add the caller's container, so do not leave a pod without members behind.
                 await self._remove_if_empty(name)
                 raise
 
@@ -119,7 +120,7 @@ class PodManager:
         return disconnected
 
     async def _inspect_infra(self, pod_id: str) -> tuple[str, ContainerRunState] | None:
-        """Return the id and state of a pod's infra container."""
+        """Return the id and state of the infra container, which holds a pod's network. None if either is gone."""
         if (infra_id := self._infra_id_by_pod.get(pod_id)) is None:
             pod = await self._inspect(pod_id)
             if pod is None or not pod.infra:

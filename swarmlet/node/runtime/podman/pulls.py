@@ -154,6 +154,7 @@ class ImagePuller:
             error = str(refused)
         if image_id and not error:
             return image_id
+        # If the agent's endpoint has failed, its error is the cause of Podman's, and is raised instead.
         reason = POLICY_HINT if "Source image rejected" in error else " ".join(error.split())
         raise endpoint.failure or ImageUnavailable(image, reason or "Podman ended the pull without a result")
 

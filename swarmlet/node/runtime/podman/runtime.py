@@ -270,6 +270,7 @@ class PodmanRuntime:
             except EngineRefused as refused:
                 if "already in use" not in str(refused):
                     raise
+                # The task already has a container, for example from a call that timed out. Do not create a second one.
                 if await self._belongs_to_task(spec.name, spec.task):
                     raise ContainerFailed(str(refused)) from None
                 # The name belongs to an unrelated container or to leftovers in Podman's storage. Neither is ours to
@@ -387,6 +388,8 @@ class PodmanRuntime:
             return
 
         if grace_s > 0:
+            # A program that is told to stop may exit with 0 although its work is unfinished. So the stop is recorded
+            # first: in memory for this agent, and on disk for a restarted one.
             self._exit_reasons.record_stop_signal(container_id, observation.stop_signal)
             await self._observer.record_stop(observation)
             await self.send_signal(container_id, observation.stop_signal)
@@ -441,6 +444,7 @@ class PodmanRuntime:
         self._hanging_containers = set()
         own_summaries = [summary for summary in summaries if self._is_ours(summary.labels)]
         listed_ids = {ContainerId(summary.id) for summary in own_summaries}
+        # Inspecting a known container that is not listed records its removal. It adds nothing to the result.
         vanished_ids = self._observer.state_cache.container_ids() - listed_ids
         containers = await asyncio.gather(
             *(self._container_from_summary(summary) for summary in own_summaries),

@@ -76,6 +76,8 @@ class TaskIpv6:
         """Enable or disable IPv6 in all running containers. Raises `Ipv6SetupFailed` after trying all of them."""
         is_enabled = self.is_available()
         problem = ""
+        # The id and pid identify one run of a container. Forget the runs that have ended, and configure only the runs
+        # whose IPv6 is not known to be in the wanted state.
         containers = {(container.id, container.pid): container for container in running}
         self._is_enabled_by_run = {run: state for run, state in self._is_enabled_by_run.items() if run in containers}
         for run, container in containers.items():

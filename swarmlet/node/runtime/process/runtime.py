@@ -179,6 +179,7 @@ class ProcessRuntime:
         if not container.running:
             return
 
+        # `_on_supervisor_exited` reports the exit for which `_ended_within` waits.
         if grace_s > 0:
             _signal_group(container, container.spec.template.options.stop_signal or signal.SIGTERM)
             if await _ended_within(container, grace_s):

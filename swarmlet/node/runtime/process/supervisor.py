@@ -51,6 +51,7 @@ def main(arguments: list[str]) -> None:
     error_read, error_write = os.pipe()
     pid = os.fork()
     if pid == 0:
+        # This is the child. It becomes the task or exits, so the call never returns.
         exec_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease_file)
     for fd in (stdout_write, stderr_write, error_write):
         os.close(fd)
@@ -136,6 +137,7 @@ def exec_first_available(programs: list[str], command: list[str]) -> None:
     permission_error: OSError | None = None
     for program in programs:
         try:
+            # A successful exec replaces this process, so the loop continues only after a failure.
             os.execve(program, command, os.environ)
         except (FileNotFoundError, NotADirectoryError):
             continue

@@ -43,6 +43,6 @@ def print_user_data(
         raise ActionFailed("NoRelease", "the cluster stores no release: pass --release with its nodes' archive")
     if archive is not None and not dry_run:
         current = upload_release(client, archive, make_current=True)
-    created = client.call(CREATE_JOIN_TOKEN, body=request)  # a dry run ends here
+    created = client.call(CREATE_JOIN_TOKEN, body=request)  # a dry run exits the command here
     assert current is not None
     print(render_user_data(created.token, created.addresses, current), end="")

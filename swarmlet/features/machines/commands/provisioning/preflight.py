@@ -44,9 +44,9 @@ def examine_host(host: HostConnection, settings: Sequence[str], voter: str = "")
 
 
 def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, HostConnection]) -> dict[Probe, bool]:
-    """Send test tokens between the peers, and return whether each probe arrived. Raises `SwarmletError`.
+    """Test the ports between new hosts and live members (the peers), and return whether each probe arrived.
 
-    `hosts` has the SSH connections by node name.
+    Each probe carries a unique token. `hosts` has the SSH connections by node name. Raises `SwarmletError`.
     """
     prefix = probing.create_token_prefix()
     tokens = {probe: f"{prefix}{number}" for number, probe in enumerate(list_probes(peers))}
@@ -61,6 +61,7 @@ def probe_hosts(client: ApiClient, peers: Sequence[Peer], hosts: Mapping[str, Ho
         return probing.send_probes(hosts[source], source_tokens)
 
     try:
+        # Start a listener on each new host, send all probes, and then ask the listeners which tokens they have got.
         run_on_all(lambda peer: probing.start_listening(hosts[peer.name], peer.port), new_peers)
         sources = [CLUSTER, *(peer.name for peer in new_peers)]
         sender_reports = run_on_all(send, sources, parallel=HOSTS_MAX)

@@ -39,6 +39,7 @@ PARALLEL_SESSIONS_MAX = 4
 def check_readiness(client: ApiClient, names: Collection[str]) -> dict[str, str]:
     """Test the named nodes. Return why a node could not be tested, by name. Raises `ActionFailed` if a test fails."""
     progress = ProgressPrinter()
+    # `client.latest` reads state that includes every committed change, such as the joins just made.
     nodes = client.latest.call(LIST_NODES)
     untested = {}
     for node in nodes:
@@ -104,7 +105,10 @@ def _check_links(client: ApiClient) -> None:
 
 
 def _check_containers(client: ApiClient, ring: Sequence[NodeView]) -> str:
-    """Let a container on each node download from the next one. Return the reason if the cluster refuses them."""
+    """Let a container on each node download from the next one. Raises `SwarmletError` if that fails.
+
+    Returns "" if the test has passed, or the reason if the cluster refuses to deploy the containers.
+    """
     compose = json.dumps({"services": {_name_service(node): _describe_service(node) for node in ring}})
     try:
         reply = client.call(DEPLOY_STACK, STACK, body=DeployRequest(compose=compose))

@@ -37,8 +37,10 @@ from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     """Remove a node that SSH or a pool set up, and return its former state. A dry run only checks the host."""
     client = ApiClient.from_environment(CONTEXT.get())
+    # `client.latest` reads state that includes every committed change, rather than a node's possibly stale copy.
     node = client.latest.call(GET_NODE, name)
     destination = node.ssh
+    # A node without an SSH destination can be removed here only if a node pool has created its server.
     if not destination:
         for pool in fetch_node_pools(client.latest):
             if any(machine.node == node.id for machine in pool.machines):
@@ -115,6 +117,8 @@ def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
 def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None:
     """Move all tasks and data off a node. If some data cannot move, end the drain and raise `ActionFailed`."""
     client.call(DRAIN_NODE, node.id)
+
+    # Some volumes are known at once to be unable to move. Other obstacles show only during or after the drain.
     drain = client.latest.call(GET_NODE, node.id).drain
     losses = []
     if drain:

@@ -323,6 +323,7 @@ def _select_new_cluster(destination: str) -> _Cluster:
     contexts = read_contexts().contexts
     saved_names = (name for name, context in contexts.items() if address in context.addresses)
     name = CONTEXT.get() or next(saved_names, DEFAULT_CONTEXT)
+    # A context that already names this host is from an earlier run, which is resumed. Any other must not be reused.
     if name in contexts and address in contexts[name].addresses:
         return _Cluster(ApiClient.from_context(name, contexts[name]), name, contexts[name].addresses)
     if name == LOCAL or name in contexts:

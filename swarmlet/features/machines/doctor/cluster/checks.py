@@ -122,6 +122,7 @@ def _check_clocks(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
     if not readings:
         return
 
+    # The reference is the voter with the median clock. Workers are used only if no voter has reported its time.
     voter_readings = [(node, ahead_s) for node, ahead_s in readings if node.votes]
     trusted_readings = sorted(voter_readings or readings, key=lambda reading: reading[1])
     reference, reference_ahead_s = trusted_readings[len(trusted_readings) // 2]

@@ -41,6 +41,7 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     host = info["host"]
     store = info["store"]
     version = info["version"]["Version"]
+    # The API does not report all settings. The rest come from the service's command line and configuration files.
     command, environment = _inspect_socket_owner(url)
     settings = read_engine_settings(environment)
     # This file exists only if cgroups v2 are mounted next to v1, and lists the controllers that v2 has there.
@@ -57,7 +58,6 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
         task_profile_fix=INSTALL_TASK_PROFILE if lacks_profile else "",
         runc_version=_read_runc_version(),
         has_hybrid_cgroups=v2_controllers_file.exists() and bool(v2_controllers_file.read_text().strip()),
-        # Rootless Podman can enforce resource limits only with cgroup v2 controllers that are delegated to it.
         has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),
         network_backend=host.get("networkBackend", ""),
         storage_driver=store["graphDriverName"],

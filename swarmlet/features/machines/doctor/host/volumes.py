@@ -32,6 +32,7 @@ def collect_volume_facts(config: Config) -> VolumeFacts:
         disk=measure_disk_space(directory),
         missing_programs=tuple(program for program in VOLUME_PROGRAMS if not shutil.which(program, path=PATH)),
         is_root=is_root,
+        # `_run` returns None for a command that fails, so these two test whether the command succeeds.
         has_btrfs=has_btrfs or _run("modprobe", "--dry-run", "btrfs") is not None,
         has_namespaces=is_root or _run("unshare", "--user", "--map-root-user", "--mount", "true") is not None,
         lacks_helper=is_root and _lacks_helper(config),

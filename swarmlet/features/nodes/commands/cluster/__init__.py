@@ -57,6 +57,7 @@ def voters(
     if chosen is not None or auto:
         if WATCHING.get():
             raise typer.BadParameter("--watch is read-only: omit --set and --auto")
+        # None lets the cluster choose its voters (--auto).
         names = None if chosen is None else [name.strip() for name in chosen.split(",") if name.strip()]
         reply = client.call(SET_VOTERS, body=VotersRequest(voters=names))
         for warning in reply.warnings:

@@ -53,6 +53,7 @@ def unset(
 ) -> None:
     """Return settings to their defaults on all nodes."""
     confirm(f"Return {', '.join(keys)} to the default on all nodes?", yes)
+    # `dict.fromkeys` gives each key the value None, which asks for its default.
     print_result(
         connect().call(CHANGE_SETTINGS, body=SettingsChange(values=dict.fromkeys(keys))),
         f"at the default for all nodes: {', '.join(keys)}",

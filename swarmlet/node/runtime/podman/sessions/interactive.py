@@ -158,6 +158,8 @@ class InteractiveSessions:
 
         with closing(EngineConnection(self._engine)) as connection:
             async with self._cleaner.track_session(session):
+                # Attach between the initialisation and the start, so that the program's first output is not missed.
+                # The session's cleanup removes the container afterwards.
                 await session.run_shielded(self._engine.create_container(payload))
                 await check_created_container(self._engine, session.container)
                 await session.run_shielded(self._engine.init_container(session.container))

@@ -48,6 +48,8 @@ async def run_temporary_container(
             inspected = await check_created_container(engine, container)
             await session.run_shielded(engine.start_container(container))
             yield container
+
+            # The caller's block has succeeded. Let the program shut down cleanly, and kill it if that takes too long.
             await engine.kill_container(container, inspected.stop_signal)
             try:
                 grace_s = max(template.stop_grace_period_s, STOP_GRACE_MIN_S)
