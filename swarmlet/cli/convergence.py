@@ -139,6 +139,7 @@ def _is_stuck(services: list[ServiceView]) -> bool:
 
 
 def _check_rollout_continues(service: ServiceView, requested: str) -> None:
+    """Raise `NotConverged` if a service cannot reach the `requested` revision without a person's action."""
     rollout = service.rollout
     if service.is_stopped:
         raise NotConverged(f"{service.name} is stopped: changes take effect after 'swarmlet stack start {service.id}'")
@@ -206,6 +207,7 @@ def _wait_tasks_stopped(
     target: str, list_remaining: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
 ) -> None:
     last_report_s = progress.elapsed_s
+    # `last_report_s` is when a node last reported one of the tasks. `grace_s` is their longest grace period so far.
     grace_s = 0.0
     for tasks in poll_until_timeout(list_remaining, timeout_s, progress):
         if not tasks:

@@ -53,6 +53,7 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
     stored = state.tables[ACTIVITY].objects
     entries: dict[str, Activity] = {id_: entry.value for id_, entry in stored.items()}
     sources = (_derive_deploys, _derive_rollouts, _derive_nodes, _derive_volumes, _derive_backups, _derive_alerts)
+    # A stored entry wins over a derived one with the same id, so entries never change.
     for entry in chain(*(derive(state) for derive in sources), _derive_crashes(state, observed, now)):
         entries.setdefault(entry.id, entry)
 
@@ -68,8 +69,8 @@ def plan_feed(state: ClusterState, observed: ObservedState, now: float) -> list[
 
 def _select_retained(entries: Iterable[Activity], now: float) -> list[Activity]:
     """Return the entries that fit within the limits, newest first."""
-    shown = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < RETENTION_S)
-    recent = sorted(shown, key=lambda entry: (-entry.at, entry.id))
+    unexpired = (entry for entry in entries if not is_temporary_copy(entry.stack) and now - entry.at < RETENTION_S)
+    recent = sorted(unexpired, key=lambda entry: (-entry.at, entry.id))
     # Interleaving moves the old entries of the busiest kinds and stacks to the end, where the limit cuts them off.
     by_kind = _interleave(recent, lambda entry: (entry.stack, entry.kind), ENTRIES_PER_KIND_MAX)
     by_stack = _interleave(by_kind, lambda entry: entry.stack, ENTRIES_MAX)

@@ -25,7 +25,7 @@ class DeploymentMoved(Exception):
 
 
 class Background:
-    """One stage of one deployment, in one term."""
+    """The leader's handle on one stage (queued or rehearsing) of one deployment, valid for one Raft term."""
 
     def __init__(self, agent: AgentContext, term: Term, logs: DeploymentLogs, deployment: Deployment) -> None:
         self.agent = agent
@@ -93,8 +93,10 @@ class Background:
         await self.commit(lambda state, stored: build_end(state, stored, DeploymentStatus.FAILED, now, reason))
 
     def _find(self, state: ClusterState) -> Versioned[Deployment] | None:
+        """Return the deployment's stored record, or None if it is gone or has left this stage."""
         stored = state.deployments.get(self.deployment.stack, {}).get(self.deployment.number)
         if stored is None:
             return None
+        # Numbers start again when a stack is removed and redeployed, so the number alone identifies no deployment.
         is_same_deployment = stored.value.created_at == self.deployment.created_at
         return stored if is_same_deployment and stored.value.status is self.deployment.status else None

@@ -57,7 +57,7 @@ class _Watch(Struct):
 
 
 class Driver:
-    """The duty's state in one term."""
+    """Drives all deployments while this node leads. Each Raft term gets a new instance."""
 
     def __init__(self, agent: AgentContext, network: PeerNetwork, logs: DeploymentLogs, term: Term) -> None:
         self._agent = agent
@@ -76,6 +76,7 @@ class Driver:
         faults: dict[str, Exception] = {}
         wait_s = inf
 
+        # The watches are collected anew, which forgets those of the deployments that are no longer open.
         watches = {}
         for stored in self._list_open_deployments(snapshot):
             deployment = stored.value
@@ -84,15 +85,17 @@ class Driver:
             watches[name] = watch
             try:
                 if deployment.status is DeploymentStatus.BUILDING:
+                    # The client is building images. Its log output shows that it is alive, so silence fails the build.
                     heard_at = max(watch.first_seen_at, self._logs.heard_at.get(name, 0.0))
                     remaining_s = heard_at + BUILD_SILENCE_S_MAX - time.monotonic()
                     wait_s = min(wait_s, remaining_s)
                     if remaining_s <= 0:
                         failure = build_end(state, stored, DeploymentStatus.FAILED, snapshot.now, SILENT_CLIENT)
                         transactions.append(failure)
-                elif deployment.status.is_waiting:
+                elif deployment.status.is_waiting:  # queued, rehearsing or held for approval
                     self._start_background_work(deployment, watch)
                 else:
+                    # This is the stack's current deployment, whose tasks may start.
                     if time.monotonic() >= watch.next_observation_at:
                         observations[deployment.stack] = self._observe(snapshot, deployment, watch)
                     wait_s = min(wait_s, watch.next_observation_at - time.monotonic())
@@ -129,8 +132,9 @@ class Driver:
         return watch.observer.observe(snapshot.state, views, now)
 
     def _log_progress(self, snapshot: ClusterSnapshot, deployment: Deployment, lines: list[str]) -> None:
-        """Log a rollout's steps. Those of a rehearsal or an automatic rollback also belong to what has caused it."""
+        """Log a rollout's steps, also for the deployment that it rehearses on a clone or rolls back automatically."""
         stack = deployment.stack
+        # Each destination is a deployment and the prefix for its lines. A temporary copy gets no log of its own.
         destinations = [] if is_rehearsal(stack) or is_test_copy(stack) else [(deployment, "")]
         for stored in snapshot.state.deployments.get(StackName(find_governing_stack(stack)), {}).values():
             cause = stored.value
@@ -156,7 +160,7 @@ class Driver:
         try:
             await self._run_stage_or_fail(background)
         except DeploymentMoved:
-            pass
+            pass  # it has left this stage meanwhile, so there is nothing more to do
         except (SwarmletError, TimeoutError) as error:
             log.info("deployment_interrupted", stack=background.deployment.stack, error=str(error))
             await asyncio.sleep(RETRY_PAUSE_S)
@@ -180,6 +184,7 @@ class Driver:
             await background.plan()
             return
 
+        # The deployment is rehearsing. That can take hours, so stop at once if it is cancelled or superseded.
         async def stop_when_moved() -> None:
             await wait_until(background.has_moved, self._agent.consensus.replica.changed)
             raise DeploymentMoved

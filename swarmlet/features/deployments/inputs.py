@@ -62,6 +62,7 @@ def build_input_writes(state: ClusterState, vault: Vault, deployment: Deployment
         limit = format_size(PARTS_MAX * PART_BYTES)
         raise refuse(deployment, f"has to wait, but its files and secrets take more than {limit}: split the stack")
 
+    # `data_key` is a transaction, which must be committed together with the ciphertexts.
     data_key, encrypt = vault.prepare_encryption(state)
     steps = [data_key]
     for part, start in enumerate(range(0, len(packed), PART_BYTES)):

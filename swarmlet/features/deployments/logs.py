@@ -88,9 +88,11 @@ class _OpenLog:
         self.content: DeploymentLog | None = None
         """None until it has been loaded."""
         self.stored_line_count = 0
+        """The `line_count` of the version that was last loaded from the voters or sent to them."""
         self.changing = asyncio.Lock()
         """Keeps changes in the order of their arrival while the log is being loaded."""
         self.storing = asyncio.Lock()
+        """Held while a version is sent to the voters."""
 
     @property
     def is_in_use(self) -> bool:
@@ -153,6 +155,10 @@ class DeploymentLogs:
         return await self._network.call(leader, USE_LOG, request)
 
     async def _serve_use(self, _caller: NodeId, request: LogRequest) -> LogLines:
+        """Handle a `LogRequest` on the leader.
+
+        An `output` of None reads the log. Otherwise its lines are appended, and an empty one is a heartbeat.
+        """
         consensus = self._agent.consensus
         if not consensus.is_leader:
             raise NoLeader(0.0, "")
@@ -174,12 +180,13 @@ class DeploymentLogs:
         return LogLines()
 
     def _open(self, deployment: Deployment) -> _OpenLog:
-        """Return a log's place in memory. What is left there from an earlier term may be outdated, and is dropped."""
+        """Return a log's entry in the cache. An entry from an earlier Raft term may be outdated, and is replaced."""
         name = name_log(deployment)
         term = self._agent.consensus.raft.term
         open_log = self._open_logs.pop(name, None)
         if open_log is None or open_log.term != term:
             open_log = _OpenLog(term)
+        # Evict the least recently used idle logs to make room. Inserting this one again makes it the most recent.
         idle_names = [other for other, candidate in self._open_logs.items() if not candidate.is_in_use]
         for other in idle_names[: max(0, len(self._open_logs) + 1 - OPEN_LOGS_MAX)]:
             del self._open_logs[other]
@@ -195,7 +202,7 @@ class DeploymentLogs:
 
     async def _load(self, name: str) -> DeploymentLog:
         """Return the newest version of a log that a reachable voter has."""
-        versions = [StoredLog(name=name)]
+        versions = [StoredLog(name=name)]  # an empty version, in case no voter has one
 
         async def fetch(voter: NodeId) -> None:
             with suppress(SwarmletError):

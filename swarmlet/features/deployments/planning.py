@@ -54,6 +54,7 @@ class Planner:
 
         The transaction is empty if the client must first upload the files that `reply` names.
         """
+        # `changes` would deploy the stack right now. Whether it is committed is decided below.
         changes = await self.update.build_transaction(deployment, is_dry_run=False)
         self.is_applied = False
         if self.update.bundles.missing:
@@ -73,14 +74,17 @@ class Planner:
         # The plan was made on a later state than the one that the record, or its number, was taken from.
         unchanged_record = RevisionPrecondition(deployment.key, stored.revision if stored else 0)
 
+        # It must wait, or it ends after its rehearsal. `changes` is discarded, and only the record is written.
         if wait is not None:
             deployment = deployment.with_status(wait, now)
             transaction = await asyncio.to_thread(self._build_wait, state, deployment, stored)
         elif effects.activated is not None:
+            # It is activated. `changes` already writes its record, but without the findings of this plan.
             findings = {"warnings": warnings, "risks": deployment.risks, "approvals": deployment.approvals}
             deployment = effects.activated.model_copy(update=findings)
             transaction = _replace_record(changes, deployment)
         elif stored is not None:
+            # The stack already has these services, so the record that the client has opened ends as unchanged.
             deployment = deployment.with_status(DeploymentStatus.UNCHANGED, now, reserved_images=())
             transaction = changes.merge(build_write(deployment, stored))
         else:
@@ -88,6 +92,7 @@ class Planner:
 
         self.is_applied = wait is None
         self._describe(deployment)
+        # Older waiting deployments are superseded. The stored request is needed only while this one waits.
         steps = [transaction, build_supersession(state, deployment, now)]
         if not deployment.status.is_waiting:
             steps.append(build_input_deletion(state, deployment))
@@ -102,7 +107,7 @@ class Planner:
         self._describe(deployment)
 
     def _join_current(self, state: ClusterState, changes: Transaction, request: Deployment) -> Transaction:
-        """Answer a request that has no record and changes no service, so that repeating a request adds no history."""
+        """Answer with the current deployment if a request has no record and changes nothing, so it adds no history."""
         current = state.current_deployment(request.stack)
         assert current is not None, "a stack's first deploy activates a deployment"
         self.is_applied = True
@@ -112,6 +117,7 @@ class Planner:
         return changes.merge(withdrawal)
 
     def _describe(self, deployment: Deployment) -> None:
+        """Add a deployment's number, status and risks to `reply`."""
         self.reply.deployment = deployment.number
         self.reply.status = deployment.status
         self.reply.risks = build_risk_views(deployment)
@@ -120,13 +126,15 @@ class Planner:
         self, state: ClusterState, deployment: Deployment, stored: Versioned[Deployment] | None
     ) -> Transaction:
         """Return the transaction that records a deployment's new status, and changes nothing else of its stack."""
+        # A deployment that was only to be rehearsed has ended, so the registry need not keep its images.
         if deployment.status.is_outcome:
             return build_write(deployment.model_copy(update={"reserved_images": ()}), stored)
+        # The first plan has already stored the request and pinned the images.
         was_planned_before = stored is not None and stored.value.status is not DeploymentStatus.BUILDING
         if was_planned_before:
             return build_write(deployment, stored)
 
-        # Fix the images now, so that what is rehearsed and approved is what gets deployed.
+        # Pin the images to their digests now, so that what is rehearsed and approved is what gets deployed.
         after = self.update.effects.after
         specs = index_specs_by_name(list_services(after, deployment.stack))
         digests = {}
@@ -136,6 +144,8 @@ class Planner:
             if digest:
                 digests[name] = digest
                 reserved.add(spec.template.image)
+
+        # Store the request for the later plans. Its `based_on` has been checked by this plan, and is not checked again.
         request = self.inputs.request.model_copy(update={"digests": digests, "based_on": None})
         inputs = build_input_writes(state, self._agent.vault, deployment, self.inputs._replace(request=request))
 

@@ -77,6 +77,7 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
             raise
         raise _give_up(f"it has not ended within {TIMEOUT_S / 3600:g} hours") from None
 
+    # A deployment that has passed is queued again, so that the leader plans it and decides on its next step.
     def record_report(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
         assert stored.value.rehearsal is not None
         now = agent.clocks.now()
@@ -149,6 +150,7 @@ class _Rehearsal:
             raise _give_up(clone.error)
 
         # The current release shows which requests and checks can pass in a clone at all.
+        # Here and below, a failure is a text that gives the reason, and an empty one means success.
         old_failure = await self._wait_for_outcome()
         probes = []
         old_code_passes_check = False
@@ -157,6 +159,8 @@ class _Rehearsal:
                 probe for probe in list_probes(self._planner.update.parsed.services) if not await self._send(probe)
             ]
             old_code_passes_check = bool(self._check) and not await self._run_check()
+
+        # Deploy the new release on the clone, and repeat the requests that have passed.
         earlier_task_ids = {task.id for task in self._list_tasks()}
 
         await self._background.log(LineKind.PROGRESS, "deploying the new release on the clone")
@@ -189,6 +193,7 @@ class _Rehearsal:
         await update.build_transaction(stored.value, is_dry_run=False)
         self._background.require_uploads(self._planner)
         before = update.effects.before
+        # The parent's transaction is never committed. The clone copies the services from the state after it.
         source = SourceCluster(update.effects.after, self._agent.vault)
         clone = self._require_clone().value
         request = CopyRequest(self._parent, self._name, backups={}, clone=clone, release=Release(self._principal.name))
@@ -209,9 +214,11 @@ class _Rehearsal:
 
         def plan_rollback() -> Deployment:
             inputs = self._agent.take_snapshot().reconcile_input
+            # Go back to the clone's deployment 1, which is production's current release, and restore no data.
             return plan_requested_rollback(inputs, self._name, self._principal.name, 1, False, None).deployment
 
         planned = plan_rollback()
+        # A rollback leaves a database on its new image if that may have converted the files, so it undoes too little.
         if kept_names := list_kept_services(self._state, planned):
             return RollbackVerdict.UNSAFE, f"{', '.join(kept_names)} may convert its files; {remedy}"
         if not changes_services(self._state, planned):
@@ -341,6 +348,7 @@ class _Rehearsal:
         return [task for task in tasks if task.run not in state.one_off_runs]
 
     def _shorten(self, task: Task) -> str:
+        """Return the name of a task's service without the clone's name."""
         return task.service.removeprefix(f"{self._name}.")
 
     def _require_clone(self) -> Versioned[Clone]:
@@ -357,5 +365,5 @@ class _Rehearsal:
 
 
 def _give_up(cause: str) -> ActionFailed:
-    """Return the error for a rehearsal that says nothing about the release."""
+    """Return the error for a rehearsal that could not be carried out, and so says nothing about the release."""
     return ActionFailed("NotRehearsed", f"it could not be rehearsed: {cause}")

@@ -51,12 +51,13 @@ def _describe_pause(state: ClusterState, deployment: Deployment) -> str:
         rollout = rollout_view(state, service)
         if rollout is None or not rollout.awaits_resume:
             continue
+        # A rollout that waits at a canary step is not in the state "paused".
         if rollout.state != RolloutState.PAUSED:
             situation = f"{rollout.canary_percent} % of its tasks are updated and ready, waiting to be resumed"
         elif state.rollouts[service.id].value.is_paused_manually:
             situation = f"its rollout is paused: {rollout.reason}"
         else:
-            continue
+            continue  # it was paused by a failure
         commands = f"'swarmlet service rollout resume {service.id}' and 'swarmlet service rollout abort {service.id}'"
         return f"{service.spec.name}: {situation}: see {commands}"
     return ""

@@ -27,6 +27,7 @@ def build_overrides(
         service_environment = decrypted if isinstance(decrypted, dict) else {}
         values[SensitiveField.ENVIRONMENT] = service_environment | request.environment
     fields = build_decrypted_update(values)
+    # A dry run has no key. The encryption takes a whole template, so the fields go into one with a dummy image.
     if key is not None:
         fields |= encrypt_template_fields(state, vault, key, service, TaskTemplate(image="-").model_copy(update=fields))
     plain = OneOffOverrides(

@@ -61,6 +61,7 @@ def approve(
     elif is_interactive() or DRY_RUN.get():
         ask_for_approval(client, view)
 
+    # If no approval was sent above, the deployment is still held, and `require_success` exits with its risks.
     view = client.latest.call(GET_DEPLOYMENT, *path)
     if detach and view.status is not DeploymentStatus.HELD:
         print_result(view, f"{stack}: deployment {view.number} is approved")

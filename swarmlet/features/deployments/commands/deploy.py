@@ -150,6 +150,8 @@ def deploy(
     # The deployment is recorded before the build, so that the history has it even if that fails.
     intent = _describe_intent(project, commit, rehearses=rehearse, applies=apply)
     number = client.call(OPEN_DEPLOYMENT, stack, body=intent).number
+
+    # Build the images while their output goes to the deployment's log, and then send the files.
     log = BuildLog(client, stack, number)
     with log.sending(), _end_on_error(log, project):
         request = build_request(log)
@@ -221,10 +223,10 @@ def _approve_or_exit(client: ApiClient, view: DeploymentView, *, may_ask: bool) 
     if view.status is not DeploymentStatus.HELD:
         return  # another user has decided meanwhile
     if not may_ask:
-        exit_as_held(view)
+        exit_as_held(view)  # never returns
     try:
         ask_for_approval(client, view)
-    except ActionFailed:
+    except ActionFailed:  # the user has declined
         client.call(CANCEL_DEPLOYMENT, view.stack, str(view.number))
         raise
 
@@ -241,6 +243,8 @@ def _watch(
     """Watch a deployment to its outcome, and print that. Raises `SwarmletError` unless it has succeeded."""
     watcher = Watcher(client, stack, reply.deployment, progress)
     view = watcher.wait(timeout_s)
+
+    # `wait` also returns when the deployment is held for approval. After an approval, the watch continues.
     is_report_shown = False
     while True:
         if view.rehearsal is not None and not is_report_shown and not is_machine_readable():

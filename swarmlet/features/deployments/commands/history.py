@@ -103,7 +103,9 @@ def _read_log(client: ApiClient, view: DeploymentView, after: int) -> Sequence[L
 
 
 def _format_log(view: DeploymentView, lines: Sequence[LogLine], previous_number: int) -> Iterator[str]:
+    """Yield each line with its time since the request. `previous_number` is that of the last line printed before."""
     for line in lines:
+        # A long log drops lines from its middle, which leaves a gap in the numbers.
         if dropped_count := line.number - previous_number - 1:
             yield f"{'':10}[{dropped_count:,} lines are left out]"
         previous_number = line.number

@@ -38,11 +38,11 @@ def plan(
     Shows the affected services, tasks, nodes, images and risks. Exits with 1 if the deployment would be rejected or
     would not converge.
     """
-    stack, given = read_project(files, profile, stack)
+    stack, project = read_project(files, profile, stack)
     client = connect()
     if not no_build:
-        given = with_built_images(client, stack, given, ProgressPrinter(), None, is_dry_run=True)
-    request = build_encrypted_deploy_request(client, stack, given)
+        project = with_built_images(client, stack, project, ProgressPrinter(), None, is_dry_run=True)
+    request = build_encrypted_deploy_request(client, stack, project)
     request.pulls = pull
     view = print_plan(client.plan(DEPLOY_STACK, stack, body=request))
     if detailed_exitcode and view.changes:

@@ -22,6 +22,7 @@ CONFLICTS_SHOWN_MAX = 10
 
 def deploy_with_uploads(client: ApiClient, stack: str, request: DeployRequest) -> DeployReply:
     """Deploy a stack, uploading the relative paths that the agent asks for into `request`."""
+    # A bundle is the packed content of one relative path. While the agent lacks any, it commits nothing and names them.
     for _ in range(UPLOAD_ROUNDS_MAX):
         reply = client.call(DEPLOY_STACK, stack, body=request)
         if not reply.missing_bundles:
@@ -39,6 +40,7 @@ def deploy_with_uploads(client: ApiClient, stack: str, request: DeployRequest) -
 
 def report_deliveries(reply: DeployReply, deliveries: Iterable[DeliveryView]) -> list[str]:
     """Print what a finished deploy has changed in volumes, and return the paths that are not fully delivered."""
+    # A delivery is the result of merging a sent directory into its volume.
     paths = {path.volume: path for path in reply.sent_paths}
     incomplete = [path.path for path in reply.sent_paths if path.problem]
     for delivery in deliveries:

@@ -82,6 +82,8 @@ class Watcher:
             if has_rows:
                 show_services(self._client.call(GET_STACK, self._stack).services, self._progress)
                 return
+
+            # Without live rows, print the log's new lines. The caller reports `reason`, so that line is left out.
             query = LogQuery(after=self._last_line_number)
             for line in self._client.call(READ_LOG, *self._path, query=query).lines:
                 self._last_line_number = line.number
@@ -146,7 +148,7 @@ def require_success(client: ApiClient, view: DeploymentView) -> None:
         return
     name = f"deployment {view.number} of {view.stack}"
     if view.status is DeploymentStatus.HELD:
-        exit_as_held(view)
+        exit_as_held(view)  # never returns
     if view.awaits_resume:
         raise ActionFailed("AwaitsResume", view.progress)
     if view.status is DeploymentStatus.NOT_STARTED:
@@ -155,6 +157,7 @@ def require_success(client: ApiClient, view: DeploymentView) -> None:
     outcome = "has failed" if view.status is DeploymentStatus.FAILED else f"was {view.status}"
     cause = "; ".join([f"{name} {outcome}: {view.reason}", *view.notes])
     remedy = f"see 'swarmlet history {view.stack} {view.number}'"
+    # Both paths raise. Only a failure that has reached the stack's services is worth a diagnosis of them.
     if not (view.status.is_failure and view.activated_at):
         raise NotConverged(cause, remedy)
     with diagnose_on_failure(client, view.stack):

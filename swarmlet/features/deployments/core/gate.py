@@ -49,6 +49,8 @@ def with_risks(
     unchanged_ids = {risk.id for risk in risks if risk in deployment.risks}
     approvals = tuple(approval for approval in deployment.approvals if approval.risk in unchanged_ids)
     deployment = deployment.model_copy(update={"risks": tuple(risks), "approvals": approvals})
+
+    # Only a user can accept risks in the request itself. A Git commit or a coding agent needs a separate approval.
     if deployment.origin is not Origin.USER:
         return deployment
     accepted = [risk.id for risk in deployment.unapproved_risks if risk.id in accepted_ids]
@@ -109,10 +111,12 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
     deployment = stored.value
     status = deployment.status
     reason = f"{author} has cancelled it"
+
+    # Until its activation, a deployment has not changed the stack's services, so there is nothing to roll back.
     if status.is_waiting or status is DeploymentStatus.RESTORING:
         return build_end(state, stored, DeploymentStatus.CANCELLED, now, reason)
     if status in (DeploymentStatus.CANCELLED, DeploymentStatus.ROLLING_BACK):
-        return Transaction((), ())
+        return Transaction((), ())  # it is already cancelled or being undone
     if status.is_outcome:
         raise refuse(deployment, f"has ended ({status}): 'swarmlet stack rollback {deployment.stack}' goes back")
     if deployment.is_rollback:
@@ -121,7 +125,8 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
         why = f"has no healthy deployment to return to: 'swarmlet stack stop {deployment.stack}' stops its services"
         raise refuse(deployment, why)
 
-    # An unfinished snapshot must not be offered for a restore.
+    # The leader rolls back a deployment that has this status. Until `applied_at` is set, the snapshots are unfinished,
+    # and must not be offered for a restore.
     snapshots = deployment.snapshots if deployment.applied_at else {}
     cancelled = deployment.with_status(
         DeploymentStatus.ROLLING_BACK, now, reason=reason, snapshots=snapshots, operations=()
@@ -141,6 +146,7 @@ def _with_approvals(deployment: Deployment, risk_ids: Sequence[str], author: str
 
 
 def _list_rehearsal_risks(deployment: Deployment) -> list[Risk]:
+    """Return a risk if the trial on a clone has not shown that the old release runs on the new release's data."""
     report = deployment.rehearsal.report if deployment.rehearsal else None
     if report is None or report.rollback is RollbackVerdict.SAFE:
         return []

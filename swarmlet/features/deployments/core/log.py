@@ -72,6 +72,7 @@ class DeploymentLog(FrozenModel):
 
     def with_build_output(self, offset: int, texts: Sequence[str], now: float) -> "DeploymentLog":
         """Return the log with a client's lines, of which the first follows `offset` earlier ones."""
+        # A client that has missed a reply sends the same lines again.
         repeated_count = max(0, self.build_line_count - offset)
         new_texts = texts[repeated_count:]
         if not new_texts:
@@ -81,7 +82,7 @@ class DeploymentLog(FrozenModel):
 
     def with_events(self, events: Iterable[LogEvent]) -> "DeploymentLog":
         """Return the log with the events that it lacks."""
-        known_ids = dict.fromkeys(self.event_ids)
+        known_ids = dict.fromkeys(self.event_ids)  # an ordered set
         new_events = []
         for event in events:
             id_ = sha256(repr((event.kind.value, event.text, event.occasion)).encode()).hexdigest()[:12]
@@ -129,7 +130,8 @@ def _trim(lines: Sequence[LogLine]) -> list[LogLine]:
     tail = _take_within(lines[len(head) :][::-1], TAIL_BYTES_MAX)[::-1]
     middle = lines[len(head) : len(lines) - len(tail)]
 
-    # Keep errors with their neighbours. Errors in the tail count too: their neighbours must survive until they follow.
+    # Keep each error with the lines around it. An error at the start of the tail counts too, because the lines before
+    # it are in the middle, and would otherwise be gone by the time that the error moves there.
     important_numbers: set[int] = set()
     for line in (*middle, *tail[:ERROR_CONTEXT_LINES]):
         if line.kind in (LineKind.ERROR, LineKind.WARNING) or _ERROR_PATTERN.search(line.text):

@@ -39,10 +39,13 @@ class Observer:
         self._began_at = now
         self._progress_at = now
         self._failing_since = inf
+        """Since when some service has been failing without a break. Infinite while none is."""
         self._seen_states: set[int] = set()
         """Hashes of the states that the services have been in. A crash loop only repeats them, so it is no progress."""
         self._described_steps: set[tuple[str, str]] = set()
+        """The (service id, step) pairs that have been logged."""
         self._described_problems: set[tuple[str, str]] = set()
+        """The (service id, status) pairs for which a problem has been logged."""
 
     def observe(self, state: ClusterState, views: Sequence[ServiceView], now: float) -> Verdict:
         """Return the status that the observed services (`list_observed_services`) support."""
@@ -97,13 +100,15 @@ class Observer:
         is_any_stopping = any(view.stopping for view in unfinished)
         is_any_failing = any(view.state is ServiceState.FAILING and not _will_roll_back(view) for view in unfinished)
         if is_any_failing and not is_any_stopping:
+            # `inf` means "not failing", so `min` keeps the start of a failure that has already begun.
             self._failing_since = min(self._failing_since, now)
         else:
             self._failing_since = inf
+        # Fail soon if the failure has lasted, and no service has advanced in that time.
         if now - max(self._failing_since, self._progress_at) >= FAILING_S_MAX:
             return True
 
-        # Without such evidence, wait as long as the most patient service does.
+        # Otherwise give up only when nothing has advanced for the longest time that any of the services allows.
         patience_s = max((_compute_patience_s(state, view) for view in unfinished), default=inf)
         if patience_s == inf:
             self._progress_at = now  # the time spent on open-ended work does not count against what follows it
@@ -140,6 +145,7 @@ def _compute_patience_s(state: ClusterState, view: ServiceView) -> float:
     is_running_migration = is_migrating(state, service) and view.ready > 0
     if view.quiet_s is None or service.hold or awaits_resume or is_running_migration:
         return inf
+    # `quiet_s` is how long a healthy rollout of this service may show no change.
     return service.spec.rollout.deadline_s + view.quiet_s + DEADLINE_MARGIN_S
 
 

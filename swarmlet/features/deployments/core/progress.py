@@ -75,6 +75,7 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
         return "waiting for the tasks from before the restore to stop"
     if not deployment.operations:
         try:
+            # The result is discarded: only an error is of interest, which says why no snapshot can begin.
             list(_build_snapshots(inputs, deployment))
         except AdmissionError as error:
             return f"waiting to take a snapshot: {error}"
@@ -87,6 +88,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
     """Yield a stack's next transactions, and None for a deployment that has to wait."""
     state = inputs.state
     history = state.deployments[stack]
+    # Look after the earlier deployments, and find the one whose snapshot or restore is in progress, if there is one.
     blocking = None
     for stored in history.values():
         deployment = stored.value
@@ -94,6 +96,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
             blocking = stored
         if deployment.status is DeploymentStatus.ROLLING_BACK and deployment.rolled_back_by:
             yield _follow_rollback(inputs, stored)
+        # A rehearsal tries a deployment on a temporary clone of the stack, which is removed afterwards.
         clone = deployment.rehearsal.clone if deployment.rehearsal else ""
         if clone in state.stacks and deployment.status is not DeploymentStatus.REHEARSING:
             yield build_stack_removal(state, StackName(clone))
@@ -105,12 +108,15 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
         yield _expire_orphans(inputs, stack)
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
         yield _roll_back(inputs, current)
-    elif current.value.applied_at:
+    elif current.value.applied_at:  # its services have been allowed to start
         yield _judge(inputs, current, observed)
 
 
 def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | None:
-    """Delete the history of a stack that does not exist, once it is old. A standing problem from Git stays."""
+    """Delete the history of a stack that does not exist, once all of it has ended long ago. None if it stays.
+
+    A history with a deployment from Git stays, since that failure may still be reported as a problem.
+    """
     history = inputs.state.deployments[stack].values()
     is_old = all(0 < stored.value.ended_at < inputs.now - ORPHANS_KEPT_S for stored in history)
     if not is_old or any(stored.value.origin is Origin.GIT for stored in history):
@@ -119,18 +125,23 @@ def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | N
 
 
 def _judge(inputs: ReconcileInput, stored: Versioned[Deployment], observed: Verdict | None) -> Transaction | None:
-    """Update the status of a stack's current deployment from its rollouts and from the observation of its services."""
+    """Return the transaction that updates the status of a stack's current deployment, or None if it stays the same.
+
+    There are two sources. The stored records of its rollouts come first. Unless they show a failure, `observed`
+    decides, which is the verdict from the services' live health.
+    """
     deployment = stored.value
     verdict = judge_rollouts(inputs.state, deployment)
     has_stalled = False
-    # A failed rollout decides by itself, and so does a deployment that has been healthy.
+    # `observed` is ignored if a rollout has failed or was aborted, and once the deployment has become healthy.
     if verdict.status in (DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_OUT):
         if observed is None or deployment.status is DeploymentStatus.HEALTHY:
             return None
+        # The services can look healthy before their rollouts have completed.
         is_early = observed.status is DeploymentStatus.HEALTHY and verdict.status is not DeploymentStatus.HEALTHY
         # After a stall the services keep trying, so only their success is news.
         is_still_stalled = deployment.has_stalled and observed.status is not DeploymentStatus.HEALTHY
-        # The time in which a crashing task is ready would otherwise add two entries to the timeline for each crash.
+        # A crashing task is briefly ready after each restart. Following that would add two timeline entries per crash.
         is_step_back = deployment.status is DeploymentStatus.OBSERVING and observed.status.is_rolling_out
         if is_early or is_still_stalled or is_step_back:
             return None
@@ -150,6 +161,8 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     """Activate the rollback of a stack's current deployment, or record why there is none."""
     state = inputs.state
     deployment = stored.value
+
+    # Choose the deployment to return to. `applied_at` is 0 if this one's services were never allowed to start.
     if deployment.applied_at:
         target = state.last_healthy_deployment(deployment)
     else:
@@ -161,31 +174,33 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     if target is not None:
         planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now)
         notes = planned.notes
-        must_all_stay = planned.services == deployment.services and deployment.applied_at > 0
+        # A rollback may be unable to change anything, as when a database must keep the image that converted its files.
+        changes_nothing = planned.services == deployment.services and deployment.applied_at > 0
         try:
-            if not must_all_stay:
+            if not changes_nothing:
                 return rollback.build_rollback(state, planned, inputs.now, deployment.reason)
         except AdmissionError as error:
             notes = (f"it cannot be rolled back to deployment {target.number}: {error}"[:REASON_CHARS_MAX],)
-    # Its rollouts keep trying. Without `has_stalled`, the next observation would replace this outcome and its reason.
+    # There is no rollback, so the deployment fails with `notes` saying why. Its rollouts keep trying. Without
+    # `has_stalled`, the next observation would replace this outcome and its reason.
     failed = deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes, has_stalled=True)
     return _build_status(stored, failed)
 
 
 def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
-    """Give a deployment its outcome once its automatic rollback has one."""
+    """Give a deployment its outcome once its automatic rollback, itself a deployment, has one. None until then."""
     deployment = stored.value
     stored_rollback = inputs.state.deployments[deployment.stack].get(deployment.rolled_back_by)
     if stored_rollback is None:
         return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now))
-    undoing = stored_rollback.value
-    if not undoing.status.is_outcome:
+    reversal = stored_rollback.value
+    if not reversal.status.is_outcome:
         return None
-    if undoing.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
-        ended = deployment.with_status(DeploymentStatus.ROLLED_BACK, inputs.now, notes=undoing.notes)
+    if reversal.status in (DeploymentStatus.HEALTHY, DeploymentStatus.NOT_STARTED):
+        ended = deployment.with_status(DeploymentStatus.ROLLED_BACK, inputs.now, notes=reversal.notes)
         return _build_status(stored, ended)
-    note = f"its rollback to deployment {undoing.rollback_to} has not become healthy either: {undoing.reason}"
-    notes = (note[:REASON_CHARS_MAX], *undoing.notes)
+    note = f"its rollback to deployment {reversal.rollback_to} has not become healthy either: {reversal.reason}"
+    notes = (note[:REASON_CHARS_MAX], *reversal.notes)
     return _build_status(stored, deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes))
 
 
@@ -194,10 +209,11 @@ def _build_status(stored: Versioned[Deployment], updated: Deployment) -> Transac
 
 
 def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
-    """Return the next step of a deployment's snapshot or restore, or of its wait for tasks to stop."""
+    """Return the next step of a deployment's snapshot or restore, or None while it has to wait."""
     state = inputs.state
     deployment = stored.value
     if deployment.status is DeploymentStatus.STOPPING:
+        # The data has been restored. The new tasks start once no task from before the restore can write to it.
         is_overdue = inputs.now - deployment.activated_at > STOP_WAIT_S
         may_run = any(_may_still_write(inputs, deployment.stack, task.value) for task in state.tasks.values())
         return _build_start(inputs, stored) if is_overdue or not may_run else None
@@ -208,6 +224,8 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
         error = "its volume operation is no longer known"
     if deployment.status is DeploymentStatus.RESTORING:
         return _fail_restore(inputs, stored, error) if error else _advance_restore(inputs, stored, operations)
+
+    # The remaining status is `SNAPSHOTTING`: start the snapshots, and let the services start once all have finished.
     if error:
         return _fail_snapshot(inputs, stored, error)
     if not operations:
@@ -216,11 +234,13 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
 
 
 def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
+    """Start a deployment's snapshots. If they cannot begin, return None to wait, or fail after `SNAPSHOT_WAIT_S`."""
     deployment = stored.value
     try:
         snapshots = list(_build_snapshots(inputs, deployment))
     except AdmissionError as error:
-        # A volume is busy, or its node is away. Both usually pass.
+        # A volume is busy, or its node is away. Both usually pass. The timeout starts again after a jump of the clock,
+        # and after a move of a volume.
         waits_since = max(deployment.activated_at, inputs.clock_jumped_at, *_list_move_times(inputs, deployment))
         return _fail_snapshot(inputs, stored, str(error)) if inputs.now - waits_since > SNAPSHOT_WAIT_S else None
     record = stored.build_update(operations=tuple(snapshot.operation.id for snapshot in snapshots))
@@ -229,7 +249,7 @@ def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> T
 
 
 def _list_move_times(inputs: ReconcileInput, deployment: Deployment) -> Iterator[float]:
-    """Yield until when the stack's volumes were last being moved or converted, which may take any time."""
+    """Yield the time at which each move or conversion of the stack's volumes ended, or now if it is still running."""
     for operation in (stored.value for stored in inputs.state.volume_operations.values()):
         is_move = operation.kind is OperationKind.MOVE and operation.step is not OperationStep.FAILED
         if is_move and operation.stack == deployment.stack:
@@ -257,6 +277,7 @@ def _build_snapshots(inputs: ReconcileInput, deployment: Deployment) -> Iterator
 
 
 def _fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
+    """Mark a deployment for rollback because its snapshot has failed, and forget the incomplete snapshots."""
     remedy = "so nothing was started; --no-snapshot deploys without one"
     reason = f"the snapshot before the deploy has failed, {remedy}: {error}"[:REASON_CHARS_MAX]
     failed = stored.value.with_status(
@@ -268,8 +289,9 @@ def _fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error:
 def _advance_restore(
     inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
 ) -> Transaction | None:
-    """Advance all operations of a restore together. Their last step also activates the deployment."""
+    """Advance all operations of a restore together, or return None to wait. The last step activates the deployment."""
     step = advance_jointly(inputs, operations)
+    # The step that leaves `OperationStep.STOPPING` is the one that commits the restored volumes.
     if step is None or operations[0].step is not OperationStep.STOPPING:
         return step
 

@@ -48,6 +48,7 @@ def plan_requested_rollback(
     if not data:
         return RollbackPlan(deployment, data)
 
+    # Warn about the data that the restore does not cover. A "point" is a periodic snapshot, not one before a deploy.
     notes = list(deployment.notes)
     if unsaved := list(list_unsaved_volumes(state, stack, data)):
         notes.append(f"{format_name_list(unsaved)} will NOT be restored, and may not fit the restored data")
@@ -66,6 +67,7 @@ def _describe_detached_data(state: ClusterState, planned: Deployment) -> list[st
     for name, spec in planned.services.items():
         id_ = service_id(planned.stack, name)
         services[id_] = Service(id=id_, stack=planned.stack, spec=spec, revision=spec.template.revision())
+    # Apply the rollback to a copy of the state, only to compare the mounts before and after.
     activation = deployments.build_activation(state, planned, planned.created_at)
     after = state.after(build_service_writes(state, planned.stack, services).merge(activation))
     texts = dict.fromkeys(risk.text for risk in find_detached_data(state, after, planned.stack))

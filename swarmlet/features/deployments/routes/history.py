@@ -54,6 +54,7 @@ def list_deployments(snapshot: ClusterSnapshot, call: Call) -> list[DeploymentVi
     """List every attempt to deploy a stack or to roll it back, newest first."""
     stack = StackName(call.path["stack"])
     history = snapshot.state.deployments.get(stack, {})
+    # A stack without a history may still await its first commit from Git. For any other unknown name, this raises.
     if not history and stack not in snapshot.state.tables[GIT_SOURCES].objects:
         require_stack(snapshot.state, stack)
     newest_first = [stored.value for _, stored in sorted(history.items(), reverse=True)]
@@ -104,14 +105,14 @@ def get_source(snapshot: ClusterSnapshot, call: Call[None, SourceQuery]) -> Sour
         cause = "it has changed nothing, it was restored or cloned, or its files are too large"
         raise NotFound(f"deployment {deployment.number} of {stack} has no source: {cause}")
     source = decrypt_source(snapshot.state, call.agent.vault, stack, deployment.source)
-    shown = source if call.query.reveal else source.mask()
+    visible_source = source if call.query.reveal else source.mask()
     project = source.project
     return SourceView.from_sources(
-        shown,
+        visible_source,
         number=deployment.number,
         version=identify_source(deployment),
         compose_files=list(project.compose_files),
-        is_masked=shown.files != source.files,
+        is_masked=visible_source.files != source.files,
         kept_paths=sorted({*project.secret_files.values(), *project.paths}),
         kept_builds=sorted(project.built),
     )
@@ -164,6 +165,7 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
     """Return all services of a stack to an earlier deployment, and on request its volumes too."""
     stack = StackName(call.path["stack"])
     request = call.body
+    # `build` runs again after a conflict, and leaves the new deployment's number here.
     number = 0
 
     def build(snapshot: ClusterSnapshot) -> Transaction:

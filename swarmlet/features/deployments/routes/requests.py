@@ -43,7 +43,7 @@ async def open_deployment(call: Call[DeploymentIntent]) -> OpenReply:
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack) or is_test_copy(stack):
         why = "is reserved, too long, or not a stack's name: use a-z, 0-9, - and _"
         raise web.HTTPBadRequest(text=f"{quote_for_message(stack)} {why}")
-    number = 0
+    number = 0  # set by `build`, which runs again after a conflict
 
     def build(state: ClusterState) -> Transaction:
         nonlocal number
@@ -92,9 +92,10 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
         cause = f"a check begins with a service, and the files have no service {quote_for_message(request.check[0])}"
         raise web.HTTPUnprocessableEntity(text=cause)
     if call.is_dry_run:
-        await _end_with_plan(call, planner, request)
+        await _end_with_plan(call, planner, request)  # never returns
 
     async def build(state: ClusterState) -> Transaction:
+        # A client that has built images has opened its deployment before, and names it. Any other gets a new one.
         if request.deployment is None:
             deployment = _create_deployment(call, state, request)
             _check_rehearsal(call, deployment, request)
@@ -166,7 +167,7 @@ async def _read_inputs(call: Call[DeployRequest]) -> Inputs:
 
 
 async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -> None:
-    """End a dry run with the simulated effects and the risks of a deploy."""
+    """End a dry run by raising `DryRunEnded` with the simulated effects and the risks of a deploy."""
     update = planner.update
     deployment = create_deployment(call.state, StackName(call.path["stack"]), call.principal.name, call.now())
     transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))

@@ -37,7 +37,7 @@ from swarmlet.model.redaction import SOUNDS_SECRET
 
 COMMAND_TIMEOUT_S = 3600.0
 CLEANUP_TIMEOUT_S = 10.0
-"""How long a command may clean up after SIGTERM. A rehearsal removes its clone, for example."""
+"""How long a command may take to end after SIGTERM, before it is killed."""
 OUTPUT_BYTES_MAX = 1 << 20
 CLONE_TTL = "1d"
 INSTRUCTIONS = (

@@ -160,7 +160,7 @@ def read_compose_files(
 
     project = ProjectPaths(folder, is_commit=is_commit)
     # The parser does no I/O. It asks these lookups for what the files refer to, and they remember each answer.
-    given = ComposeInputs(
+    inputs = ComposeInputs(
         tuple(sources),
         variables=CachingLookup(variables.get),
         # /dev/null is not a regular file, but is accepted as an empty one.
@@ -172,12 +172,12 @@ def read_compose_files(
         profiles=frozenset(profiles or default_profiles),
         folder=str(folder.absolute()),
     )
-    stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
+    stack = stack or variables.get(STACK_VARIABLE) or _project_name(inputs)
 
     # Now that the stack's name is known, extend the lookups with the variables that the cluster stores for it.
     load_stored = cache(lambda: fetch_stored(stack))
 
-    files_on_disk = given.files
+    files_on_disk = inputs.files
 
     def read_file(name: str) -> str | None:
         text = files_on_disk.get(name)
@@ -196,10 +196,10 @@ def read_compose_files(
         return _load_project_variables(paths, {**stored, **environment})
 
     all_variables = CachingLookup(lambda name: environment.get(name) or load_all().get(name))
-    given = replace(given, variables=all_variables, files=CachingLookup(read_file))
+    inputs = replace(inputs, variables=all_variables, files=CachingLookup(read_file))
     if not is_name_enough:  # the caller needs more than the stack's name
-        check_stack(stack, given)  # parsing makes the lookups load the variables and files that the stack needs
-    return ComposeProject(stack, given)
+        check_stack(stack, inputs)  # parsing makes the lookups load the variables and files that the stack needs
+    return ComposeProject(stack, inputs)
 
 
 def _load_project_variables(paths: Sequence[Path], environment: Mapping[str, str]) -> dict[str, str]:

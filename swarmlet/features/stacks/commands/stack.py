@@ -214,14 +214,14 @@ def _check_files(
     """Validate Compose files as one stack. Raises `UnreadableFile` if a file cannot be read."""
     names = [str(path) for path in paths]
     try:
-        stack, given = read_compose_files(paths, profiles, stack=stack)
+        stack, inputs = read_compose_files(paths, profiles, stack=stack)
     except ComposeError as error:
         return ComposeCheckView(files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)])
 
     # Findings should name the first file by the path that the user gave.
-    first, *others = given.sources
+    first, *others = inputs.sources
     renamed_first = ComposeSource(names[0], first.text)
-    checked = check_stack(stack, replace(given, sources=(renamed_first, *others)))
+    checked = check_stack(stack, replace(inputs, sources=(renamed_first, *others)))
     errors = checked.errors or _check_admission(checked, applies_policy)
     findings = [_make_finding(Severity.ERROR, error) for error in errors]
     findings += [_make_finding(Severity.WARNING, warning) for warning in checked.warnings]
@@ -273,15 +273,15 @@ def config(
     """
     from swarmlet.compose.rendering import is_reproduced_by_rendering, render_stack
 
-    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
-    parsed = check_stack(stack, given)
+    stack, inputs = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
+    parsed = check_stack(stack, inputs)
     if parsed.errors:
         parsed.errors[0].others = parsed.errors[1:]
         raise parsed.errors[0]
 
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    if not is_reproduced_by_rendering(parsed, given):
+    if not is_reproduced_by_rendering(parsed, inputs):
         cause = "routes or 'allow_from' may depend on a service that is left out"
         print(f"warning: deploy the original files, since this output gives another stack: {cause}", file=sys.stderr)
     print(render_stack(parsed, reveal=reveal), end="")

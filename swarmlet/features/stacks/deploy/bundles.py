@@ -142,11 +142,13 @@ class BundleWrites:
 
         # A checkout without the files has not deleted them, so the volume keeps the version that it has.
         lacks_files = updates_volume and not bundle.file_count and self._count_files(previous) > 0
+        # Without a fingerprint, the path is missing or cannot be sent. An id of "" gives the services no version.
         if not bundle.fingerprint or lacks_files:
             version_id = self._writes.select(secret, previous.id) if previous and updates_volume else ""
             self._record_sent(name, path, is_changed=False)
             return version_id
 
+        # Database files are sent only to a new volume.
         needs_database = bool(bundle.database) and not updates_volume
         version_id = self._store(secret, path, previous, needs_database=needs_database)
         is_new_version = previous is None or previous.id != version_id

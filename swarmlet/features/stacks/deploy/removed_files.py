@@ -84,6 +84,8 @@ def find_removed_files(
         message = f"the description of {path.request.path} lacks its outline: use 'swarmlet deploy'"
         raise AdmissionError(AdmissionRefusal("relative-path", service, message))
 
+    # Collect the listings of all earlier versions, oldest first. `bases` has the positions of the versions that a
+    # volume may hold when the new one arrives.
     base_numbers = _find_base_numbers(state, name, path.volume)
     listings = list[Listing]()
     bases = []

@@ -57,6 +57,7 @@ def find_file_deletions(sent_paths: Iterable[SentPathView]) -> Iterator[Risk]:
 
 def find_unsaved_databases(before: ClusterState, deployment: Deployment) -> Iterator[Risk]:
     """Yield a risk for each database volume that a deployment may convert, and that gets no snapshot."""
+    # Only the volumes that the cluster manages can have a snapshot.
     managed_names: set[str] = set()
     for group in list_volume_groups(before, deployment.stack):
         managed_names.update(volume.name for volume in group)
@@ -107,6 +108,7 @@ def _find_data_directory(template: TaskTemplate) -> str:
     """Return the directory in which a database server keeps its files, or "" if the template runs no known one."""
     kind = identify_server(template)
     directory = template.environment.get("PGDATA", "")
+    # An option overrides the variable. Its value follows `=`, or else is the next argument.
     for argument, next_argument in pairwise([*list_command_arguments(template), ""]):
         option, _, value = argument.partition("=")
         is_postgres_option = kind is DatabaseKind.POSTGRES and option in ("-D", "data_directory")

@@ -164,19 +164,20 @@ class StackUpdate:
             request, origins = await asyncio.wrap_future(completion)
             kept = await asyncio.wrap_future(_THREAD.submit(load_mounted_values, state, agent.vault, stack, origins))
 
+        # The files are parsed with the stack's stored variables, which those of the request override.
         stored = decrypt_variables(agent.consensus.replica.state, agent.vault, stack)
-        filled = request.model_copy(update={"variables": stored | request.variables})
+        request_with_variables = request.model_copy(update={"variables": stored | request.variables})
         # The deployment's source omits stored values, whether or not the client has sent them.
         unstored_variables = request.variables.items() - stored.items()
         request = request.model_copy(update={"variables": dict(sorted(unstored_variables))})
 
         proxy = find_http_port_owner(agent.consensus.replica.state, agent.admission_context(), ignored_stack=stack)
-        files = await collect_files(principal.name, stack, filled, {**kept, **secrets}, proxy)
+        files = await collect_files(principal.name, stack, request_with_variables, {**kept, **secrets}, proxy)
         parsed, certificates = await parse_files(files)
         # A secret that the edit takes from another file or variable must not keep its old value, so parse again.
         if redeclared := find_redeclared(origins, parsed):
             kept = {id_: envelope for id_, envelope in kept.items() if id_ not in redeclared}
-            files = await collect_files(principal.name, stack, filled, {**kept, **secrets}, proxy)
+            files = await collect_files(principal.name, stack, request_with_variables, {**kept, **secrets}, proxy)
             parsed, certificates = await parse_files(files)
         if stack in agent.consensus.replica.state.clones:
             certificates = ()  # they are for the parent's hosts
@@ -229,7 +230,8 @@ class StackUpdate:
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
             transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
             if key is None and not is_dry_run:
-                # The first key is a commit, which neither a dry run nor a refused deploy may cause.
+                # The cluster has no encryption key yet. Creating it is a commit, which neither a dry run nor a refused
+                # deploy may cause. So the first build above had no key, and is repeated now that it was admitted.
                 key = await ensure_state_key(agent.consensus, agent.vault)
                 transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
         except AdmissionError as refused:
@@ -252,12 +254,14 @@ class StackUpdate:
         state = snapshot.state
         vault = self._agent.vault
         spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, spec)
-        rotated = load_mounted_values(state, vault, self._stack, self._kept)  # possibly since `load`
+        # Read the secrets that an edit keeps again, since they may have been rotated after `load`.
+        rotated = load_mounted_values(state, vault, self._stack, self._kept)
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
 
         release = describe_release(
             state, snapshot.observed, vault, key, self._principal.name, self._request, self.parsed
         )
+        # While a snapshot or a restore is in progress, the transaction is built only as a plan.
         is_blocked = find_blocking_deployment(state, self._stack) is not None
         if deployment is not None:
             unhealthy = self._list_services_to_retry(snapshot, deployment)
@@ -288,6 +292,7 @@ class StackUpdate:
         """Return the services for whose health a deploy waits even if it changes nothing."""
         state = snapshot.state
         current = state.current_deployment(self._stack)
+        # A record exists already if the client has opened the deployment before building, or if it has had to wait.
         has_own_record = deployment.number in state.deployments.get(self._stack, ())
         # A request that is merely repeated joins the deployment that it has begun, instead of superseding it.
         if current is None or not (current.value.status.is_outcome or has_own_record):
@@ -308,6 +313,7 @@ class StackUpdate:
         release: stacks.Release,
         restore_changes: Transaction,
     ) -> Iterator[Risk]:
+        """Yield the ways in which the deploy could lose data. Each needs an approval."""
         if self._stack in before.clones:
             return  # a clone's data is a disposable copy
         if restore_changes.operations:

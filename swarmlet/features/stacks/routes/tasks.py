@@ -98,6 +98,7 @@ async def retry_task(call: Call) -> WriteReply:
     if call.is_dry_run:
         snapshot = agent.take_snapshot()
         _check_waiting(snapshot, task)
+        # This raises, so a dry run never reaches the retry below.
         call.end_dry_run(f"retry task {task.id} of {task.service} now, on {snapshot.node_name(task.node)}")
     await agent.get(TaskRpc).retry(task)
     return WriteReply(revision=state.revision)

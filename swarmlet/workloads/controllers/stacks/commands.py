@@ -101,8 +101,9 @@ def build_deploy(
     for id_, service_spec in specs.items():
         new_services[id_] = _build_service(id_, service_spec, old_services.get(id_), starts, release)
 
-    # A deploy with unchanged specs activates no deployment, unless it has a reason to try again. One is that the
-    # current deployment is stuck: its snapshot has failed, so its services were never allowed to start (`applied_at`).
+    # A deploy with unchanged specs activates no deployment, unless it has a reason to try again: some services are
+    # unhealthy, or the current deployment is stuck. That is one whose snapshot has failed, so that its services were
+    # never allowed to start (`applied_at` is 0).
     current = state.current_deployment(stack)
     is_current_stuck = current is not None and not current.value.applied_at and not current.value.status.blocks_volumes
     stored_specs = {id_: stored.value.spec for id_, stored in old_services.items()}
@@ -250,13 +251,16 @@ def _describe_deployment(
             changed[name] = service.revision
             inherited.append(name)
 
-    # It also depends on the services that change without new tasks. If none changes at all, the deploy is a retry.
+    # The outcome also depends on the "adjusted" services, which change without new tasks, as by being scaled. If no
+    # service changes at all, the deploy is a retry, and the unhealthy services take their place.
     differing_services = _list_changed_services(services_of_stack(state, stack), new_services)
     differing_names = {service.spec.name for service in differing_services} or set(release.unhealthy)
     if current and current.value.status.is_rolling_out:
+        # The deployment that is being replaced has no outcome yet, so this one also waits for its adjusted services.
         remaining_names = {service.spec.name for service in new_services.values()}
         differing_names |= remaining_names.intersection(current.value.adjusted)
-        # A repeated deploy, as after Ctrl-C, answers for the same rollouts as the one that it replaces.
+        # A repeated deploy, as after Ctrl-C, starts no rollout of its own. It takes the blame for the rollouts that the
+        # replaced deployment began, so only those that were already inherited then stay so.
         if changed.keys() == set(inherited):
             inherited = [name for name in inherited if name in current.value.inherited]
     adjusted = tuple(sorted(differing_names - changed.keys()))
@@ -379,7 +383,8 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
     operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
 
-    # A deployment that begins to wait meanwhile would outlive the stack, or leave its stored secrets behind.
+    # A deployment that begins to wait meanwhile would outlive the stack, or leave its stored secrets behind. So require
+    # that no waiting deployment has changed, and that the next number is still unused (revision 0).
     guards = [stored.unchanged_precondition for stored in history.values() if stored.value.status.is_waiting]
     guards.append(RevisionPrecondition(f"{DEPLOYMENTS}{stack}/{deployments.next_deployment_number(state, stack)}", 0))
     return Transaction((*admission.compares, *guards), tuple(operations), reason=f"remove {stack}")

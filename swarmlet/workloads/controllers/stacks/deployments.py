@@ -124,10 +124,12 @@ def refresh_deployment(state: ClusterState, deployment: Deployment, now: float) 
     not undo that. A failed deployment keeps its original specs, as the record of what went wrong.
     """
     services = list_services(state, deployment.stack)
+    # Rollouts count only once the services were allowed to start, and a rollback in progress sets the outcome itself.
     is_judged = deployment.applied_at and deployment.status is not DeploymentStatus.ROLLING_BACK
     if is_judged:
         verdict = judge_rollouts(state, deployment)
-        # Rollouts say nothing about services that were only adjusted, or that are stopped and so have no tasks.
+        # Rollouts prove a failure, but not always health: they say nothing about services that changed without new
+        # tasks (`adjusted`), or that are stopped.
         is_any_stopped = any(service.is_stopped and service.spec.name in deployment.changed for service in services)
         is_conclusive = not deployment.adjusted and not is_any_stopped
         if verdict.status.is_outcome and (is_conclusive or verdict.status is not DeploymentStatus.HEALTHY):
@@ -369,6 +371,7 @@ def prune_deployments(state: ClusterState, stack: StackName) -> Iterator[Transac
 
     # The two kinds have separate limits, so that failed builds cannot push out the targets of a rollback.
     activated = state.list_activated_deployments(stack)
+    # An attempt is a deployment that was never activated, and so has no position.
     attempts = [stored.value for _, stored in sorted(history.items()) if not stored.value.position]
     for deployments, kept_max in ((activated, ACTIVATED_KEPT_MAX), (attempts, ATTEMPTS_KEPT_MAX)):
         excess = max(0, len(deployments) + 1 - kept_max)
@@ -406,7 +409,7 @@ def _list_requests_newest_first(state: ClusterState, stack: StackName) -> list[D
 
 
 def _is_withdrawn(failed: Deployment, requests: Iterable[Deployment]) -> bool:
-    """Return whether someone has deployed the running services again since a failure, and so no longer wants it."""
+    """Return whether a later deploy has asked for the services that already run, and so given up the failed change."""
     failure_times = [change.at for change in failed.timeline if change.status.is_failure]
     for request in requests:
         is_later_and_unchanged = request.number > failed.number and request.status is DeploymentStatus.UNCHANGED

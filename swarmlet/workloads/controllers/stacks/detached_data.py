@@ -26,6 +26,7 @@ def find_detached_data(before: ClusterState, after: ClusterState, stack: StackNa
     old_services = list_services(before, stack)
     new_services = list_services(after, stack)
     if not old_services:
+        # The stack is new, but an earlier stack of the same name may have left volumes.
         yield from _find_unused_leftovers(before, after, stack, new_services)
         return
 

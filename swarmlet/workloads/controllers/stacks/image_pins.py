@@ -29,6 +29,7 @@ def remember_removed_images(state: ClusterState, stack: StackName, services: Ite
         pins = state.tables[IMAGE_PINS].objects.values()
         return [Delete(stored.key) for stored in pins if stored.value.stack == stack]
 
+    # A pin records the digest that a tag stands for in this stack. Set each to the digest that the service last ran.
     writes: dict[str, Operation] = {}
     for service in services:
         if (image := parse_followed_tag(state, service)) is None:

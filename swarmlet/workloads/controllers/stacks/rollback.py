@@ -55,7 +55,7 @@ def require_deployment(state: ClusterState, stack: StackName, number: int) -> Ve
     """Return a deployment of a stack. Raises `AdmissionError`."""
     history = state.deployments.get(stack, {})
     if not history:
-        require_stack(state, stack)
+        require_stack(state, stack)  # raises a better error if the whole stack is unknown
     if number not in history:
         available = ", ".join(map(str, sorted(history))) or "none"
         raise refuse(stack, f"has no deployment {number} in its history; available: {available}", RefusalKind.UNKNOWN)
@@ -66,7 +66,7 @@ def require_activated(state: ClusterState, stack: StackName, number: int | None,
     """Return a deployment that a stack has been at, by default the current one. Raises `AdmissionError`."""
     current_number = require_stack(state, stack).value.deployment
     deployment = require_deployment(state, stack, number or current_number).value
-    if not deployment.position:
+    if not deployment.position:  # it was never activated
         raise refuse(stack, f"has never run deployment {number} ({deployment.status}): see 'swarmlet history {stack}'")
     # The stored record of the current deployment lacks changes made since its activation, such as scaling.
     if deployment.number == current_number:
@@ -118,6 +118,7 @@ def plan_rollback(
     """
     current = require_activated(state, target.stack, None, now)
     later_deployments = list_later_deployments(state, target)
+    # These two differ if a service has changed since the current deployment was activated, as by being scaled.
     deployed_specs = state.deployments[target.stack][current.number].value.services
     running_specs = deployments.index_specs_by_name(deployments.list_services(state, target.stack))
 
