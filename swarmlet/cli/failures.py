@@ -49,7 +49,7 @@ DOCKER_EQUIVALENTS = {
     **dict.fromkeys(("kill", "pause", "service stop"), "swarmlet stack stop"),
     **dict.fromkeys(("unpause", "service start"), "swarmlet stack start"),
     **dict.fromkeys(("redeploy", "stack up", "service create", "service update"), "swarmlet deploy"),
-    **dict.fromkeys(("rollback", "stack rollback"), "swarmlet service rollback STACK.SERVICE"),
+    "rollback": "swarmlet stack rollback STACK",
     **dict.fromkeys(("remove", "stack down"), "swarmlet stack rm STACK"),
     "create": "swarmlet deploy --no-start",
     "images": "swarmlet image ls",
