@@ -71,7 +71,7 @@ def test_inspecting_a_context_does_not_show_its_token() -> None:
         ("restart web", "no such command 'restart': use 'swarmlet stack restart'"),
         ("stop", "no such command 'stop': use 'swarmlet stack stop'"),
         ("ls", "no such command 'ls': use 'swarmlet stack ls'"),
-        ("rollback", "no such command 'rollback': use 'swarmlet service rollback STACK.SERVICE'"),
+        ("rollback", "no such command 'rollback': use 'swarmlet stack rollback STACK'"),
         ("stack ps shop", "no such command 'stack ps': use 'swarmlet ps STACK'"),
         ("service logs -f shop.web", "no such command 'service logs': use 'swarmlet logs STACK.SERVICE'"),
     ],
