@@ -206,9 +206,8 @@ def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, p
 def _wait_tasks_stopped(
     target: str, list_remaining: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
 ) -> None:
-    last_report_s = progress.elapsed_s
-    # `last_report_s` is when a node last reported one of the tasks. `grace_s` is their longest grace period so far.
-    grace_s = 0.0
+    last_report_s = progress.elapsed_s  # when a node last reported one of the tasks
+    grace_s = 0.0  # the tasks' longest stop grace period so far
     for tasks in poll_until_timeout(list_remaining, timeout_s, progress):
         if not tasks:
             return

@@ -143,7 +143,7 @@ class UpstreamResolver:
         ordered_servers = sorted(
             server_list, key=lambda server: self._penalized_until.get((server_list, server), 0.0) > now
         )
-        # Another server is asked every `QUERY_TIMEOUT_S`, while the earlier attempts keep running.
+        # The next server is asked after a failure, or after `QUERY_TIMEOUT_S` while the slow attempt keeps running.
         response = await find_first_result(ordered_servers, ask_server, QUERY_TIMEOUT_S)
 
         # Servers are penalized only if another server has succeeded. Otherwise the queried name may be the cause.

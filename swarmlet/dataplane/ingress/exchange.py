@@ -293,7 +293,6 @@ class HttpExchange:
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the exchange holds, with its task's side but without its client's."""
-        # The head is measured only once, on the first call.
         self._head_bytes = self._head_bytes or self.request.measure_memory()
         size_bytes = EXCHANGE_BYTES + self._head_bytes + len(self._buffered_body)
         if self._trailers:
@@ -575,7 +574,7 @@ class HttpExchange:
         subrequest = HttpExchange(self._context, receiver, self._peer, request, self.account)
         self._subrequest = subrequest
         self.account.charge_later(EXCHANGE_BYTES)
-        # The subrequest skips `start`, which would match a rule and enforce its policies, so its results are set here.
+        # The subrequest skips `start`, which would match a rule and enforce its policies. So set these fields here.
         subrequest._dispatcher = dispatcher
         subrequest.rule = dispatcher.active
         subrequest.client = self.client

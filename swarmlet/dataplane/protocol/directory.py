@@ -187,7 +187,6 @@ class ServiceDirectory:
             else:
                 matching = (service for prefix, service in self._host_name_prefixes if short_name.startswith(prefix))
                 candidates = _own_stack_first(matching, client)
-            # Compare the name with each task's host name, ID and Swarm name.
             for service in candidates:
                 if not self.may_reach(client, service):
                     continue

@@ -124,7 +124,7 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
             _commit(partial_file, file, call.length)
         case "delete":
             file.unlink(missing_ok=True)
-    return True  # the actions that have no result only confirm their success
+    return True  # the result of an action that returns no data
 
 
 def _commit(partial: Path, file: Path, size_bytes: int) -> None:

@@ -405,7 +405,7 @@ async def read_summary(read: Callable[[], Awaitable[bytes]]) -> tuple[str, int]:
             json_start = line.index(b"{")
             summary = json.loads(line[json_start:])
             return summary.get("snapshot_id", ""), summary["total_bytes_processed"]
-    return "", 0  # restic has printed no summary
+    return "", 0
 
 
 async def _read_bounded(stream: asyncio.StreamReader, size_bytes_max: int) -> bytes:

@@ -108,7 +108,7 @@ def _sanitize(inputs: ReconcileInput, stored: Versioned[Clone], sanitizer: Sanit
     state = inputs.state
     clone = stored.value
     service = service_id(clone.name, sanitizer.service)
-    # The revision that created the clone makes the name unique, so the run of an earlier clone is never found.
+    # The revision that created the clone makes the name unique, so a run of an earlier clone is never reused.
     run_name = f"sanitize-{stored.created}"
     if sanitizer_run := state.one_off_runs.get(one_off_id(service, run_name)):
         if sanitizer_run.value.state is RunState.SUCCEEDED:

@@ -95,7 +95,7 @@ class Driver:
                 elif deployment.status.is_waiting:  # queued, rehearsing or held for approval
                     self._start_background_work(deployment, watch)
                 else:
-                    # This is the stack's current deployment, whose tasks may start.
+                    # This is the stack's current deployment, and its services have been allowed to start.
                     if time.monotonic() >= watch.next_observation_at:
                         observations[deployment.stack] = self._observe(snapshot, deployment, watch)
                     wait_s = min(wait_s, watch.next_observation_at - time.monotonic())
@@ -160,7 +160,7 @@ class Driver:
         try:
             await self._run_stage_or_fail(background)
         except DeploymentMoved:
-            pass  # it has left this stage meanwhile, so there is nothing more to do
+            pass  # the deployment has left this stage meanwhile
         except (SwarmletError, TimeoutError) as error:
             log.info("deployment_interrupted", stack=background.deployment.stack, error=str(error))
             await asyncio.sleep(RETRY_PAUSE_S)

@@ -74,8 +74,8 @@ class Planner:
         # The plan was made on a later state than the one that the record, or its number, was taken from.
         unchanged_record = RevisionPrecondition(deployment.key, stored.revision if stored else 0)
 
-        # It must wait, or it ends after its rehearsal. `changes` is discarded, and only the record is written.
         if wait is not None:
+            # The deployment must wait, or ends after its rehearsal. `changes` is discarded, so no service changes.
             deployment = deployment.with_status(wait, now)
             transaction = await asyncio.to_thread(self._build_wait, state, deployment, stored)
         elif effects.activated is not None:

@@ -37,7 +37,7 @@ class _Collector:
     def __init__(self, term: Term, membership: Memberlist) -> None:
         self._term = term
         self._membership = membership
-        self._last_collection_at = -inf  # never, so the first step collects
+        self._last_collection_at = -inf  # so that the first step collects
 
     async def step(self) -> StepResult:
         """Collect garbage if the interval has passed, or at once if a node is short of disk space."""

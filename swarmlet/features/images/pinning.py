@@ -314,7 +314,7 @@ class ImagePinner:
 
         async def run(lookup: _Lookup) -> None:
             try:
-                if not lookup.keys and await self._is_only_on_nodes(lookup):  # without `keys`, it needs no signature
+                if not lookup.keys and await self._is_only_on_nodes(lookup):  # no `keys`: no signature is required
                     self._outcomes[lookup] = _Outcome()  # no image and no error: the name stays as it is
                     return
                 image = await self._resolve(lookup, is_dry_run)
@@ -340,7 +340,7 @@ class ImagePinner:
         return await resolve(lookup.kept or lookup.name, lookup.keys, is_dry_run=is_dry_run)
 
     async def _is_outdated(self, lookup: _Lookup, resolved: ResolvedImage) -> bool:
-        """Return whether a tag that keeps its earlier digest has moved upstream. False if the registry is slow."""
+        """Return whether a tag that keeps its earlier digest has moved upstream. False if that is unknown."""
         is_kept = bool(lookup.kept) and not _has_digest(lookup.name)
         if not is_kept or resolved.stale_reason or lookup.pull_policy is PullPolicy.NEVER:
             return False

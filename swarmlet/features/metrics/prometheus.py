@@ -173,7 +173,7 @@ def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:
     pools = snapshot.state.node_pools
     machines = [stored.value for stored in snapshot.state.machines.values()]
 
-    # Keys are tuples of label values. Every pool is listed in every state, so that no series disappears at 0.
+    # Every pool is listed in every state, so that no series disappears at 0.
     counts = Counter[tuple[str, ...]]()
     for name in pools:
         for state in MachineState:

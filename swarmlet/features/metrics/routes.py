@@ -52,7 +52,6 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
         kind = "service" if options.service else "stack"
         raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
 
-    # Query the selected node, or else all members. A node that is down is reported as missing instead.
     nodes = set()
     for node in _list_members(snapshot):
         if options.node in (None, node, snapshot.node_name(node)):

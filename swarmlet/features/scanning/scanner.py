@@ -137,7 +137,7 @@ class Scanner:
         candidate = self._scanner_state.candidate  # a new database that grype has not accepted yet
         started_at = time.monotonic()
         node = self._consensus.node_id
-        # None if this node is recorded as the scanner already.
+        # None if this node is already recorded as the scanner, with this grype image and without a shortage.
         takeover = build_takeover(self._state, node, self.tools.grype_image)
         # Forgetting a scan needs no memory or disk space. Nor does a database check if downloads are disabled.
         is_check_without_url = step.action is Action.CHECK_DATABASE and not self.url

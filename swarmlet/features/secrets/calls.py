@@ -79,7 +79,7 @@ def authorized_secret_values(state: ClusterState, node: NodeId, task_id: TaskId)
     task = _require_assigned_task(state, node, task_id)
     values = state.tables[SECRET_VALUES].objects
     secrets = state.tables[SECRETS].objects
-    stack = task.service.split(".")[0]  # a service's id is STACK.NAME
+    stack = task.service.split(".")[0]
     # `file.value` is the id of a stored value, or empty if the file has none.
     for file in task.template.files:
         if file.value and (file.value not in values or not secrets[file.secret_id].value.is_mountable_by(stack)):

@@ -129,7 +129,6 @@ def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParse
                         may_follow_gap = False
                     yield lines
                 previous_file = os.fstat(file.fileno())
-        # An empty batch tells the caller that the log has been read to its end.
         if not follow:
             yield []
 

@@ -77,7 +77,6 @@ class UsageLoop:
         targets = []
         for task, task_metrics in autoscaled.items():
             if task in ready:
-                # A service's id is "STACK.NAME".
                 stack = ready[task].service.partition(".")[0]
                 targets.append(ScrapeTarget(task, ready[task].endpoints, task_metrics, stack, self._decryptor))
         scraped = await scrape(targets)

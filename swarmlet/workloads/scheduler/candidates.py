@@ -31,8 +31,7 @@ class CandidateNodeQueue:
     def __init__(self, prepared: PreparedRules, nodes: Iterable[SchedulerNode], cluster: ClusterTopology) -> None:
         """Build the heaps. `nodes` must already have passed the static filters, whose results never change.
 
-        A "domain" is one value of a node attribute (the topology key), such as one zone. A "cell" is a heap of the
-        nodes that are in the same domain for every key that the rules use. Lower scores and ranks are better.
+        A "domain" is one value of a node attribute (the topology key), such as one zone. Lower scores are better.
         """
         # Collect the topology keys, and the per-node scores. Only those scores can differ within a cell.
         topology_keys = set[str]()
@@ -88,8 +87,7 @@ class CandidateNodeQueue:
 
     def rerank_after_placement(self) -> None:
         """Re-rank the node that `best_node` returned after a task was assigned to it."""
-        # That node is first in the best cell (group of nodes with the same zone, rack and so on). Remove it if it
-        # accepts no further task, or else re-sort it.
+        # That node is first in the best cell. Remove it if it accepts no further task, or else re-sort it.
         _, cell_index = self._cell_heap[0]
         cell = self._cells[cell_index]
         _, node = cell[0]

@@ -153,7 +153,7 @@ class _NodeSearch(Struct, frozen=True):
         )
         tried_request_ids: set[int] = set()
         for candidate in smallest_first:
-            # Replicas share one request object, so trying one replica decides for all of them.
+            # Tasks with the same request object, such as replicas, free the same resources. Trying one is enough.
             if id(candidate.request) in tried_request_ids:
                 continue
             tried_request_ids.add(id(candidate.request))

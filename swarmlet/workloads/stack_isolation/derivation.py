@@ -273,7 +273,7 @@ class Isolation:
     def _isolate_callers(
         self, callers: tuple[AllowedSource, ...] | None, originals: Mapping[str, ServiceSpec]
     ) -> tuple[AllowedSource, ...] | None:
-        """Return the copy's `allow_from`. None allows every client, and a list that becomes empty allows none."""
+        """Return the copy's `allow_from`. None sets no restriction, and a list that becomes empty allows no client."""
         if callers is None:
             return None
 

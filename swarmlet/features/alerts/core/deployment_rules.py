@@ -20,7 +20,7 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
         summary = describe_trouble(deployment)
         command = f"swarmlet history {stack} {deployment.number}"
         if deployment.status is DeploymentStatus.HELD:
-            # The deployment waits for approval. If a user has started it, they may be giving that on a terminal now.
+            # The deployment waits for approval. A user who has started it may be approving it on a terminal right now.
             hold_s = MEDIUM_HOLD_S if deployment.origin is Origin.USER else 0.0
             key = AlertKey(AlertRule.DEPLOYMENT_HELD, stack, str(deployment.number))
             yield AlertCondition(key, summary, command, hold_s, stack=stack)

@@ -68,7 +68,6 @@ class ServiceAlertRules:
         job = self._context.state.jobs.get(self._service.id)
         runs = {stored.value.number: stored.value for stored in self._context.state.job_runs_of(self._service.id)}
         last_number = job.value.last_number if job else 0
-        # Go back from the newest run, until one has succeeded or failed.
         for number in range(last_number, 0, -1):
             run = runs.get(number)
             # A missing run was pruned from the history, and may have succeeded.

@@ -265,7 +265,7 @@ def build_repository_removal(state: ClusterState, name: str) -> Transaction:
         other_backups = tuple(backup for backup in record.backups if backup.repository != name)
         other_discarded = tuple(backup for backup in record.discarded if backup.repository != name)
         loses_backups = other_backups != record.backups
-        # An empty id only stands for "no restore is pending".
+        # The result includes an empty id if no restore is pending.
         is_being_restored = any(backup_id != "" for backup_id in find_backups_in_use(state, record))
         is_being_backed_up = record.run and record.run.repository == name
         if is_being_backed_up or (is_being_restored and loses_backups):

@@ -115,7 +115,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
 def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | None:
     """Delete the history of a stack that does not exist, once all of it has ended long ago. None if it stays.
 
-    A history with a deployment from Git stays, since that failure may still be reported as a problem.
+    A history with a deployment from Git stays, since a commit that failed may still be reported as a problem.
     """
     history = inputs.state.deployments[stack].values()
     is_old = all(0 < stored.value.ended_at < inputs.now - ORPHANS_KEPT_S for stored in history)

@@ -349,7 +349,7 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], *, with_
     ]
     for affected_problem in affected_problems[:CHAIN_STEPS_MAX]:
         evidence += _describe_affected_service(facts, affected_problem)
-    # `root.cases` are the examined tasks that show the root cause, the clearest first. A node's fault has none.
+    # `root.cases` are the examined tasks that show the root cause, the clearest first. There may be none.
     if root.cases and with_peers:
         evidence += timeline.describe_peers(root.cases[0])
 

@@ -342,8 +342,8 @@ class Downloads:
                         sources.appendleft(source)  # retried at once
                     else:
                         sources.append(source)  # a peer that broke off is retried after all other sources
-                # The registry is given up. Tell the peers that wait for this node's download (see `follow`).
                 elif is_upstream_source:
+                    # The registry is not tried again. Tell the peers that wait for this node's download.
                     download.upstream_error = str(error)
                     download.changed.notify()
 

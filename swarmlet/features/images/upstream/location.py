@@ -106,7 +106,6 @@ class RepositoryLocation:
             # Appending an empty path gives `/v2/`, with the trailing slash.
             parent_url = self._base_url / self._source.location.path if is_in_repository else self._base_url
             url = parent_url / path
-            # Send the request. After a 401, log in again and repeat it once.
             sent_authorization = self._authorization
             response = await self._request_with_redirects(connections, method, url, headers, sent_authorization)
             if response.status == HTTPStatus.UNAUTHORIZED:

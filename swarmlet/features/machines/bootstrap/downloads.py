@@ -48,8 +48,8 @@ class ReleaseDownloads:
             raise ConnectionError("its request for a release is malformed")
         token_id, digest, offset, proof = match.groups()
 
-        # Without a free slot the host is told that this node is busy, rather than kept waiting.
         refusal = self._find_refusal(token_id, digest, greeting, proof)
+        # Without a free slot the host is told that this node is busy, rather than kept waiting.
         if refusal or self._slots.locked():
             self.counters["refused" if refusal else "busy"] += 1
             stream.send((refusal or "busy").encode())

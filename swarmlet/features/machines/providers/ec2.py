@@ -139,7 +139,6 @@ class Ec2Provider:
 
         tag_values = {**build_tags(request), "Name": request.name}
         tags = [{"Key": key, "Value": value} for key, value in tag_values.items()]
-        # The client token is derived from this, so EC2 recognizes a repeated request and launches no second instance.
         identity = f"{request.cluster_id}/{request.machine_id}/{offer.size}/{offer.location}"
         disk_gib = -(-settings.disk // 2**30)  # rounded up
         volume = {"VolumeSize": disk_gib, "VolumeType": "gp3", "Encrypted": True}

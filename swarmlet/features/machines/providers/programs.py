@@ -87,9 +87,8 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadl
                         selector.unregister(key.fd)
                         process.stdin.close()
                 elif chunk := os.read(key.fd, CHUNK_BYTES):
-                    # `key.data` is the buffer that was registered with this pipe. An empty read means end of file.
-                    key.data.extend(chunk)
-                else:
+                    key.data.extend(chunk)  # the buffer that was registered with this pipe
+                else:  # end of file
                     selector.unregister(key.fd)
             if len(stdout) + len(stderr) > OUTPUT_BYTES_MAX:
                 raise ProviderFailed(f"it printed more than {format_size(OUTPUT_BYTES_MAX)}")

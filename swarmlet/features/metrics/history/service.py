@@ -90,7 +90,7 @@ class MetricsHistory:
 
     async def run(self, read_workloads: Callable[[], Awaitable[Reading]]) -> None:
         """Take a sample at each multiple of `SAMPLE_S`, until cancelled."""
-        due_at = None  # the first reading is only the baseline for the next sample's rates
+        due_at = None  # the first reading is only a baseline
         while True:
             with log_and_suppress_errors("history_not_sampled"):
                 await self.record(await read_workloads(), due_at)

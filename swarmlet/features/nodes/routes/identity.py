@@ -55,8 +55,8 @@ async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
     await agent.authority.wait_for_rotation(agent.membership.observed)
     token_text, stored = await agent.authority.create_token(options, dry_run=call.is_dry_run)
     if call.is_dry_run:
-        # `end_dry_run` raises, and so ends the request with this description.
         hosts = "1 host" if options.uses == 1 else f"{options.uses} hosts"
+        # This call raises, and so ends the request.
         call.end_dry_run(
             f"create a token that joins {hosts} as {options.role} within {timedelta(seconds=options.ttl_s)}"
         )

@@ -48,7 +48,6 @@ def scan(
     for the scan, and exits with 1 if the result is unknown or the policy objects to a finding.
     """
     client = connect()
-    # Without a target, or with a vulnerability's id, list the running services. Otherwise show one image's scan.
     if not target or (is_vulnerability_id(target) and "." not in target):  # `shop-100.web` is a service
         if sarif:
             raise ActionFailed("BadOption", "--sarif needs an image or a service")

@@ -107,8 +107,7 @@ class ArchiveExtractor:
         """Extract the next chunk of the archive."""
         try:
             for part in self._reader.feed(data):
-                # The reader yields each entry's header, then its content in pieces. Once no content remains, closing
-                # the entry's resources renames a file into place.
+                # The reader yields each entry's header, then its content in pieces.
                 if isinstance(part, TarEntry):
                     self._begin_entry(part)
                 else:

@@ -148,7 +148,7 @@ class BundleWrites:
             self._record_sent(name, path, is_changed=False)
             return version_id
 
-        # Database files are sent only to a new volume.
+        # A volume that already exists does not take the bundle's database files.
         needs_database = bool(bundle.database) and not updates_volume
         version_id = self._store(secret, path, previous, needs_database=needs_database)
         is_new_version = previous is None or previous.id != version_id

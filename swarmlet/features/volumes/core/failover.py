@@ -49,8 +49,8 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
             handled_names.update(volume.name for volume in volumes)
             if (due_at := _failover_due_at(inputs, volumes)) > inputs.now:
                 decisions.wake_at.append(due_at)
-            # A volume has one operation at a time, so a failover can start only after a running one has ended.
             elif running_operation := next(filter(None, map(state.operation_of, volumes)), None):
+                # A volume has one operation at a time, so a failover can start only after this one has ended.
                 if (
                     running_operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
                     and not running_operation.blocks_tasks

@@ -444,7 +444,7 @@ class PodmanRuntime:
         self._hanging_containers = set()
         own_summaries = [summary for summary in summaries if self._is_ours(summary.labels)]
         listed_ids = {ContainerId(summary.id) for summary in own_summaries}
-        # Inspecting a known container that is not listed records its removal. It adds nothing to the result.
+        # A known container that is not listed is inspected only to update the cache, and adds nothing to the result.
         vanished_ids = self._observer.state_cache.container_ids() - listed_ids
         containers = await asyncio.gather(
             *(self._container_from_summary(summary) for summary in own_summaries),

@@ -216,7 +216,7 @@ class ClockSkewRule(TaskDiagnosisRule):
         """Return a root-cause hypothesis if the task reports a time mismatch on a node with clock skew."""
         ahead_s = case.host.clock_ahead_s
         clue = case.clues.get(self.cause)
-        if clue is None and ahead_s > 0:  # to a clock that is ahead, a valid certificate looks expired
+        if clue is None and ahead_s > 0:
             clue = case.clues.get(RootCause.CERTIFICATE_EXPIRED)
         if clue is None or abs(ahead_s) < CLOCK_SKEW_THRESHOLD_S:
             return None
