@@ -99,6 +99,8 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     """The commits of forks that an admin has approved for a preview, newest first."""
     problem: EncryptedText = ""
     """Why the repository or its pull requests cannot be read."""
+    status_problem: EncryptedText = ""
+    """Why the forge keeps refusing a commit's status. Deploys continue."""
     drift: EncryptedText = ""
     """How the stack differs from the last deployed commit."""
     waiting: dict[PublicName, EncryptedText] = Field(default_factory=dict)

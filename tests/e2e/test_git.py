@@ -102,7 +102,7 @@ def hosts() -> Iterator[Cluster]:
         sops = conda_tools.locate("go-sops")
         for agent in lab.agents:
             agent.environment |= {"PATH": f"{os.environ['PATH']}:{sops.parent}", "no_proxy": "*"}
-        lab.start("--set", "ingress.domain=preview.test")
+        lab.start("--set", "ingress.domain=preview.test", timeout_s=WITHIN_S)
         yield lab
 
 
@@ -215,9 +215,21 @@ def test_what_a_checkout_lacks_is_refused_with_a_remedy_for_git(shop: Shop) -> N
 
     view = shop.wait_for(shop.push({"compose.yaml": compose(env_file=".env.production")}), "failed")
     assert "swarmlet stack env set shop" in view["remarks"][0] and "create it" not in view["output"]
+    assert "the commit has no .env.production" in str(shop.get("status")["problems"])
     view = shop.wait_for(shop.push({"compose.yaml": compose(volumes=["./art:/art:ro"])}), "failed")
     assert "is in Git LFS" in view["remarks"][0]
     shop.wait_for(shop.push({"compose.yaml": compose()}), "healthy")
+
+
+def test_a_dockerfile_does_not_replace_the_services_of_a_lost_compose_file(shop: Shop) -> None:
+    commit = shop.push({"compose.yaml": compose().replace('"web"', '"worker"'), "Dockerfile": "FROM scratch"})
+    shop.follow(builds=True)
+    shop.wait_for(commit, "healthy")
+    (shop.checkout.directory / "compose.yaml").unlink()
+
+    view = shop.wait_for(shop.push({}), "failed")
+
+    assert "would remove the service worker" in view["remarks"][0]
 
 
 def test_a_bad_commit_is_rolled_back_once_and_a_rollback_by_hand_pauses(shop: Shop) -> None:
@@ -245,6 +257,7 @@ def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> N
     shop.forge.is_down = True
     shop.notify()
     shop.wait_for_remark("503")
+    assert "shop cannot deploy from its repository" in str(shop.get("status")["problems"])
     shop.forge.is_down = False
     assert len(shop.tasks()) == 2 and shop.count_events("cannot read its repository") == 1
 
@@ -462,7 +475,8 @@ def test_a_status_that_the_forge_refuses_delays_no_other_and_ends_with_its_pull_
     eventually("the forge knows", lambda: shop.statuses(commits[1]) == ["pending", "success"], WITHIN_S)
     shop.forge.pull_requests = requests[1:]
     shop.notify()
-    eventually("the problem has ended", lambda: shop.get("stacks/shop/git")["state"] == "healthy", WITHIN_S)
+    eventually("the problem has ended", lambda: not shop.get("stacks/shop/git")["remarks"], WITHIN_S)
+    assert shop.get("stacks/shop/git")["state"] == "healthy"
     assert shop.count_events("status 404") == 1
 
 

@@ -136,6 +136,8 @@ def test_a_failed_build_a_held_commit_and_a_stuck_rollout_each_end_in_their_stat
     team.wait_for_status(team.checkout.push({"app/Dockerfile": dockerfile + noisy_failure}), "failure")
     assert "error: 42 widgets" in team.agent.cli("history", "guestbook", str(team.get_view()["deployment"])).stdout
 
+    assert "a build has failed" in str(team.agent.get("/v1/status")["problems"])
+
     compose = yaml.safe_load(compose_text)
     compose["services"]["app"]["healthcheck"] = {"test": ["CMD", "false"], "start_period": "1h"}
     stuck = team.checkout.push({"app/Dockerfile": dockerfile, "compose.yaml": yaml.safe_dump(compose)})
@@ -192,3 +194,30 @@ def test_over_https_a_rehearsal_guards_production_and_a_fork_waits_for_a_copy_of
     team.agent.cli("stack", "approve", "guestbook", commit)
     page = team.visit_preview(team.wait_for_status(commit, "success")["target_url"])
     assert "Ada" in page and "from Eve" in page
+
+
+def test_a_dockerfile_alone_is_served_and_a_removed_key_is_a_standing_problem(team: Team) -> None:
+    gitea, agent = team.gitea, team.agent
+    gitea.request("POST", "user/repos", {"name": "site", "private": True, "default_branch": "main"})
+    checkout = Checkout(team.lab.workspace.path / "site", gitea.url("ada/site", "ada"))
+    command = json.dumps(["python3", "-m", "http.server", "8000", "--directory", "/site"])
+    dockerfile = f"FROM docker.io/library/python:3\nCOPY index.html /site/\nEXPOSE 8000\nCMD {command}\n"
+    checkout.push({"Dockerfile": dockerfile, "index.html": "Only a Dockerfile"})
+    options = {"url": f"ssh://git@{gitea.host}:{gitea.ssh_port}/ada/site.git", "builds": True}
+    setup = agent.request("PUT", "/v1/stacks/site/git", {"options": options})
+    key = gitea.request("POST", "repos/ada/site/keys", {"title": "site", "key": setup["deploy_key"], "read_only": True})
+
+    def find_url() -> Any:
+        view = agent.get("/v1/stacks/site/git")
+        assert view["state"] != "failed", view
+        if view["state"] != "healthy":
+            raise NotYet(json.dumps(view))
+        return view["url"]
+
+    url = eventually("the site is healthy", find_url, WITHIN_S, 0.5)
+    assert url == "https://site.preview.test/"
+    assert team.visit_preview(url) == "Only a Dockerfile"
+
+    gitea.request("DELETE", f"repos/ada/site/keys/{key['id']}")
+    problem = "site cannot deploy from its repository: the server has refused the key"
+    eventually("the status has it", lambda: problem in str(agent.get("/v1/status")["problems"]), WITHIN_S, 1.0)

@@ -41,6 +41,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.model.token_formats import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 
 KEEPALIVE_S = BUILD_SILENCE_S_MAX / 6
 
@@ -188,5 +189,6 @@ class Execution:
             pulls=attempt.pulls,
             # A preview's files name the host of production, and its isolation then replaces that.
             default_host=f"{format_stack_label(attempt.source)}.{domain}" if domain else "",
+            services=tuple(service.spec.name for service in list_services(self._term.state, attempt.stack)),
             variables=variables,
         )

@@ -105,7 +105,7 @@ class Follower:
             try:
                 wait_s = min(self._poll_if_due(source, watch), self._report_if_due(source, watch))
                 planner = SourcePlanner(state, sources[name], self._active, now)
-                plan = planner.plan(watch.remote, watch.problem or self._find_report_problem(watch))
+                plan = planner.plan(watch.remote, watch.problem, self._find_report_problem(watch))
                 for planned in plan.starts:
                     attempt = planned.model_copy(update={"credential": f"git-{secrets.token_hex(8)}"})
                     starts.append((source, attempt, build_start(state, attempt)))

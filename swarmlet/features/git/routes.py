@@ -26,7 +26,14 @@ from swarmlet.features.git.core.credentials import check_submodules
 from swarmlet.features.git.core.options import merge_options
 from swarmlet.features.git.core.planning import name_preview
 from swarmlet.features.git.core.remotes import GitFailed, Remote
-from swarmlet.features.git.endpoints import ForkApprovalRequest, FollowDetails, FollowReply, FollowRequest, FollowView
+from swarmlet.features.git.endpoints import (
+    FollowDetails,
+    FollowReply,
+    FollowRequest,
+    FollowView,
+    ForkApprovalRequest,
+    OptionChanges,
+)
 from swarmlet.features.git.forge import detect_forge
 from swarmlet.features.git.previews import NO_DOMAIN
 from swarmlet.features.git.repository import check_access, generate_keys, scan_host_keys
@@ -303,9 +310,8 @@ async def _contact_server(
     request = call.body
     remote = Remote.parse(options.url)
     outbound = call.agent.outbound
-    if request.token and request.options.url is None:
-        # Another admin may have changed the stored URL to a server of their own.
-        raise GitFailed("a token goes only to a server that you name: pass the repository's URL too")
+    if request.token:
+        _check_named_scope(request.options, options)
 
     token = request.token or ""
     forge = None
@@ -330,6 +336,17 @@ async def _contact_server(
     if remote.scheme == "ssh" and not known_hosts:
         known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, outbound, remote)
     return _Server(token, forge, known_hosts)
+
+
+def _check_named_scope(changes: OptionChanges, options: FollowOptions) -> None:
+    """Raise `GitFailed` if a stored option would decide where a new token goes: another admin may have stored it."""
+    if changes.url is None:
+        raise GitFailed("a token goes only to a server that you name: pass the repository's URL too")
+    if options.submodules and changes.submodules is None:
+        remedy = f"pass --submodule again for each of {', '.join(options.submodules)}, or --submodule '' for none"
+        raise GitFailed(f"a token goes only to submodules that you name: {remedy}")
+    if options.ca and changes.ca is None:
+        raise GitFailed("a token trusts only a CA that you name: pass --ca-file again, or --ca-file '' for none")
 
 
 def _check_token_scope(stored: FollowOptions, requested: FollowOptions) -> None:

@@ -52,6 +52,8 @@ def _build_view(snapshot: ClusterSnapshot, source: GitSource, stack: str, attemp
     if stack == source.stack:
         causes = [cause for cause in (source.paused, source.problem) if cause]
         view.remarks = [*causes, *view.remarks]
+        if source.status_problem and not source.paused:
+            view.remarks.append(f"commit statuses cannot be posted: {source.status_problem}")
         if source.drift:
             view.remarks.append(f"differs from Git: {source.drift}")
     return view

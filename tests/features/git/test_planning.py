@@ -26,6 +26,7 @@ from swarmlet.workloads.controllers.stacks.commands import (
     build_deploy,
     build_stack_removal,
 )
+from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from tests.workloads.controllers.certificates_builders import SEALED
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
 
@@ -250,6 +251,36 @@ def test_an_outage_is_reported_once_whatever_its_texts() -> None:
     assert len(followed.events()) == 1
     followed.plan(A)
     assert not followed.source.problem
+
+
+def test_a_refused_status_is_not_an_outage_and_hides_none() -> None:
+    followed = Followed()
+    followed.succeed(A)
+    cluster = followed.cluster
+    for _ in range(2):
+        planner = SourcePlanner(cluster.state, cluster.state.tables[GIT_SOURCES].objects[STACK], (), cluster.now)
+        for transaction in planner.plan(None, "", status_problem="status 404").transactions:
+            cluster.commit(transaction)
+    assert followed.events() == [f"{STACK} cannot post commit statuses: status 404"]
+    assert not list_deployment_problems(cluster.state, bool)
+
+    followed.plan(None, problem="the server has refused the key")
+
+    (problem,) = list_deployment_problems(cluster.state, bool)
+    assert "refused the key" in problem
+
+
+def test_a_failed_commit_is_a_problem_until_a_later_one_succeeds() -> None:
+    followed = Followed()
+    followed.succeed(A)
+    followed.start(B)
+    followed.end(INVALID)
+    followed.start(C)
+
+    (problem,) = list_deployment_problems(followed.cluster.state, bool)
+    assert f"(commit {B[:8]}) has failed: invalid" in problem
+    followed.end(UNCHANGED)
+    assert not list_deployment_problems(followed.cluster.state, bool)
 
 
 def test_removing_the_stack_ends_following() -> None:

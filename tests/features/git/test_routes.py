@@ -3,12 +3,14 @@
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from swarmlet.model.git import GIT_SOURCES, PreviewOptions
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import TOKEN
+from tests.dataplane.ingress.ingress_builders import AUTHORITY
 
 URL = "https://git.example/team/shop.git"
 APPROVAL = {"commit": "a" * 40}
@@ -76,6 +78,16 @@ async def test_a_token_goes_only_to_a_server_that_its_giver_names(api: GuardedAp
     status, refusal = await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json={"options": {}, "token": "token"})
 
     assert status == 422 and "URL" in refusal
+
+
+@pytest.mark.parametrize("planted", [{"submodules": ["team/private"]}, {"ca": AUTHORITY}], ids=["submodule", "CA"])
+async def test_a_token_gets_no_scope_that_another_admin_has_stored(api: GuardedApi, planted: dict[str, Any]) -> None:
+    await follow(api, await api.issue("admin", "shop*"), **planted)
+    request = {"options": {"url": URL}, "token": "token", "checks_access": False}
+
+    status, refusal = await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json=request)
+
+    assert status == 422 and "that you name" in refusal
 
 
 async def test_t4_29_previews_that_build_need_the_permission_for_their_own_stacks(api: GuardedApi) -> None:

@@ -89,6 +89,10 @@ def _write_web_service(folder: Path, request: RunRequest, fetch_stored: FetchSto
     dockerfile = next((name for name in DOCKERFILES if Path(name).is_file()), None)
     if dockerfile is None:
         raise CommitRejected(f"it has no compose.yaml or Dockerfile in {request.options.path}: see --path and --file")
+    # A Compose file that was moved by mistake must not turn a stack into one public service with all its variables.
+    if other_services := set(request.services) - {web_service.SERVICE}:
+        cause = f"it has no compose.yaml, and its {dockerfile} alone would remove the service {min(other_services)}"
+        raise CommitRejected(f"{cause}: add the file, or see --path and --file")
     if not request.options.builds:
         raise _refuse_build(f"it has only a {dockerfile}", request)
 

@@ -137,7 +137,7 @@ class SourcePlanner:
         self._waiting: dict[str, str] = {}
         self._drift = describe_drift(state, self._source.stack)
 
-    def plan(self, remote: RemoteState | None, problem: str) -> SourcePlan:
+    def plan(self, remote: RemoteState | None, problem: str, status_problem: str = "") -> SourcePlan:
         """Return the next steps. `remote` is the last poll's result, or None if that is unknown."""
         source = self._source
         plan = self._plan
@@ -160,7 +160,7 @@ class SourcePlanner:
         may_deploy = remote is None or self._is_deploying()
         drift = source.drift if self._drift and may_deploy else self._drift
         waiting = source.waiting if remote is None else self._waiting
-        plan.transactions += self._build_status(problem, drift, waiting)
+        plan.transactions += self._build_status(problem, status_problem, drift, waiting)
         return plan
 
     def _is_deploying(self) -> bool:
@@ -190,14 +190,23 @@ class SourcePlanner:
         steps.append(build_activity(self._now, stack, text, kind=ActivityKind.ROLLOUT))
         return merge_all(steps, f"git {stack}: paused")
 
-    def _build_status(self, problem: str, drift: str, waiting: dict[str, str]) -> Iterator[Transaction]:
+    def _build_status(
+        self, problem: str, status_problem: str, drift: str, waiting: dict[str, str]
+    ) -> Iterator[Transaction]:
         source = self._source
         if problem and source.problem:
             problem = source.problem  # the texts of one outage vary, so the first one stays
-        if (problem, drift, waiting) == (source.problem, source.drift, source.waiting):
+        if status_problem and source.status_problem:
+            status_problem = source.status_problem
+        has_same_problems = (problem, status_problem) == (source.problem, source.status_problem)
+        if has_same_problems and (drift, waiting) == (source.drift, source.waiting):
             return
 
-        steps = [self._stored.build_update(problem=problem, drift=drift, waiting=waiting)]
+        update = self._stored.build_update(problem=problem, status_problem=status_problem, drift=drift, waiting=waiting)
+        steps = [update]
+        if status_problem and not source.status_problem:
+            text = f"{source.stack} cannot post commit statuses: {status_problem}"
+            steps.append(build_activity(self._now, source.stack, text, is_failure=True))
         if problem and not source.problem:
             text = f"{source.stack} cannot read its repository: {problem}"
             steps.append(build_activity(self._now, source.stack, text, is_failure=True))

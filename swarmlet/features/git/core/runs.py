@@ -31,6 +31,8 @@ class RunRequest(FrozenModel):
     pulls: bool = False
     default_host: str = ""
     """The host name for a repository that has only a Dockerfile. Empty if the cluster has no domain."""
+    services: tuple[str, ...] = ()
+    """The names of the stack's present services."""
     variables: dict[str, str] = Field(default_factory=dict)
 
 
