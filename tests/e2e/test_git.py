@@ -372,7 +372,7 @@ def test_odd_files_fail_their_commit_with_a_cause_and_not_the_duty(shop: Shop) -
     shop.start()
     attempts: list[tuple[dict[str, Any], str]] = [
         ({"compose.yaml": json.dumps({"include": ["a\u2028b"]}), "a\u2028b": "services: 1"}, "a\\u2028b:1 is invalid"),
-        ({"compose.yaml": compose(env_file="a\0b")}, "the commit has no"),
+        ({"compose.yaml": compose(env_file="a\0b")}, "compose.yaml:1 is invalid"),
         ({"compose.yaml": compose(env_file="loop"), "loop": Path("loop")}, "the commit has no"),
         ({"compose.yaml": "[" * 100_000}, "is invalid"),
         ({"compose.yaml": compose(), ".env": "COMPOSE_ENV_FILES=a\0b"}, "cannot be processed"),

@@ -143,7 +143,8 @@ def test_a_failed_build_a_held_commit_and_a_stuck_rollout_each_end_in_their_stat
     stuck = team.checkout.push({"app/Dockerfile": dockerfile, "compose.yaml": yaml.safe_dump(compose)})
     eventually("it is stuck", lambda: team.get_view()["state"] == "rolling out", WITHIN_S)
     compose = yaml.safe_load(compose_text)
-    compose["services"]["extra"] = {**compose["services"]["app"], "volumes": ["/data"]}
+    compose["services"]["extra"] = {**compose["services"]["app"], "volumes": ["extra:/data"], "deploy": {"replicas": 1}}
+    compose["volumes"]["extra"] = {}
     team.wait_for_status(team.checkout.push({"compose.yaml": yaml.safe_dump(compose)}), "success")
     team.wait_for_status(stuck, "error")
 

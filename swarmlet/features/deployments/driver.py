@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from math import inf
 
 import structlog
-from msgspec import Struct
+from msgspec import Struct, field
 
 from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import wait_until
@@ -29,8 +29,10 @@ from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
 from swarmlet.features.deployments.rehearsal import rehearse
-from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.features.deployments.task_output import list_failed_tasks, read_last_lines
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
 from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy
+from swarmlet.model.objects import Task
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -54,6 +56,8 @@ class _Watch(Struct):
     """Created when the rollout begins, so that the time of the build does not count."""
     next_observation_at: float = 0.0
     has_background_work: bool = False
+    quoted_services: set[str] = field(default_factory=set)
+    """The services for which the output of a failed task has been logged."""
 
 
 class Driver:
@@ -126,7 +130,20 @@ class Driver:
         views = [service_view(snapshot, service) for service in services]
         if is_active and (lines := list(watch.observer.describe_news(views, now))):
             self._log_progress(snapshot, deployment, lines)
+        if deployment.origin is Origin.GIT:
+            for task in list_failed_tasks(snapshot, services):
+                if task.service not in watch.quoted_services:
+                    watch.quoted_services.add(task.service)
+                    self._term.spawn(self._log_task_output(deployment, task))
         return watch.observer.observe(snapshot.state, views, now)
+
+    async def _log_task_output(self, deployment: Deployment, task: Task) -> None:
+        """Log a failed task's last lines at once, since a rollback removes the task."""
+        name = task.service.removeprefix(f"{deployment.stack}.")
+        events = []
+        for index, line in enumerate(await read_last_lines(self._agent, task)):
+            events.append(LogEvent(LineKind.PROGRESS, f"{name} | {line}", self._term.now(), str(index)))
+        await self._logs.add_events(deployment, events)
 
     def _log_progress(self, snapshot: ClusterSnapshot, deployment: Deployment, lines: list[str]) -> None:
         """Log a rollout's steps. Those of a rehearsal or an automatic rollback also belong to what has caused it."""
