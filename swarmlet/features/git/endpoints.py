@@ -125,6 +125,9 @@ UNFOLLOW = Endpoint("DELETE /v1/stacks/{stack}/git", in_stack(Permission.DEPLOY)
 PAUSE = Endpoint("POST /v1/stacks/{stack}/git/pause", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 RESUME = Endpoint("POST /v1/stacks/{stack}/git/resume", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 APPROVE = Endpoint(
-    "POST /v1/stacks/{stack}/git/approvals", in_stack(Permission.ADMINISTER), body=ForkApprovalRequest, dry_run=DryRun.PLAN
+    "POST /v1/stacks/{stack}/git/approvals",
+    in_stack(Permission.ADMINISTER),
+    body=ForkApprovalRequest,
+    dry_run=DryRun.PLAN,
 )
 WEBHOOK = Endpoint("POST /v1/stacks/{stack}/git/webhook", ANONYMOUS)

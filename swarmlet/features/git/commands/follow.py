@@ -18,10 +18,10 @@ from swarmlet.cli.output import format_age, print_result
 from swarmlet.features.clones.commands.clone import split_service_command
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.endpoints import (
-    ForkApprovalRequest,
     FollowDetails,
     FollowReply,
     FollowRequest,
+    ForkApprovalRequest,
     OptionChanges,
     PreviewChanges,
 )
