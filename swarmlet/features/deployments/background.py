@@ -13,9 +13,11 @@ from swarmlet.features.deployments.inputs import load_inputs
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.planning import Planner
 from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.redaction import Redactor, label_variables
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.stacks.deployments import build_end
+from swarmlet.workloads.encryption.variables import decrypt_variables
 
 Build = Callable[[ClusterState, Versioned[Deployment]], Transaction | Awaitable[Transaction]]
 
@@ -33,6 +35,8 @@ class Background:
         self._logs = logs
         self.deployment = deployment
         """The deployment as it was when this stage began."""
+        self._redactor = Redactor()
+        """Hides the request's variables, which an error may quote."""
 
     def has_moved(self) -> bool:
         """Return whether the deployment has left this stage."""
@@ -57,6 +61,8 @@ class Background:
         """Parse the deployment's stored request. Raises `AdmissionError`."""
         state = self._term.state.copy()
         inputs = await asyncio.to_thread(load_inputs, state, self.agent.vault, self.deployment, self._term.now())
+        variables = decrypt_variables(state, self.agent.vault, self.deployment.stack) | inputs.request.variables
+        self._redactor = Redactor(label_variables(variables.items()))
         principal = withhold_unsanitized_clones(self.agent, inputs.principal)
         return await Planner.load(self.agent, self.deployment.stack, inputs._replace(principal=principal))
 
@@ -88,7 +94,7 @@ class Background:
     async def fail(self, reason: str, details: str) -> None:
         """End the deployment as failed. Every reader of the stack sees `reason`, and `details` go to the log."""
         if details and details != reason:
-            await self.log(LineKind.ERROR, *details.splitlines())
+            await self.log(LineKind.ERROR, *self._redactor.redact(details).splitlines())
         now = self._term.now()
         await self.commit(lambda state, stored: build_end(state, stored, DeploymentStatus.FAILED, now, reason))
 

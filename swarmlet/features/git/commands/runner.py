@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 
 from swarmlet.cli.failures import print_error
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.client import ApiClient, ApiError
@@ -147,7 +148,8 @@ def main() -> None:
     sys.stderr = run.output
     import_module("swarmlet.main.cli")  # which registers the remedies for refused deploys, such as a scan
 
-    result = run.carry_out()
+    with HEARTBEAT.muted():  # it writes to the original stream, and so past the redaction
+        result = run.carry_out()
     run.output.end_line()
     run.log.flush()
     for line in run.log.list_unsent():
