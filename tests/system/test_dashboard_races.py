@@ -91,6 +91,7 @@ def test_stack_that_follows_git_is_read_only_and_links_to_its_commit(page: Page,
         expect(page.get_by_role("dialog")).to_contain_text("/v1/stacks/wiki/git/webhook")
         button(page, "Close").click()
         expect(state(page)).to_have_text("healthy")
+        expect(card(page, "Repository").get_by_role("link", name="Deployment 1")).to_be_visible()
         check_page(page)
 
         visit(page, "stacks/wiki/compose")

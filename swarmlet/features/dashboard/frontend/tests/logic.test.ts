@@ -15,7 +15,7 @@ import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/f
 import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { groupBackups } from "../src/logic/backups";
-import { appendLines, countDropped, listStages } from "../src/logic/deployments";
+import { advisesAgainst, appendLines, countDropped, listStages } from "../src/logic/deployments";
 import { addRoute } from "../src/logic/compose";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
@@ -110,6 +110,12 @@ test("a stage lasts until the next or until now, and an outcome has no duration"
     listStages({ timeline, ended_at } as DeploymentView, 20).map((stage) => stage.durationS);
   deepEqual(durations(0), [3, 7]);
   deepEqual(durations(13), [3, null]);
+});
+
+test("a rehearsal advises against a deploy unless it has shown a safe rollback and found no risk", () => {
+  const advises = (rollback: string, ...risks: object[]) =>
+    advisesAgainst({ status: "rehearsed", risks, rehearsal: { rollback } } as DeploymentView);
+  deepEqual([advises("safe"), advises("unknown"), advises("unsafe"), advises("safe", {})], [false, true, true, true]);
 });
 
 test("a long deployment log keeps its beginning and its end, and shows the gap", () => {

@@ -252,12 +252,13 @@ export const follow = (stack: string): Action => ({
     path: pathOf(stack, "/git"),
     body: {
       token: token || null,
+      // The cluster keeps an option that is null, so an empty field is sent as an empty value.
       options: {
         url,
-        branch: branch || undefined,
-        path: path || undefined,
+        branch,
+        path,
         rehearses: !!rehearses,
-        previews: previews ? {} : null,
+        previews: previews ? {} : false,
         builds: !!builds,
       },
     },
@@ -278,7 +279,7 @@ export const follow = (stack: string): Action => ({
       <p>The cluster polls the repository. To deploy without delay, add a webhook:</p>
       <Facts
         facts={{
-          URL: <code>https://VOTER:8420{reply.webhook_path}</code>,
+          URL: <code>{reply.webhook_url || `https://VOTER:8420${reply.webhook_path}`}</code>,
           Secret: <code>{reply.webhook_secret}</code>,
           "Commit statuses": reply.forge || "none, without an access token",
         }}
@@ -309,7 +310,7 @@ export const approve = (stack: string, commit: string): Action => ({
   build: () => ({
     method: "POST",
     path: pathOf(stack, "/git/approvals"),
-    body: { commit },
+    body: { commit } satisfies api.ForkApprovalRequest,
     command: `swarmlet stack approve ${stack} ${commit}`,
   }),
 });

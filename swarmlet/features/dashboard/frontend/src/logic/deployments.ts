@@ -9,6 +9,10 @@ export const deploymentUrl = ({ stack, number }: { stack: string; number: number
 /** Return whether a deployment with this status has changed nothing so far. */
 export const isWaiting = (status: DeploymentStatus) => ["building", "queued", "rehearsing", "held"].includes(status);
 
+/** Return whether a rehearsal has failed, has found a risk, or could not show that a rollback is safe. */
+export const advisesAgainst = ({ status, risks, rehearsal }: DeploymentView) =>
+  status === "failed" || risks.length > 0 || (!!rehearsal && rehearsal.rollback !== "safe");
+
 /** Return a deployment's headline: its commit's message, or else what it does. */
 export function describeDeployment(deployment: DeploymentView): string {
   const { message, rollback_to, rolled_back_service, data_at, is_only_rehearsal, changed } = deployment;

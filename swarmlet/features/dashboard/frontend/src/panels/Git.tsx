@@ -6,8 +6,9 @@ import { Command } from "../components/Command";
 import { Card, Empty, Facts, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
 import { Badge, ExternalLink, Link, Time } from "../components/values";
+import { deploymentUrl } from "../logic/deployments";
 import { UNKNOWN } from "../logic/format";
-import { pageUrl, repositoryUrl } from "../logic/urls";
+import { repositoryUrl } from "../logic/urls";
 import { can } from "../state/cluster";
 import { useApi } from "../state/resource";
 
@@ -24,6 +25,15 @@ export function Commit({ commit, repository }: { commit: string; repository?: st
 export function CommitLink({ stack, repository }: { stack: string; repository: string }) {
   const current = useApi("/v1/stacks/{stack}/deployments", { stack }).data?.items.find(({ is_current }) => is_current);
   return current?.commit ? <Commit commit={current.commit} repository={repository} /> : <>no commit</>;
+}
+
+/** Link to the deployment of the commit that was tried last. */
+function DeploymentLink({ follow: { stack, deployment } }: { follow: FollowView }) {
+  return deployment ? (
+    <a href={deploymentUrl({ stack, number: deployment })}>Deployment {deployment}</a>
+  ) : (
+    <>{UNKNOWN}</>
+  );
 }
 
 /** A commit that waits is named in a remark, with the command that approves it. */
@@ -62,7 +72,7 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
             "Last commit tried": <Commit {...follow} />,
             State: <Badge state={follow.state} />,
             Started: <Time at={follow.started_at} />,
-            Logs: <a href={pageUrl("stacks", stack, "deployments")}>Deployments</a>,
+            Log: follow.deployment > 0 && <DeploymentLink follow={follow} />,
           }}
         />
         <Notice text={follow.remarks} />
@@ -78,6 +88,7 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
               badgeColumn("State", (preview) => preview.state),
               { title: "URL", cell: ({ url }) => <ExternalLink url={url} text={url || UNKNOWN} /> },
               { title: "Commit", cell: (preview) => <Commit {...preview} /> },
+              { title: "Log", cell: (preview) => <DeploymentLink follow={preview} /> },
               timeColumn("Started", (preview) => preview.started_at),
               { title: "Remarks", value: (preview) => preview.remarks.join("; "), wraps: true },
               { title: "Actions", cell: (preview) => <Approval follow={preview} /> },

@@ -2,14 +2,14 @@
 import { useState } from "preact/hooks";
 import { ActionButton, toast } from "../actions/ActionDialog";
 import { cancelDeployment, MISSING_FILES, showDeployment } from "../actions/deployments";
-import { Plan, PLAN_CHANGED } from "../actions/Plan";
+import { Plan, PLAN_CHANGED, Risks } from "../actions/Plan";
 import { useSubmit } from "../actions/useSubmit";
 import { ApiError, request } from "../api/http";
 import type { DeploymentView, DeployReply, DeployRequest, PlanView } from "../api/schema";
 import { Input } from "../components/Input";
 import { Card, Notice } from "../components/layout";
 import { Badge } from "../components/values";
-import { deploymentUrl, isWaiting } from "../logic/deployments";
+import { advisesAgainst, deploymentUrl, isWaiting } from "../logic/deployments";
 import { formatCount } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
 import { listErrors, listWarnings, type Remark } from "../logic/remarks";
@@ -106,7 +106,7 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
   }
 
   const removed = plan.services.filter((service) => service.action === "remove").length;
-  const isRisky = !!rehearsed && (rehearsed.status === "failed" || rehearsed.rehearsal?.rollback === "unsafe");
+  const isRisky = !!rehearsed && advisesAgainst(rehearsed);
   const isRehearsing = rehearseOnly.isBusy || (number > 0 && !rehearsed?.ended_at);
   const isBlocked = deploy.isBusy || rehearseFirst.isBusy || isRehearsing || !!readOnlyReason.value;
   const label = removed ? `Deploy and remove ${formatCount(removed, "service")}` : isRisky ? "Deploy anyway" : "Deploy";
@@ -164,5 +164,6 @@ const Rehearsal = ({ deployment }: { deployment: DeploymentView }) => (
       <div class="row end">{!deployment.ended_at && <ActionButton action={cancelDeployment(deployment)} />}</div>
     </div>
     {deployment.rehearsal ? <Report report={deployment.rehearsal} /> : <Notice text={deployment.reason} />}
+    <Risks risks={deployment.risks} />
   </div>
 );
