@@ -15,7 +15,7 @@ import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/f
 import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { groupBackups } from "../src/logic/backups";
-import { advisesAgainst, appendLines, countDropped, listStages } from "../src/logic/deployments";
+import { advisesAgainst, appendLines, countDropped, hasChangedRisk, listStages } from "../src/logic/deployments";
 import { addRoute } from "../src/logic/compose";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
@@ -116,6 +116,15 @@ test("a rehearsal advises against a deploy unless it has shown a safe rollback a
   const advises = (rollback: string, ...risks: object[]) =>
     advisesAgainst({ status: "rehearsed", risks, rehearsal: { rollback } } as DeploymentView);
   deepEqual([advises("safe"), advises("unknown"), advises("unsafe"), advises("safe", {})], [false, true, true, true]);
+});
+
+test("a risk that has grown or gone since it was shown has changed", () => {
+  const shown = { id: "deletes-files:a_site", text: "Deletes 1 file." } as DeploymentView["risks"][number];
+  const candidates = [[shown], [{ ...shown, text: "Deletes 9 files." }], []];
+  deepEqual(
+    candidates.map((current) => hasChangedRisk([shown], current)),
+    [false, true, true],
+  );
 });
 
 test("a long deployment log keeps its beginning and its end, and shows the gap", () => {

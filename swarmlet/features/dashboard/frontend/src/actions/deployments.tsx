@@ -1,7 +1,7 @@
 /** The actions that create, approve and cancel deployments. */
 import { request } from "../api/http";
 import type * as api from "../api/schema";
-import { deploymentUrl, isWaiting } from "../logic/deployments";
+import { deploymentUrl, hasChangedRisk, isWaiting } from "../logic/deployments";
 import { quote } from "../logic/format";
 import { pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
@@ -12,6 +12,7 @@ import { PLAN, Risks } from "./Plan";
 import { onStack, pathOf } from "./stacks";
 
 export const MISSING_FILES = "Nothing was deployed, because the cluster lacks mounted files: run 'swarmlet deploy'.";
+const RISK_CHANGED = "A risk has changed, so nothing was approved. Close this dialog and review it again.";
 
 /** Open the deployment that a deploy has created. A deploy that changes no service creates none. */
 export function showDeployment(stack: string, { deployment, status, changed }: api.DeployReply): void {
@@ -32,6 +33,10 @@ export function approveDeployment({ stack, number, risks }: api.DeploymentView):
     description: "Accept these risks, and let the deployment continue. The approval counts for no other deployment.",
     details: <Risks risks={unapproved} />,
     isDestructive: true,
+    async verify() {
+      const current = await request<api.DeploymentView>("GET", pathOf(stack, `/deployments/${number}`));
+      if (hasChangedRisk(unapproved, current.risks)) throw new Error(RISK_CHANGED);
+    },
     build: () => ({
       method: "POST",
       path: pathOf(stack, `/deployments/${number}/approvals`),

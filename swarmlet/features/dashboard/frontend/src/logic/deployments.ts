@@ -1,5 +1,5 @@
 /** Describes deployments and their logs. The cluster makes every decision about them. */
-import type { DeploymentStatus, DeploymentView, LogLine } from "../api/schema";
+import type { DeploymentStatus, DeploymentView, LogLine, RiskView } from "../api/schema";
 import { formatDate } from "./format";
 import { pageUrl } from "./urls";
 
@@ -12,6 +12,10 @@ export const isWaiting = (status: DeploymentStatus) => ["building", "queued", "r
 /** Return whether a rehearsal has failed, has found a risk, or could not show that a rollback is safe. */
 export const advisesAgainst = ({ status, risks, rehearsal }: DeploymentView) =>
   status === "failed" || risks.length > 0 || (!!rehearsal && rehearsal.rollback !== "safe");
+
+/** Return whether a risk is no longer as it was shown. A risk keeps its id when it grows, such as by more files. */
+export const hasChangedRisk = (shown: RiskView[], current: RiskView[]) =>
+  shown.some(({ id, text }) => current.find((risk) => risk.id === id)?.text !== text);
 
 /** Return a deployment's headline: its commit's message, or else what it does. */
 export function describeDeployment(deployment: DeploymentView): string {
