@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from lab import image
-from lab.cluster import SWARMLET, Agent, Cluster, NotYet, eventually
+from lab.cluster import SWARMLET, Agent, Cluster, ConditionTimeout, NotYet, eventually
 from lab.projects import Project
 from lab.terminal import client_environment
 from lab.volumes import boot, volume_cluster, volumes_directory
@@ -30,7 +30,7 @@ EXIT_STATUSES = {"healthy": 0, "failed": 1, "rolled back": 1}
 HELD_STATUS, INTERRUPTED_STATUS = 3, 130
 OBSERVATION = "45s"
 """No gate can prolong this stage. The time must suffice for another stack to get from its build to its snapshot."""
-SNAPSHOT_FILES = 3_000
+SNAPSHOT_FILES = 10_000
 """No gate can prolong a snapshot either, but copying this many files does."""
 BUILD_OUTPUT = "compiling the release"
 GATED_PODMAN = """\
@@ -109,6 +109,11 @@ class Release:
     def read_log(self) -> list[str]:
         return [line["text"] for line in self.get("/deployments/2/log")["lines"]]
 
+    def describe(self) -> str:
+        """Return the stack's deployments, services and log, and the client's output, to explain a failure."""
+        parts = [*self.get("/deployments")["items"], *self.get()["services"], *self.read_log()]
+        return "\n".join([*map(str, parts), "The client has printed:", self.read_client_output()])
+
     def is_watched(self) -> bool:
         """Return whether the client has printed a step of the rollout."""
         lines = self.get("/deployments/2/log")["lines"]
@@ -129,12 +134,19 @@ class Release:
     def wait_for(self, status: str, pause_s: float = 0.5) -> None:
         def has_status() -> bool:
             deployment = self.get("/deployments/2")
-            assert not deployment["ended_at"], f"{deployment}\n{self.read_client_output()}"
-            if deployment["status"] != status:
-                raise NotYet(f"{deployment}\n{self.read_client_output()}")
-            return True
+            assert not deployment["ended_at"], f"{self.stack} has ended before it was {status}"
+            return bool(deployment["status"] == status)
 
-        eventually(f"{self.stack} is {status}", has_status, 3 * WITHIN_S, pause_s)
+        with self.explain_failure():
+            eventually(f"{self.stack} is {status}", has_status, 2 * WITHIN_S, pause_s)
+
+    @contextmanager
+    def explain_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except AssertionError as error:
+            error.add_note(self.describe())
+            raise
 
     def wait_for_build_output(self) -> None:
         eventually("the build has logged", lambda: BUILD_OUTPUT in str(self.read_log()), WITHIN_S, 0.5)
@@ -147,12 +159,17 @@ class Release:
         self.finish_build()
         for volume in self.entry.get("/v1/volumes")["items"]:
             if self.stack in volume["stack"]:
-                with suppress(FileNotFoundError):  # a clone's volume is being created or removed
-                    (volumes_directory(self.home) / volume["id"] / "data/open").touch()
+                self._open_gate_in(volume["id"])
 
     def approve(self) -> None:
         arguments = (self.stack, "2", f"--accept-risk=detaches-data:{self.stack}_old", "--detach")
         self.entry.cli("approve", *arguments)
+
+    def _open_gate_in(self, volume_id: str) -> None:
+        # A clone's volume can be on any host.
+        for agent in self._project.cluster.agents:
+            with suppress(FileNotFoundError):
+                (volumes_directory(agent) / volume_id / "data/open").touch()
 
     def _find_data(self) -> Path:
         volume = self.entry.get(f"/v1/volumes/{self.stack}_data")
@@ -233,15 +250,19 @@ def releases_in_stages(lab: Cluster, prefix: str, stages: Sequence[str]) -> Iter
 
 def strike(lab: Cluster, victim: str, releases: Sequence[Release]) -> float:
     """Kill a victim, and bring a host back once the others have noticed. Return the Unix time of the fault."""
-    struck_at = time.time()
     if victim == "client":
-        for release in releases:
+        # The snapshot is the shortest stage.
+        for release in sorted(releases, key=lambda release: release.stage != "snapshotting"):
             release.kill_client()
-        return struck_at
+        return time.time()
 
-    agent = lab.leader() if victim == "leader" else releases[0].home
-    agent.lose_host()
     entry = releases[0].entry
+    agent = lab.leader() if victim == "leader" else releases[0].home
+    assert agent is not entry, "the leader has changed before the fault"
+    # The time is taken once the host is silent, so that a stage which ends just before that does not count as struck.
+    agent.host.cut()
+    struck_at = time.time()
+    agent.lose_host()
 
     def is_noticed() -> bool:
         status = entry.get("/v1/status")
@@ -269,7 +290,7 @@ def finish(releases: Sequence[Release]) -> None:
                 raise NotYet(deployment)
         return True
 
-    eventually("all deployments end", have_ended, 3 * WITHIN_S, 1)
+    eventually("all deployments end", have_ended, 2 * WITHIN_S, 1)
 
 
 def list_possible_outcomes(victim: str, stage: str) -> set[str]:
@@ -291,7 +312,7 @@ def check_outcome(release: Release, victim: str, struck_at: float) -> None:
     outcome = deployment["status"]
     statuses = [change["status"] for change in deployment["timeline"]]
     earlier_statuses = [change["status"] for change in deployment["timeline"] if change["at"] <= struck_at]
-    assert earlier_statuses[-1] == release.stage, "the fault has missed its stage"
+    assert earlier_statuses[-1] == release.stage, f"the fault at {struck_at} has missed its stage"
     assert outcome in list_possible_outcomes(victim, release.stage), deployment
     assert [status for status in statuses if status in EXIT_STATUSES] == [outcome], deployment
 
@@ -346,7 +367,8 @@ def fault(hosts: Cluster, request: pytest.FixtureRequest) -> Iterator[tuple[dict
     victim = request.param
     with releases_in_stages(hosts, victim, STAGES) as releases:
         struck_at = strike(hosts, victim, list(releases.values()))
-        finish(list(releases.values()))
+        with suppress(ConditionTimeout):  # a release without an outcome fails only its own case
+            finish(list(releases.values()))
         yield releases, victim, struck_at
 
 
@@ -355,4 +377,5 @@ def fault(hosts: Cluster, request: pytest.FixtureRequest) -> Iterator[tuple[dict
 def test_fault_at_any_stage_leaves_one_true_outcome(fault: tuple[dict[str, Release], str, float], stage: str) -> None:
     releases, victim, struck_at = fault
 
-    check_outcome(releases[stage], victim, struck_at)
+    with releases[stage].explain_failure():
+        check_outcome(releases[stage], victim, struck_at)

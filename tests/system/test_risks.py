@@ -183,7 +183,11 @@ class Shop:
                 raise NotYet(deployment)
             return deployment
 
-        return dict(eventually(f"deployment {number} is decided", find, WITHIN_S, 0.1))
+        decided = dict(eventually(f"deployment {number} is decided", find, WITHIN_S, 0.1))
+        # pytest shows this only for a test that fails.
+        for line in self.get(f"stacks/{self.stack}/deployments/{number}/log")["lines"]:
+            sys.stderr.write(f"{line['text']}\n")
+        return decided
 
     def get(self, path: str) -> Any:
         return self.agent.get(f"/v1/{path}")

@@ -12,6 +12,7 @@ from base64 import b64encode
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
@@ -219,6 +220,15 @@ def send_webhook(agent: Agent, stack: str, secret: str, header: str = "X-Hub-Sig
     """Send a webhook as GitHub or GitLab would, and return the response's status."""
     body = b'{"after": "0000000000000000000000000000000000000000"}'
     value = "sha256=" + hmac.digest(secret.encode(), body, "sha256").hex() if "Signature" in header else secret
-    with closing(http.client.HTTPConnection(agent.host.address, 8420, timeout=30)) as connection:
+    address = agent.host.address
+    if ip_address(address).is_loopback:
+        connection = http.client.HTTPConnection(address, 8420, timeout=30)
+    else:
+        # The API refuses plain HTTP from the network, and a forge does not know the cluster's CA.
+        context = ssl.create_default_context()
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        connection = http.client.HTTPSConnection(address, 8420, timeout=30, context=context)
+    with closing(connection):
         connection.request("POST", f"/v1/stacks/{stack}/git/webhook", body, {header: value})
         return connection.getresponse().status
