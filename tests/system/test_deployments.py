@@ -57,7 +57,7 @@ class Release:
         self._project = Project(lab, stack)
         self._gate = self._project.directory / "bin/open"
         self._output_file = self._project.directory / "bin/output"
-        self._app = {
+        self._app: dict[str, Any] = {
             **IDLE,
             "command": ["sh", "-c", SERVE_UNLESS_BROKEN],
             "environment": {"VERSION": "1"},

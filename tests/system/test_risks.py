@@ -229,7 +229,7 @@ class TerminalShop(Shop):
     stack = "terminal"
 
     def send(self, *, expects_hold: bool, answer: str = "n") -> None:
-        command = ["env", "--chdir", self.directory, SWARMLET, "deploy", self.stack]
+        command: list[str | Path] = ["env", "--chdir", self.directory, SWARMLET, "deploy", self.stack]
         with at_a_terminal(command, client_environment(self.agent)) as terminal:
             if expects_hold:
                 terminal.expect(r"detaches-data:(?s:.*)Accept th.*\[y/N\]", WITHIN_S)
