@@ -183,7 +183,11 @@ class Shop:
                 raise NotYet(deployment)
             return deployment
 
-        return dict(eventually(f"deployment {number} is decided", find, WITHIN_S, 0.1))
+        decided = dict(eventually(f"deployment {number} is decided", find, WITHIN_S, 0.1))
+        # pytest shows this only for a test that fails.
+        for line in self.get(f"stacks/{self.stack}/deployments/{number}/log")["lines"]:
+            sys.stderr.write(f"{line['text']}\n")
+        return decided
 
     def get(self, path: str) -> Any:
         return self.agent.get(f"/v1/{path}")
@@ -225,7 +229,7 @@ class TerminalShop(Shop):
     stack = "terminal"
 
     def send(self, *, expects_hold: bool, answer: str = "n") -> None:
-        command = ["env", "--chdir", self.directory, SWARMLET, "deploy", self.stack]
+        command: list[str | Path] = ["env", "--chdir", self.directory, SWARMLET, "deploy", self.stack]
         with at_a_terminal(command, client_environment(self.agent)) as terminal:
             if expects_hold:
                 terminal.expect(r"detaches-data:(?s:.*)Accept th.*\[y/N\]", WITHIN_S)
