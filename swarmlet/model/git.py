@@ -155,6 +155,7 @@ class GitAttempt(StoredModel, key=GIT_ATTEMPTS + "{stack}"):
     source: StackName
     """The stack that follows the repository."""
     pull_request: int = 0
+    """The pull request's number; 0 for the followed branch."""
     ref: PublicName
     commit: TriedCommit
     earlier_commits: tuple[TriedCommit, ...] = ()
@@ -162,15 +163,17 @@ class GitAttempt(StoredModel, key=GIT_ATTEMPTS + "{stack}"):
     inputs: EncryptedText
     """Identifies the options and stored variables that this attempt used, to detect when they change."""
     credential: PublicName = ""
-    """The name of the sandbox's API token, which also identifies the attempt. Empty once the leader's work is done."""
+    """The name of the API token that may submit the commit. It identifies the attempt, and is empty after its end."""
     started_at: float
     count: int = 1
     """How often in a row the same commit has been tried with the same inputs."""
     retry_at: float | None = None
+    """When the commit is tried again after a transient failure; None if no retry is planned."""
     pulls: bool = False
     """Whether this is a scheduled redeploy, which looks up image tags again."""
     pulled_at: float = 0.0
-    """When the last scheduled redeploy began, or else the first attempt."""
+    """When the last scheduled redeploy began, or else the first attempt. The next redeploy is timed from it."""
     fingerprint: PublicKeyMaterial = ""
-    """A keyed hash of the request of the deployment `fingerprint_deployment`."""
+    """A keyed hash of a deploy request. A later commit whose request has the same hash is not submitted."""
     fingerprint_deployment: int = 0
+    """The number of the deployment whose request has that hash."""

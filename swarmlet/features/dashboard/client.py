@@ -66,7 +66,7 @@ class DashboardClient(ApiClient):
 
         try:
             with closing(await asyncio.start_server(accept, sock=listener)):
-                await asyncio.Event().wait()
+                await asyncio.Event().wait()  # never set: serve until cancelled
         finally:
             await scope.close()
 

@@ -100,6 +100,7 @@ async def log_in(request: web.Request) -> web.Response:
 
     # Host clock: a session exists only on this node.
     now = time.time()
+    # An OIDC login is renewed after a fraction of its ID token's remaining lifetime.
     if login.renewal is not None and principal.expires_at is not None:
         interval_s = (principal.expires_at - now) * sessions.REFRESH_AFTER_FRACTION
         login = replace(login, renewal=replace(login.renewal, interval_s=interval_s, due_at=now + interval_s))
@@ -140,7 +141,7 @@ async def log_out(request: web.Request) -> web.Response:
 @requires(ANONYMOUS)
 async def drop_connection_identity(request: web.Request) -> web.Response:
     """Ignore this connection's uid and client certificate from now on, so that the CLI can hand it to a browser."""
-    request.app[TUNNELS].add(request.task)
+    request.app[TUNNELS].add(request.task)  # aiohttp serves each connection in one task, so this identifies it
     return web.Response(status=204)
 
 

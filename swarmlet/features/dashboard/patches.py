@@ -22,7 +22,7 @@ def compute_patch(before: bytes, after: bytes) -> dict[str, object] | None:
         for item in msgspec.json.decode(fields["items"], type=list[Raw]):
             text = bytes(item)
             if not text.startswith(b"{"):
-                return None
+                return None  # an item that is not an object could be mistaken for a range
             position = positions.get(text)
             previous = items[-1] if items else None
             if position is None:
@@ -45,4 +45,5 @@ def is_same_content(before: bytes, after: bytes) -> bool:
 
 
 def _split_fields(response: bytes) -> dict[str, Raw]:
+    """Return the top-level fields of a JSON object, unparsed; empty if the response is not an object."""
     return msgspec.json.decode(response, type=dict[str, Raw]) if response.startswith(b"{") else {}

@@ -35,6 +35,7 @@ class SessionClient(Struct, frozen=True):
     """
 
     server: Callable[[], asyncio.Protocol]
+    """Creates the HTTP server's protocol object for one new connection."""
     caller: ApiCaller
     csrf_token: str
     cookie: str
@@ -59,6 +60,7 @@ class SessionClient(Struct, frozen=True):
         connection = MemoryConnection(self.server(), self.caller, terminal)
         try:
             async with aclosing(connection.exchange(head.encode(errors="replace") + body)) as parts:
+                # The first part is the status with the headers, and all later ones are the body.
                 status, headers = decode_head(await anext(parts))
                 media_type = headers.get("Content-Type", "").partition(";")[0]
                 if media_type == PROBLEM_TYPE:

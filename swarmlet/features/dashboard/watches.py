@@ -52,8 +52,9 @@ class _Watch:
         self.changed = ChangeSignal()
         self.version = 0
         self.snapshot: Message = {}
+        """The message with the whole response, or with its error."""
         self.update: Message = {}
-        """The message for a tab that has the previous version."""
+        """The message for a tab that has the previous version: a patch if there is one, and otherwise `snapshot`."""
 
     def publish(self, snapshot: Message, patch: Message | None = None) -> None:
         """Store a new version of the response and wake the tabs that follow it."""
@@ -122,7 +123,7 @@ class Watches:
                         watch.publish({"data": msgspec.Raw(body)}, compute_patch(previous_body, body))
                         previous_body = body
                 except SubrequestFailed as error:
-                    previous_body = b""
+                    previous_body = b""  # so that the next response is sent whole, even if it has not changed
                     if watch.snapshot != {"error": error.problem}:
                         watch.publish({"error": error.problem})
                     if error.status in FINAL_STATUSES:

@@ -121,7 +121,7 @@ class _Terminal:
         return self._input_bytes <= INPUT_BYTES_MAX
 
     async def accept(self) -> None:
-        pass
+        pass  # the tab's WebSocket is open already
 
     async def send(self, message: bytes) -> None:
         await self._send(message)

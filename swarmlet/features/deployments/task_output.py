@@ -33,7 +33,7 @@ def list_failed_tasks(snapshot: ClusterSnapshot, services: Iterable[Service]) ->
 async def read_last_lines(agent: AgentContext, task: Task) -> list[str]:
     """Return a task's last lines, or none if they cannot be read.
 
-    They come from the archive, which the task's node has redacted: only that node knows all the task's secrets.
+    They come from the log archive, which the task's node has redacted: only that node knows all the task's secrets.
     """
     query = LogSearchQuery(task=task.id, tail=LINES_MAX)
     for _ in range(READS_MAX):

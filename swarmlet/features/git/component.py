@@ -36,7 +36,7 @@ class GitComponent(AgentComponent):
         self._agent = agent
         self._network = agent.get(ClusterComponent).network
         self._requested = set[str]()
-        """The stacks for which a webhook has arrived."""
+        """The stacks for which a webhook has arrived. The `Follower` shares this set, and empties it in each round."""
         self._woken = ChangeSignal()
         self._counters = Counter[str]()
         self._network.serve(REQUEST_POLL, self._note_request)

@@ -1,4 +1,4 @@
-"""The leader's work on one attempt: it opens the deployment, waits for a slot, and runs the sandbox.
+"""The leader's work on one attempt to deploy a Git commit: open the deployment, wait for a slot, run the sandbox.
 
 The work ends when the commit is submitted. From there the deployments' own duty drives it.
 """
@@ -57,7 +57,7 @@ def open_repository(agent: AgentContext, state: ClusterState, source: GitSource)
 
 
 class Execution:
-    """One attempt, in the term that has started it."""
+    """One attempt, in the leader's Raft term that has started it."""
 
     def __init__(
         self, agent: AgentContext, term: Term, slots: SandboxSlots, source: GitSource, attempt: GitAttempt
@@ -70,6 +70,7 @@ class Execution:
         self._logs = agent.get(DeploymentLogs)
         self._token = API_TOKEN_PREFIX + secrets.token_hex(32)
         self._has_had_slot = False
+        """Whether the sandbox got its turn. If not, a timeout is no fault of the commit, which is then retried."""
 
     async def carry_out(self) -> RunResult:
         """Submit the commit, and record the result."""
@@ -109,6 +110,7 @@ class Execution:
         return await run_with_background(self._run_sandbox(deployment), self._keep_alive(deployment))
 
     async def _open_deployment(self) -> Deployment:
+        """Store the commit's deployment and the token that may submit it, and return the deployment."""
         digest = credential_digest(self._token.encode())
 
         def build(state: ClusterState) -> Transaction:
@@ -124,6 +126,7 @@ class Execution:
         return deployment.value
 
     async def _run_sandbox(self, deployment: Deployment) -> RunResult:
+        """Wait for a slot, and then check out, build and submit the commit in the sandbox."""
         if self._slots.must_wait(self._source.stack):
             await self._log(deployment, LineKind.PROGRESS, ["waiting for its turn: other commits are being built"])
 
@@ -138,13 +141,14 @@ class Execution:
         return result
 
     async def _keep_alive(self, deployment: Deployment) -> None:
-        """Show that the deployment has a client, also while it waits for a slot or for its checkout."""
+        """Send empty build output as a heartbeat, so that a deployment that waits is not taken for abandoned."""
         while True:
             await asyncio.sleep(KEEPALIVE_S)
             with suppress(SwarmletError):
                 await self._logs.add_build_output(deployment, BuildOutput(offset=0, lines=[]))
 
     async def _stop_when_withdrawn(self) -> None:
+        """Raise `AttemptEnded` once the attempt is withdrawn, which cancels the run beside it."""
         await wait_until(self._is_withdrawn, self._agent.consensus.replica.changed)
         raise AttemptEnded
 
@@ -155,7 +159,7 @@ class Execution:
         if stored is None:
             return True
         if not stored.value.commit.deployment:
-            return False
+            return False  # its deployment and its token do not exist yet
         deployment = find_deployment(state, self._attempt.stack, stored.value.commit)
         if deployment is None or self._attempt.credential not in state.tables[CREDENTIALS].objects:
             return True
@@ -187,7 +191,7 @@ class Execution:
             fingerprint=attempt.fingerprint,
             rehearses=deployment.rehearsal is not None,
             pulls=attempt.pulls,
-            # A preview's files name the host of production, and its isolation then replaces that.
+            # Also a preview gets the followed stack's host here: its isolation later replaces that with its own.
             default_host=f"{format_stack_label(attempt.source)}.{domain}" if domain else "",
             services=tuple(service.spec.name for service in list_services(self._term.state, attempt.stack)),
             variables=variables,

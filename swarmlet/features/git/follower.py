@@ -1,4 +1,7 @@
-"""The leader's work for followed stacks: polls, attempts and commit statuses. `core` makes the decisions."""
+"""The leader's work for stacks that follow a Git branch: poll, start deploy attempts, and post commit statuses.
+
+`core` makes the decisions.
+"""
 
 import asyncio
 import secrets
@@ -49,18 +52,23 @@ class _Refusal(Struct, frozen=True):
 
 
 class _Watch(Struct):
-    """What this leader knows of one repository. Times are monotonic."""
+    """What this leader knows of one repository. Times other than `changed_at` are monotonic."""
 
     changed_at: float
+    """`GitSource.changed_at` when this watch began. A reconfigured or resumed source gets a new watch."""
     problem: str
+    """Why the repository cannot be read; empty if it can."""
     remote: RemoteState | None = None
+    """The last poll's result. None before the first poll, and after one that could not list the branches."""
     polled_at: float = -inf
     is_requested: bool = False
+    """Whether a poll is wanted early, as after a webhook."""
     failures: int = 0
+    """The number of polls in a row that have failed."""
     refusals: dict[str, _Refusal] = field(default_factory=dict)
-    """By commit, since a forge may refuse one for ever."""
+    """The failed posts of statuses. They are kept by commit, since a forge may refuse one commit for ever."""
     busy: set[str] = field(default_factory=set)
-    """The names of its background work."""
+    """The background tasks that are running for it: "poll", "report" or both."""
 
     def find_report_time(self, status: CommitStatus) -> float:
         """Return when a status may be posted."""
@@ -68,7 +76,7 @@ class _Watch(Struct):
 
 
 class Follower:
-    """The duty's state in one term."""
+    """The state of the leader's Git duty in one Raft term. `step` also runs whenever a background task ends."""
 
     def __init__(self, agent: AgentContext, requested: set[str], counters: Counter[str], term: Term) -> None:
         """Begin without knowledge. `requested` holds the stacks for which a webhook has arrived."""
@@ -78,7 +86,7 @@ class Follower:
         self._term = term
         self._watches: dict[str, _Watch] = {}
         self._active: set[str] = set()
-        """The credentials of the attempts that are being carried out."""
+        """The token names (`GitAttempt.credential`) of the attempts that are being carried out."""
         self._polls = asyncio.Semaphore(POLLS_MAX)
         self._production_slots = SandboxSlots(PRODUCTION_SLOTS)
         self._preview_slots = SandboxSlots(PREVIEW_SLOTS)
@@ -91,6 +99,7 @@ class Follower:
         self._watches = {name: self._find_watch(stored.value) for name, stored in sources.items()}
         self._requested.clear()
 
+        # Remove the attempts and previews of stacks that no longer follow a repository.
         transactions = []
         for stored in state.tables[GIT_ATTEMPTS].objects.values():
             if stored.value.source not in sources:
@@ -122,6 +131,7 @@ class Follower:
         return StepResult(transactions, wake_at, faults=faults)
 
     def _find_watch(self, source: GitSource) -> _Watch:
+        """Return a source's watch, or a new one if the source is new or has changed, and note any webhook in it."""
         watch = self._watches.get(source.stack)
         if watch is None or watch.changed_at != source.changed_at:
             watch = _Watch(source.changed_at, source.problem)
@@ -129,6 +139,8 @@ class Follower:
         return watch
 
     def _spawn(self, watch: _Watch, name: str, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in the background, and keep `name` in `watch.busy` until it ends."""
+
         async def run() -> None:
             try:
                 await work
@@ -146,6 +158,7 @@ class Follower:
             self._active.remove(attempt.credential)
         self._counters[f"runs_{result.outcome or 'submitted'}"] += 1
 
+        # The checkout has found a newer commit than the last poll did, so poll again soon.
         has_branch_moved = result.outcome is DeploymentStatus.SUPERSEDED
         if has_branch_moved and source.stack in self._watches:
             self._watches[source.stack].is_requested = True
@@ -153,7 +166,7 @@ class Follower:
     # Polls.
 
     def _poll_if_due(self, source: GitSource, watch: _Watch) -> float:
-        """Start a poll if one is due, and return the seconds until this must be called again."""
+        """Start a poll if one is due. Return the seconds until the next one, or `inf` while paused or polling."""
         if source.paused or "poll" in watch.busy:
             return inf
         if watch.is_requested:
@@ -170,6 +183,7 @@ class Follower:
         return inf
 
     async def _poll(self, source: GitSource, watch: _Watch) -> None:
+        """Read the repository's branches, and its pull requests if it has previews, into `watch`."""
         async with self._polls:
             watch.is_requested = False
             self._counters["polls"] += 1
@@ -179,14 +193,14 @@ class Follower:
                 branches = await repository.list_branches()
                 watch.remote = branches
                 if source.options.previews and repository.forge:
-                    self._term.woken.notify()  # the branch need not wait for the forge
+                    self._term.woken.notify()  # plan the branch now, without waiting for the pull requests
                     attempts = list_attempts(self._term.state, source.stack)
                     previewed = {stored.value.pull_request for stored in attempts if stored.value.pull_request}
                     pull_requests = await repository.forge.list_pull_requests(previewed)
                     watch.remote = branches._replace(pull_requests=pull_requests)
             except SwarmletError as error:
                 self._counters["failed_polls"] += 1
-                watch.remote = branches
+                watch.remote = branches  # None, unless only the listing of pull requests has failed
                 watch.failures += 1
                 if watch.failures > FAILURES_IGNORED:
                     watch.problem = str(error)
@@ -198,12 +212,14 @@ class Follower:
     # Commit statuses.
 
     def _report_if_due(self, source: GitSource, watch: _Watch) -> float:
-        """Post a status if one is due, and return the seconds until this must be called again."""
+        """Post a status if one is due. Return the seconds until a retry, or `inf` if there is none to wait for."""
         state = self._term.state
         statuses: list[CommitStatus] = []
         if source.forge is not None:
             for stored in list_attempts(state, source.stack):
                 statuses += list_unreported(state, stored.value)
+
+        # Forget the refusals of commits that have no status left to post.
         commits = {status.commit for status in statuses}
         watch.refusals = {commit: refusal for commit, refusal in watch.refusals.items() if commit in commits}
         if not statuses or "report" in watch.busy:
@@ -225,10 +241,12 @@ class Follower:
         return ""
 
     def _is_latest(self, commit: str) -> bool:
+        """Return whether a commit is the one that some stack or preview has tried last."""
         attempts = self._term.state.tables[GIT_ATTEMPTS].objects.values()
         return any(stored.value.commit.hash == commit for stored in attempts)
 
     async def _report(self, source: GitSource, watch: _Watch, status: CommitStatus) -> None:
+        """Post a commit's status to the forge and record that, or else note in `watch` when to try again."""
         try:
             forge = open_repository(self._agent, self._term.state, source).forge
             assert forge is not None

@@ -52,7 +52,7 @@ class ForgeRefused(GitFailed):
     """The outbound rules refuse the forge's address."""
 
 
-# The fields in use. The decoder skips all others without creating objects for them.
+# The parts of the forges' responses that are used. The decoder skips other fields without creating objects.
 
 
 class _Project(Struct, gc=False):
@@ -66,18 +66,22 @@ class _Branch(Struct, gc=False):
 
 
 class _PullRequest(Struct, gc=False):
+    """A pull request on GitHub or Gitea."""
+
     number: _Number
     head: _Branch
     base: _Branch
 
     def convert(self) -> PullRequest:
-        is_own = self.head.repo is not None and self.head.repo == self.base.repo
-        branch = _read_branch(self.head.ref) if is_own else ""
+        is_from_same_repository = self.head.repo is not None and self.head.repo == self.base.repo
+        branch = _read_branch(self.head.ref) if is_from_same_repository else ""
         ref = f"refs/pull/{self.number}/head"
         return PullRequest(self.number, _read_branch(self.base.ref), branch, ref, _read_commit(self.head.sha))
 
 
 class _MergeRequest(Struct, gc=False):
+    """A pull request on GitLab."""
+
     iid: _Number
     source_project_id: int | None
     target_project_id: int
@@ -86,8 +90,8 @@ class _MergeRequest(Struct, gc=False):
     sha: str | None
 
     def convert(self) -> PullRequest:
-        is_own = self.source_project_id == self.target_project_id
-        branch = _read_branch(self.source_branch) if is_own else ""
+        is_from_same_repository = self.source_project_id == self.target_project_id
+        branch = _read_branch(self.source_branch) if is_from_same_repository else ""
         ref = f"refs/merge-requests/{self.iid}/head"
         return PullRequest(self.iid, _read_branch(self.target_branch), branch, ref, _read_commit(self.sha))
 
@@ -117,6 +121,7 @@ class ForgeClient(NamedTuple):
         return list(pull_requests.values())
 
     async def _read_pages(self) -> dict[int, PullRequest]:
+        """Return the open pull requests by number, reading until a page is empty."""
         pull_requests: dict[int, PullRequest] = {}
         # A short page need not be the last, because the server may lower the size.
         for page in range(1, PAGES_MAX + 1):
@@ -132,6 +137,7 @@ class ForgeClient(NamedTuple):
         raise GitFailed(f"it has more than {len(pull_requests)} open pull requests: close some")
 
     async def _read_page(self, page: int) -> list[_PullRequest] | list[_MergeRequest]:
+        # GitHub and GitLab take the size from `per_page`, and Gitea from `limit`.
         query = f"per_page={PAGE_SIZE}&limit={PAGE_SIZE}&page={page}"
         expectation = "list of pull requests"
         if self.forge.kind is ForgeKind.GITLAB:
@@ -154,7 +160,7 @@ class ForgeClient(NamedTuple):
         _decode(body, Raw, "response to a status")
 
     async def request(self, path: str, document: object = None, accepted: int | None = None) -> bytes:
-        """Send a GET, or a POST of a document, and return the response's body."""
+        """Send a GET, or a POST of a document, and return the body. `accepted` is an error status to tolerate."""
         headers = {"Authorization": f"Bearer {split_login(self.token)[1]}", "Content-Type": "application/json"}
         content = None if document is None else json.dumps(document).encode()
         url = self.forge.url + path
@@ -190,6 +196,8 @@ async def detect_forge(outbound: OutboundRules, remote: Remote, token: str, ca: 
     ]
     if remote.host in GITHUB_HOSTS:
         candidates = [Forge(kind=ForgeKind.GITHUB, url=f"{GITHUB_API}/repos/{project}")]
+
+    # The first API that returns the repository wins. A forbidden address ends the search.
     for forge in candidates:
         try:
             body = await ForgeClient(outbound, forge, token, ca).request("")
@@ -216,10 +224,10 @@ def _decode(body: bytes, kind: type[T], expectation: str) -> T:
 
 
 def _read_branch(name: str) -> str:
-    """Return a branch's name, or none if it is too long to keep. One such pull request must not fail all others."""
+    """Return a branch's name, or "" if it is too long to keep. One such pull request must not fail all others."""
     return name if len(name) <= BRANCH_CHARACTERS_MAX else ""
 
 
 def _read_commit(text: str | None) -> str:
-    """Return a commit's hash. A pull request whose branch was deleted may have none."""
+    """Return a commit's hash, or "" if it is missing or malformed, as it may be after a branch was deleted."""
     return text if text and re.fullmatch(COMMIT_PATTERN, text) else ""

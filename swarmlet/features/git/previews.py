@@ -1,4 +1,4 @@
-"""Create the clone in which a pull request is deployed."""
+"""Create the clone (an isolated copy of a stack) in which a pull request is deployed as a preview."""
 
 import asyncio
 
@@ -50,6 +50,7 @@ async def prepare_preview(agent: AgentContext, term: Term, source: GitSource, at
         if stored is None:
             raise AttemptEnded
         if is_preview(state, name, source.stack):
+            # The clone exists from an earlier attempt, so only its expiry is put off.
             transaction = state.clones[name].build_update(expires_at=term.now() + options.ttl_s)
         elif not is_data_source_unchanged(state, source):
             raise GitFailed(f"{parent} has been removed")

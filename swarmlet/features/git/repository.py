@@ -55,6 +55,7 @@ class _Setup(NamedTuple):
     environment: dict[str, str]
     files: dict[str, str]
     guard: Guard | None = None
+    """The proxy through which git reaches HTTP servers. It refuses forbidden addresses, and records why."""
     stack: str = ""
     """The stack that messages name."""
 
@@ -152,7 +153,7 @@ class Repository(NamedTuple):
     def _set_up(self) -> AbstractAsyncContextManager[_Setup]:
         source = self.source
         remote = Remote.parse(source.options.url)
-        # With SSH the token is the forge's, and that may be another server than the one that git would give it to.
+        # With an SSH URL the token is meant for the forge's API. git gets it only if that API is on the same server.
         is_for_server = remote.scheme != "ssh" or (source.forge is not None and is_forge_of(source.forge, remote))
         token = self.token if is_for_server else ""
         return _set_up_git(self.outbound, source.stack, source.options, token, self.private.ssh_key, source.known_hosts)
@@ -162,7 +163,7 @@ class Repository(NamedTuple):
 async def _set_up_git(
     outbound: OutboundRules, stack: str, options: FollowOptions, token: str, ssh_key: str = "", known_hosts: str = ""
 ) -> AsyncIterator[_Setup]:
-    """Yield git's environment and files, and run the guard that they name."""
+    """Yield git's environment and files, and run the guard: a proxy that applies the outbound rules to git."""
     remote = Remote.parse(options.url)
     projects = list_projects(remote, options.submodules)
 
@@ -199,6 +200,7 @@ async def _set_up_git(
 
 
 async def _pin_server(outbound: OutboundRules, remote: Remote) -> SshServer:
+    """Resolve the SSH server to one address that the outbound rules allow. ssh then connects only to that."""
     try:
         return await pin_ssh_server(outbound, remote.host.strip("[]"), int(remote.port or 0))
     except ConnectionFailed as error:
@@ -223,6 +225,8 @@ async def _run(store: VolumeStore, command: Sequence[str], setup: _Setup, timeou
         raise GitFailed(str(error)[:SUMMARY_CHARACTERS_MAX]) from error
     if status == 0:
         return output.decode(errors="replace")
+
+    # Give the most specific cause. git's own output is never quoted, since it may repeat a server's response.
     if setup.guard and setup.guard.failure:
         raise GitFailed(str(setup.guard.failure))
     if command[0] == "git" and status > HELPER_FAILURE_STATUS:

@@ -123,13 +123,15 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
         check_git_stack_names(state, stack, has_previews=options.previews is not None)
         data_key, encrypt = vault.prepare_encryption(state)
         before = state.tables[GIT_SOURCES].objects.get(stack)
+        # `options` were merged from `present`, which was read before the server was contacted. Refuse to overwrite
+        # different options that another request has stored since.
         if before and (present is None or before.value.options not in (present.options, options)):
             raise web.HTTPConflict(text=f"the options of {stack} have just been changed: try again")
 
         has_new_options = before is not None and before.value.options != options
         approved = before.value.approved if before else ()
         if has_new_options and options.builds:
-            approved = ()  # they may come from an admin who may not build
+            approved = ()  # the admin who approved these fork commits may lack the permission to build
         source = GitSource(
             stack=stack,
             options=options,
@@ -147,17 +149,19 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
         if has_new_options:
             steps += build_cancellations(state, stack, source.changed_at, "the options for Git have changed")
 
-        # The keys are made once, since the repository and its SOPS files know them.
+        # Stored keys are kept unless they can no longer be decrypted: the repository and its SOPS files know them.
         keys = state.tables[GIT_KEYS].objects.get(stack)
         if keys is None or vault.is_data_key_missing(state, keys.value.private):
-            new = GitKeys(stack=stack, deploy_key=deploy_key, age_recipient=recipient, private=encrypt(encode(private)))
-            steps.append(build_write(new, keys))
+            new_keys = GitKeys(
+                stack=stack, deploy_key=deploy_key, age_recipient=recipient, private=encrypt(encode(private))
+            )
+            steps.append(build_write(new_keys, keys))
         transaction = merge_all(steps, f"{stack} follows {options.url}")
         return transaction.with_preconditions(keys.unchanged_precondition) if keys else transaction
 
     await call.commit(build)
     await call.catch_up()
-    _require_source(call.state, stack)
+    _require_source(call.state, stack)  # raises if the stack was unfollowed meanwhile
     keys = call.state.tables[GIT_KEYS].objects[stack].value
     webhook_path = endpoints.WEBHOOK.path.format(stack=stack)
     return FollowReply.from_sources(
@@ -180,7 +184,7 @@ async def unfollow(call: Call) -> WriteReply:
     def build(state: ClusterState) -> Transaction:
         steps = [_require_source(state, stack).build_delete()]
         steps += build_cancellations(state, stack, call.now(), f"{call.principal.name} has ended deploys from Git")
-        if stack not in state.stacks:
+        if stack not in state.stacks:  # an existing stack keeps its keys
             steps.append(state.tables[GIT_KEYS].objects[stack].build_delete())
         return merge_all(steps, f"{stack} no longer follows a repository")
 
@@ -208,6 +212,7 @@ async def resume_following(call: Call) -> WriteReply:
 
     def build(state: ClusterState) -> Transaction:
         stored = _require_source(state, stack)
+        # The new `changed_at` makes the commit due again, and `since_deployment` disregards the rollbacks so far.
         number = max(state.deployments.get(stack, ()), default=0)
         return stored.build_update(f"git {stack}: resumed", paused="", changed_at=call.now(), since_deployment=number)
 
@@ -222,7 +227,8 @@ async def approve_commit(call: Call[ForkApprovalRequest]) -> WriteReply:
 
     def build(state: ClusterState) -> Transaction:
         stored = _require_source(state, stack)
-        if stored.value.options.previews:  # the commit may be the caller's own, in a fork
+        # The commit may be the caller's own, in a fork, so approving it needs the same right as building it.
+        if stored.value.options.previews:
             _check_may_build(call, stack, stored.value.options)
         approved = tuple(dict.fromkeys((commit, *stored.value.approved)))[:APPROVALS_MAX]
         return stored.build_update(f"git {stack}: {commit} is approved", approved=approved)
@@ -250,24 +256,26 @@ async def receive_webhook(call: Call) -> WriteReply:
 
 
 async def _is_signed(request: web.Request, secret: str) -> bool:
-    given = request.headers.get("X-Gitlab-Token", "")
+    """Return whether a webhook has an HMAC of its body (GitHub, Gitea) or else the secret itself (GitLab)."""
+    presented = request.headers.get("X-Gitlab-Token", "")
     expected = secret
     if signature := request.headers.get("X-Hub-Signature-256"):
         digest = hmac.new(secret.encode(), digestmod="sha256")
         async for chunk in request.content.iter_any():  # an anonymous body is never buffered
             digest.update(chunk)
-        given = signature
+        presented = signature
         expected = f"sha256={digest.hexdigest()}"
-    return given.isascii() and hmac.compare_digest(given, expected)
+    return presented.isascii() and hmac.compare_digest(presented, expected)
 
 
 def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None:
     """Raise `GitFailed` for options that cannot work, and `HTTPForbidden` for those beyond the caller's rights."""
     previews = options.previews
     clone = call.state.clones.get(stack)
-    longest = name_preview(stack, 9_999_999) if previews else stack
+    longest_name = name_preview(stack, 9_999_999) if previews else stack
+    # The cluster's own temporary copies of stacks, and previews, cannot follow a repository.
     is_reserved = is_rehearsal(stack) or is_test_copy(stack) or (clone and clone.value.preview_of)
-    if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest)):
+    if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest_name)):
         raise GitFailed(f"{stack!r} is reserved, too long, or not a stack's name: use a-z, 0-9, - and _")
     _check_may_build(call, stack, options)
     check_submodules(options.submodules)
@@ -316,6 +324,7 @@ async def _contact_server(
     token = request.token or ""
     forge = None
     known_hosts = ""
+    # For the same URL, keep the trusted SSH keys. Keep the token and the forge too, unless the request names either.
     if present is not None and present.options.url == options.url:
         known_hosts = present.known_hosts
         if request.token is None and request.forge_url is None:
@@ -359,6 +368,7 @@ def _check_token_scope(stored: FollowOptions, requested: FollowOptions) -> None:
 
 
 def _format_host_key(line: str) -> str:
+    """Return the type and the fingerprint of the key in a line of `known_hosts`."""
     _, kind, key = line.split()
     digest = hashlib.sha256(b64decode(key)).digest()
     fingerprint = b64encode(digest).decode().rstrip("=")

@@ -19,7 +19,7 @@ class SandboxSlots:
     def __init__(self, count: int) -> None:
         self._slots = asyncio.Semaphore(count)
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By source. An entry lasts as long as a task holds or awaits it."""
+        """A lock for each source (followed stack). An entry lasts as long as a task holds or awaits it."""
 
     def must_wait(self, source: str) -> bool:
         """Return whether `hold` would wait now."""

@@ -82,6 +82,7 @@ def _add_outcome(state: ClusterState, attempt: GitAttempt, view: FollowView) -> 
 
 
 def _describe_without_deployment(state: ClusterState, attempt: GitAttempt) -> str:
+    """Return the state to show for a commit that has no deployment in the history."""
     if attempt.commit.failure:
         return DeploymentStatus.FAILED
     if has_expired(state, attempt):
@@ -89,5 +90,5 @@ def _describe_without_deployment(state: ClusterState, attempt: GitAttempt) -> st
     if attempt.commit.deployment:
         return DeploymentStatus.SUPERSEDED  # later deployments have pushed it out of the history
     if attempt.credential or attempt.retry_at is not None:
-        return DeploymentStatus.BUILDING
+        return DeploymentStatus.BUILDING  # the attempt is running, or will be retried
     return DeploymentStatus.CANCELLED

@@ -64,8 +64,8 @@ def fetch_commit(request: RunRequest) -> CommitDetails:
     if _git(request, "rev-parse", "FETCH_HEAD").strip() != request.commit:
         raise BranchMoved("a newer commit has replaced it")
 
-    shown = _git(request, "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", "FETCH_HEAD", "--")
-    author, _, message = shown.rstrip("\n").partition("\n")
+    log_entry = _git(request, "log", "--max-count=1", "--no-show-signature", "--format=%an%n%s", "FETCH_HEAD", "--")
+    author, _, message = log_entry.rstrip("\n").partition("\n")
     return CommitDetails(_shorten(author), _shorten(message))
 
 
@@ -76,11 +76,13 @@ def check_out(request: RunRequest) -> list[Path]:
         _git(request, "submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
     candidates = [ROOT / name for name in _list_files_with(LFS_POINTER_START)]
     lfs_pointers = [path for path in candidates if _is_lfs_pointer(path)]
+
+    # A SOPS file names the public keys (recipients) for which it is encrypted.
     for name in _list_files_with(request.age_recipient):
         _decrypt(ROOT / name, name)
 
     shutil.rmtree(PRIVATE)
-    for path in list(ROOT.rglob(".git")):  # it would change each build's sources
+    for path in list(ROOT.rglob(".git")):  # it differs with each commit, and would change each build's sources
         if path.is_dir():
             shutil.rmtree(path)
         else:
@@ -139,6 +141,7 @@ def require_decrypted(given: ComposeInputs, recipient: str) -> None:
 
 
 def _shorten(text: str) -> str:
+    """Escape a text and limit its length. The second cut is needed because escaping can lengthen it."""
     return escape_unprintable(text[:MESSAGE_CHARACTERS_MAX])[:MESSAGE_CHARACTERS_MAX]
 
 
@@ -154,6 +157,7 @@ def _is_sops_file(path: Path) -> bool:
 
 
 def _decrypt(path: Path, name: str) -> None:
+    """Decrypt a SOPS file in place. `name` is its path for messages."""
     if not _is_sops_file(path):  # such as .sops.yaml
         return
     if not (sops := shutil.which("sops")):
@@ -162,7 +166,7 @@ def _decrypt(path: Path, name: str) -> None:
     is_env_file = b"\nsops_lastmodified=" in path.read_bytes()
     types = ("--input-type=dotenv", "--output-type=dotenv") if is_env_file else ()
     command = (sops, "--config=/dev/null", "--decrypt", "--in-place", *types, str(path))
-    # A file may name key services at any address, and sops would send no request for loopback to a proxy.
+    # sops gets no network: a file may name key services at any address, and requests to loopback would bypass a proxy.
     done = _run(*command, env=SOPS_ENVIRONMENT, confine=forbid_sockets)
     if done.returncode:
         print(done.stderr)
@@ -176,21 +180,23 @@ def _list_files_with(text: str) -> list[str]:
 
 
 def _git(request: RunRequest, *arguments: str) -> str:
+    """Run git and return its output. Raises `CommitRejected` for a lasting failure, and otherwise `FetchFailed`."""
     done = _run("git", *arguments)
     if done.returncode == 0:
         return done.stdout
-    # The output of these may quote a server's error page.
-    has_called_out = arguments[0] in ("fetch", "submodule")
-    if not has_called_out:
+
+    # Commands that contact a server may quote its error page, so their output stays out of the log.
+    has_contacted_server = arguments[0] in ("fetch", "submodule")
+    if not has_contacted_server:
         print(done.stderr)
     if any(text in done.stderr for text in ("No space left", "Out of memory", "unable to write")):
         limits = f"{SANDBOX_DATA_MIB} MiB or {SANDBOX_FILES_MAX:,} files"
         raise CommitRejected(f"its checkout has more than {limits}: deploy it from CI, or move the stack's files")
-    if "transport '" in done.stderr:
+    if "transport '" in done.stderr:  # as in "transport 'file' not allowed"
         raise CommitRejected("a submodule's URL is not allowed: use HTTPS, SSH or a relative URL")
     if arguments[0] == "submodule":
         raise _describe_submodule_failure(done.stderr, request.source)
-    if has_called_out:
+    if has_contacted_server:
         raise FetchFailed(describe_git_failure(done.stderr, request.source))
     raise FetchFailed(f"'git {arguments[0]}' has failed")
 

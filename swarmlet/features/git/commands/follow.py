@@ -196,6 +196,9 @@ def show_git(stack: StackArgument) -> None:
     print_result(view, _format_details(view))
 
 
+# In a change of an option, None keeps the present value, and an empty value (0 or []) restores the default.
+
+
 def _parse_duration_change(argument: str | None) -> float | None:
     if argument is None:
         return None
@@ -215,8 +218,8 @@ def _parse_list_change(arguments: list[str] | None) -> list[str] | None:
 
 
 def _choose_preview_change(previews: bool | None, changes: PreviewChanges) -> PreviewChanges | Literal[False] | None:
-    """Return what to send, given the flag --previews and the other options for previews."""
-    if changes == PreviewChanges(enables=False):
+    """Return the changes to the options for previews, False to switch previews off, or None to leave them alone."""
+    if changes == PreviewChanges(enables=False):  # neither --previews nor any option for previews was passed
         return False if previews is False else None
     if previews is False:
         raise typer.BadParameter("--no-previews excludes the other options for previews")

@@ -30,6 +30,7 @@ INSTRUCTION = struct.Struct("HBBI")
 
 def forbid_sockets() -> None:
     """Make socket(2) fail in this process and its children. Raises `OSError`, or `KeyError` on other architectures."""
+    # Each instruction is: operation, instructions to skip if true, instructions to skip if false, operand.
     instructions = [
         INSTRUCTION.pack(LOAD_WORD, 0, 0, 0),  # the call's number
         INSTRUCTION.pack(JUMP_IF_EQUAL, 0, 1, SOCKET_CALLS[platform.machine()]),
@@ -37,6 +38,6 @@ def forbid_sockets() -> None:
         INSTRUCTION.pack(RETURN, 0, 0, ALLOW),
     ]
     code = ctypes.create_string_buffer(b"".join(instructions))
-    program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+    program = struct.pack("HP", len(instructions), ctypes.addressof(code))  # struct sock_fprog
     call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     call("prctl", PR_SET_SECCOMP, SECCOMP_MODE_FILTER, program, 0, 0)

@@ -21,7 +21,8 @@ class RunOutput(io.TextIOBase):
     def hide_variables(self, variables: Mapping[str, str], stack: str) -> None:
         """Replace the values of these variables with their names from now on."""
         for name, value in variables.items():
-            # Messages name the stack and its files. Replacing such a word would also reveal that it is a password.
+            # Leave `COMPOSE_*` settings, and values that are part of the stack's name: messages name the stack and its
+            # files, and replacing such a word would also reveal that it is a password.
             if not name.startswith("COMPOSE_") and value not in stack:
                 self._labels |= label_variables([(name, value)])
         self.redactor = Redactor(self._labels)

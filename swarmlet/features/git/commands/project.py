@@ -44,22 +44,24 @@ def read_project(
     if not folder.is_dir():
         raise CommitRejected(f"it has no directory {options.path}: see --path")
     os.chdir(folder)
-    os.environ.clear()  # Compose files and builds can read all of it
+    os.environ.clear()  # Compose files and builds could read any variable in it
     os.environ.update(request.variables, PWD=str(Path.cwd()))
-    given = _read_files(folder, request, fetch_stored)
-    parsed = check_stack(stack, given)
+    inputs = _read_files(folder, request, fetch_stored)
 
-    # These include the variables of env files, which SOPS may have decrypted.
-    private_variables = {name: value for name, value in given.variables.items() if name not in os.environ}
+    # This parse only collects errors, so that the checks below can give their own, more specific ones first.
+    parsed = check_stack(stack, inputs)
+
+    # Hide the project's variables in the log. They include those of env files, which SOPS may have decrypted.
+    private_variables = {name: value for name, value in inputs.variables.items() if name not in os.environ}
     output.hide_variables(private_variables, stack)
 
-    require_inside(Path(given.folder), _list_opened_paths(given, parsed), stack)
-    checkout.require_decrypted(given, request.age_recipient)
-    _require_no_lfs_pointer(given, parsed, lfs_pointers)
-    parse_stack(stack, given)
+    require_inside(Path(inputs.folder), _list_opened_paths(inputs, parsed), stack)
+    checkout.require_decrypted(inputs, request.age_recipient)
+    _require_no_lfs_pointer(inputs, parsed, lfs_pointers)
+    parse_stack(stack, inputs)  # raises any error in the Compose files
     if parsed.builds and not options.builds:
         raise _refuse_build(f"{min(parsed.builds)} has 'build'", request)
-    return given
+    return inputs
 
 
 def _read_files(folder: Path, request: RunRequest, fetch_stored: FetchStored) -> ComposeInputs:
@@ -69,7 +71,7 @@ def _read_files(folder: Path, request: RunRequest, fetch_stored: FetchStored) ->
     is_generated = False
     try:
         paths = [Path(name) for name in request.options.files] or compose_files.find_default_compose_files()
-    except typer.BadParameter:
+    except typer.BadParameter:  # there is no Compose file
         _write_web_service(folder, request, fetch_stored)
         paths = [GENERATED_FILE]
         is_generated = True
@@ -101,7 +103,7 @@ def _write_web_service(folder: Path, request: RunRequest, fetch_stored: FetchSto
         raise CommitRejected("a VOLUME depends on a variable of the base image: write its path, or add a compose.yaml")
     stored_variables = fetch_stored(request.stack)
     document = web_service.build_compose_document(stage, stored_variables, request.default_host)
-    with GENERATED_FILE.open("x") as file:  # which follows no link
+    with GENERATED_FILE.open("x") as file:  # mode "x" does not follow a symbolic link
         json.dump(document, file, indent=2)
 
     port = web_service.choose_port(stage, stored_variables)
@@ -118,7 +120,7 @@ def _refuse_build(cause: str, request: RunRequest) -> CommitRejected:
 
 
 def _list_opened_paths(given: ComposeInputs, parsed: ParsedStack) -> Iterator[str | Path]:
-    """Yield the paths that the parser has asked for, also in vain, and those that builds will open."""
+    """Yield the paths that the parser has asked for, even missing ones, and those that builds will open."""
     for lookup in (given.files, given.contents, given.paths):
         if isinstance(lookup, CachingLookup):
             yield from sorted(lookup.requested)
@@ -128,27 +130,27 @@ def _list_opened_paths(given: ComposeInputs, parsed: ParsedStack) -> Iterator[st
 
 
 def _require_no_lfs_pointer(given: ComposeInputs, parsed: ParsedStack, pointers: Sequence[Path]) -> None:
-    """Raise `CommitRejected` if a pointer would be deployed in place of its file."""
+    """Raise `CommitRejected` if a Git LFS pointer would be deployed in place of the large file that it names."""
     if not pointers:
         return
     folder = Path(given.folder)
     used_paths: list[str | Path] = [*checkout.list_project_files(given), *given.paths]
-    deployed = []
+    deployed_pointers = []
     for build in parsed.all_builds.values():
         used_paths += checkout.list_build_files(build)
-        deployed += _list_pointers_in_contexts(given, build, pointers)
+        deployed_pointers += _list_pointers_in_contexts(given, build, pointers)
     for name in used_paths:
         path = resolve_path(folder, name)
-        deployed += [pointer for pointer in pointers if pointer.is_relative_to(path)]
+        deployed_pointers += [pointer for pointer in pointers if pointer.is_relative_to(path)]
 
-    if deployed:
-        name = quote_for_message(str(min(deployed).relative_to(ROOT)))
+    if deployed_pointers:
+        name = quote_for_message(str(min(deployed_pointers).relative_to(ROOT)))
         remedy = "move it out of LFS, list it in .dockerignore if no image needs it, or deploy from CI"
         raise CommitRejected(f"{name} is in Git LFS, whose files are not fetched: {remedy}")
 
 
 def _list_pointers_in_contexts(given: ComposeInputs, build: BuildSpec, pointers: Sequence[Path]) -> list[Path]:
-    """Return the pointers that a build would get. Those that its ignore file excludes do no harm."""
+    """Return the LFS pointers that a build would get. Those that its ignore file excludes do no harm."""
     folder = Path(given.folder)
     main_context, *other_contexts = [resolve_path(folder, name) for name in checkout.list_build_contexts(build)]
     included = []

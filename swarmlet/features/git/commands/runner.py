@@ -73,24 +73,26 @@ class Run:
 
         # The log's thread starts only now, because sops is confined after a fork, which is not safe among threads.
         with self.log.sending():
-            given = read_project(self._client, request, self.output, lfs_pointers)
+            inputs = read_project(self._client, request, self.output, lfs_pointers)
             # Builds print their output, so it reaches the log without being recorded separately.
-            given = with_built_images(
-                self._client, request.stack, given, ProgressPrinter(), record=None, is_dry_run=False, is_remote=True
+            inputs = with_built_images(
+                self._client, request.stack, inputs, ProgressPrinter(), record=None, is_dry_run=False, is_remote=True
             )
-            fingerprint = self._compute_fingerprint(given)
+            fingerprint = self._compute_fingerprint(inputs)
             if fingerprint == request.fingerprint:
                 summary = "it changes none of the stack's inputs"
                 return RunResult(outcome=DeploymentStatus.UNCHANGED, summary=summary, fingerprint=fingerprint)
-            self._send(given)
-        return RunResult(outcome=None, fingerprint=fingerprint)
+            self._send(inputs)
+        return RunResult(outcome=None, fingerprint=fingerprint)  # no outcome yet: the cluster drives the rollout
 
     def _compute_fingerprint(self, given: ComposeInputs) -> str:
+        """Return a hash of the deploy request. It is keyed, since the request may hold secrets."""
         document = compose_files.build_deploy_request(given).model_dump(mode="json")
         text = json.dumps(document, sort_keys=True)
         return hmac.digest(self._request.fingerprint_key.encode(), text.encode(), "sha256").hex()
 
     def _send(self, given: ComposeInputs) -> None:
+        """Submit the project to the deployment that the leader has opened for this commit."""
         request = self._request
         client = self._client
         deploy = compose_files.build_encrypted_deploy_request(client, request.stack, given)
@@ -140,10 +142,12 @@ def _is_transient(error: SwarmletError) -> bool:
 
 def main() -> None:
     """Run the request, and print its result."""
+    # The leader reads the standard output. Point the standard error there too, and keep that stream for the result.
     os.dup2(1, 2)
-    leader = sys.stderr
+    to_leader = sys.stderr
     run = Run(RunRequest.model_validate_json(Path(PRIVATE, "request").read_text()))
-    # One buffer keeps the lines in order.
+
+    # All other output is redacted and sent to the deployment's log. One buffer keeps the lines in order.
     sys.stdout = run.output
     sys.stderr = run.output
     import_module("swarmlet.main.cli")  # which registers the remedies for refused deploys, such as a scan
@@ -153,8 +157,8 @@ def main() -> None:
     run.output.end_line()
     run.log.flush()
     for line in run.log.list_unsent():
-        print(line, file=leader)
-    print(result.model_dump_json(), file=leader, flush=True)
+        print(line, file=to_leader)
+    print(result.model_dump_json(), file=to_leader, flush=True)
 
 
 if __name__ == "__main__":

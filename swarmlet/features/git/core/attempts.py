@@ -1,4 +1,4 @@
-"""The transactions that begin and end an attempt, and that open its deployment.
+"""The transactions that begin and end an attempt (one try at deploying a Git commit), and that open its deployment.
 
 Invariants:
 - A stack has one attempt. The record of a new one replaces the old one, revokes its token and ends its build, at once.
@@ -43,7 +43,7 @@ def find_active_attempt(state: ClusterState, attempt: GitAttempt) -> Versioned[G
 def find_deployment(state: ClusterState, stack: StackName, commit: TriedCommit) -> Versioned[Deployment] | None:
     """Return a commit's deployment, or None if it has none yet or has left the history."""
     stored = state.deployments.get(stack, {}).get(commit.deployment)
-    # Numbers begin again after a stack is removed.
+    # Numbers begin again after a stack is removed, so this number may now belong to another deployment.
     is_own = stored is not None and stored.value.origin is Origin.GIT and stored.value.commit == commit.hash
     return stored if is_own else None
 
@@ -135,21 +135,24 @@ def build_finish(state: ClusterState, stored: Versioned[GitAttempt], result: Run
         ended = described.with_status(result.outcome, now, reason=summary)
         steps.append(build_write(ended, deployment))
     elif not commit.deployment:
+        # No deployment was opened, so the attempt itself must hold the failure.
         is_decisive = True
         if result.outcome is DeploymentStatus.FAILED:
             commit = commit.model_copy(update={"failure": summary})
 
+    # The empty credential marks the attempt as ended.
     finished = attempt.model_copy(update={"commit": commit, "credential": ""})
     if is_decisive and result.is_transient and attempt.count < ATTEMPTS_MAX:
-        # An interruption says nothing about the commit, so there is no cause to wait for.
+        # An interrupted attempt is retried at once, since nothing was wrong with its commit. Others back off.
         delay_s = 0.0 if result.outcome is DeploymentStatus.CANCELLED else FIRST_RETRY_S * 2 ** (attempt.count - 1)
         finished = finished.model_copy(update={"retry_at": now + delay_s})
     if result.fingerprint:
+        # With this hash of the deploy request, a later commit that changes nothing can be skipped.
         fields = {"fingerprint": result.fingerprint, "fingerprint_deployment": commit.deployment}
         finished = finished.model_copy(update=fields)
     steps.append(build_write(finished, stored))
 
-    # A deployment reports its own failure.
+    # Report a failure that has no deployment to report it, and do not repeat that for each retry.
     if commit.failure and attempt.count == 1:
         text = f"{attempt.stack}: commit {commit.hash[:8]} was not deployed: {summary}"
         steps.append(build_activity(now, attempt.source, text, is_failure=True))
@@ -166,7 +169,7 @@ def build_cancellations(state: ClusterState, source: str, now: float, reason: st
     """Yield the steps that end a source's runs and its waiting deployments. A rollout that has begun continues."""
     for stored in list_attempts(state, source):
         attempt = stored.value
-        if attempt.credential or attempt.retry_at is not None:
+        if attempt.credential or attempt.retry_at is not None:  # running, or waiting for a retry
             yield stored.build_update(credential="", retry_at=None)
             yield build_revocation(state, attempt)
         for deployment in list_git_deployments(state, attempt.stack):
@@ -175,6 +178,7 @@ def build_cancellations(state: ClusterState, source: str, now: float, reason: st
 
 
 def _describe_credential(source: GitSource, attempt: GitAttempt, deployment: Deployment, digest: str) -> Credential:
+    """Return the record of an attempt's API token, which may deploy only the attempt's stack."""
     permissions = []
     if source.options.builds:
         permissions.append(Permission.BUILD)

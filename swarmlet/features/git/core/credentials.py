@@ -49,7 +49,8 @@ def format_token_files(remote: Remote, projects: Sequence[str], token: str, stor
     store = ""
     for path in _spell_paths(projects):
         url = f"{remote.origin}/{path}"
-        # The section also matches longer paths, and the store also an empty one. Together they match only this one.
+        # git applies a config section also to longer paths, and a stored credential also to an empty path. Together
+        # they match only this exact path.
         config += f'[credential "{url}"]\nhelper = store --file={store_path}\n'
         store += f"{origin_with_login}/{path}\n"
         # Once curl has the token, it also gives it to the target of a redirect.

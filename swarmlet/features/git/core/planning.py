@@ -1,4 +1,6 @@
-"""Decide what a followed stack and its previews need next.
+"""Decide which commits to deploy next, for a stack that follows a Git branch and for its pull requests' previews.
+
+An *attempt* is one try at deploying a commit. Its *inputs* are the follow options and the stack's stored variables.
 
 Invariants:
 - A newer commit waits for no earlier one.
@@ -46,6 +48,7 @@ class SourcePlan(Struct):
     starts: list[GitAttempt] = field(default_factory=list)
     """The attempts that are due, without their credentials."""
     wake_at: float = inf
+    """When a retry or a scheduled redeploy is next due, as a Unix time; `inf` if none is."""
 
 
 class _Head(NamedTuple):
@@ -55,6 +58,7 @@ class _Head(NamedTuple):
     ref: str
     commit: str
     pull_request: int = 0
+    """0 for the followed branch."""
 
 
 def name_preview(stack: str, number: int | str) -> StackName:
@@ -89,6 +93,7 @@ def describe_drift(state: ClusterState, stack: StackName) -> str:
         return ""
     current = stored.value
 
+    # A person or a tool has deployed over the commit.
     if current.origin not in (Origin.GIT, Origin.CLUSTER):
         git_deployments = list_git_deployments(state, stack)
         if not any(other.value.is_planned for other in git_deployments):
@@ -97,6 +102,7 @@ def describe_drift(state: ClusterState, stack: StackName) -> str:
     if current.status is not DeploymentStatus.HEALTHY:
         return ""
 
+    # A service can also be changed without a deployment.
     for service in list_services(state, stack):
         spec = service.spec
         deployed = current.services[spec.name]
@@ -108,7 +114,10 @@ def describe_drift(state: ClusterState, stack: StackName) -> str:
 
 
 def is_fingerprint_current(state: ClusterState, attempt: GitAttempt) -> bool:
-    """Return whether an attempt's fingerprint describes the last commit that was submitted, and that has succeeded."""
+    """Return whether an attempt's fingerprint describes the last commit that was submitted, and that has succeeded.
+
+    The fingerprint is a hash of the deploy request. If it is current, a commit with the same one can be skipped.
+    """
     stored = state.deployments.get(attempt.stack, {}).get(attempt.fingerprint_deployment)
     if stored is None or stored.value.origin is not Origin.GIT:
         return False
@@ -127,7 +136,7 @@ class SourcePlanner:
     """One round of decisions about one followed stack."""
 
     def __init__(self, state: ClusterState, stored: Versioned[GitSource], active: Collection[str], now: float) -> None:
-        """`active` holds the credentials of the attempts that this leader is carrying out."""
+        """`active` holds the token names (`GitAttempt.credential`) of the attempts that this leader is running."""
         self._state = state
         self._stored = stored
         self._source = stored.value
@@ -135,10 +144,17 @@ class SourcePlanner:
         self._now = now
         self._plan = SourcePlan()
         self._waiting: dict[str, str] = {}
+        """Why the newest commit is not being deployed, by the name of the stack or preview."""
         self._drift = describe_drift(state, self._source.stack)
 
     def plan(self, remote: RemoteState | None, problem: str, status_problem: str = "") -> SourcePlan:
-        """Return the next steps. `remote` is the last poll's result, or None if that is unknown."""
+        """Return the next steps.
+
+        Args:
+            remote: The last poll's result, or None if that is unknown.
+            problem: Why the repository cannot be read; empty if it can.
+            status_problem: Why the forge (such as GitHub) keeps refusing a commit status; empty if it does not.
+        """
         source = self._source
         plan = self._plan
         if source.paused:
@@ -147,7 +163,7 @@ class SourcePlanner:
             plan.transactions.append(self._build_pause(f"{rollback.author} has rolled it back"))
             return plan
 
-        # What a former leader has left is ended first. The next round decides on the resulting state.
+        # Attempts that a former leader has left are ended first. The next round decides on the resulting state.
         plan.transactions += self._end_interrupted_attempts()
         if plan.transactions:
             return plan
@@ -156,7 +172,7 @@ class SourcePlanner:
             self._consider(_Head(source.stack, BRANCHES + remote.branch, remote.heads[remote.branch]))
             self._plan_previews(remote)
 
-        # New drift is not reported while a commit may be about to end it.
+        # Drift is a difference between the stack and Git. New drift is not reported while a commit may soon end it.
         may_deploy = remote is None or self._is_deploying()
         drift = source.drift if self._drift and may_deploy else self._drift
         waiting = source.waiting if remote is None else self._waiting
@@ -164,6 +180,7 @@ class SourcePlanner:
         return plan
 
     def _is_deploying(self) -> bool:
+        """Return whether a commit of the followed branch is about to be tried, or is still pending."""
         stack = self._source.stack
         if any(attempt.stack == stack for attempt in self._plan.starts):
             return True
@@ -173,11 +190,12 @@ class SourcePlanner:
         return judge_commit(self._state, stored.value, stored.value.commit) is CommitState.PENDING
 
     def _end_interrupted_attempts(self) -> Iterator[Transaction]:
+        """Yield a transaction to end each attempt that is stored as running, but that this leader is not running."""
         for stored in list_attempts(self._state, self._source.stack):
             attempt = stored.value
             if not attempt.credential or attempt.credential in self._active:
                 continue
-            # Only the last attempt counts as a failure, which is a standing problem.
+            # A cancelled attempt is retried. With no retry left it fails instead, so that the problem is reported.
             outcome = DeploymentStatus.CANCELLED if attempt.count < ATTEMPTS_MAX else DeploymentStatus.FAILED
             result = RunResult(outcome=outcome, summary="a change of leader has interrupted it", is_transient=True)
             yield build_finish(self._state, stored, result, self._now)
@@ -193,6 +211,7 @@ class SourcePlanner:
     def _build_status(
         self, problem: str, status_problem: str, drift: str, waiting: dict[str, str]
     ) -> Iterator[Transaction]:
+        """Yield an update of the source's status if that has changed, with an event for each new problem or drift."""
         source = self._source
         if problem and source.problem:
             problem = source.problem  # the texts of one outage vary, so the first one stays
@@ -216,6 +235,7 @@ class SourcePlanner:
         yield merge_all(steps, f"git {source.stack}: new status")
 
     def _plan_previews(self, remote: RemoteState) -> None:
+        """Plan the removals and the attempts that give each open pull request into the branch a preview stack."""
         state = self._state
         source = self._source
         options = source.options.previews
@@ -227,7 +247,7 @@ class SourcePlanner:
         if options is not None and remote.pull_requests is not None:
             requests = [request for request in remote.pull_requests if request.base == remote.branch]
 
-        # Remove the previews of closed pull requests, and count the others.
+        # Remove the previews of closed pull requests. Count the others that exist or are being created.
         open_numbers = {request.number for request in requests}
         previews: set[str] = set()
         for stored in list_attempts(state, source.stack):
@@ -239,6 +259,7 @@ class SourcePlanner:
             elif attempt.credential or is_preview(state, attempt.stack, source.stack):
                 previews.add(attempt.stack)
 
+        # Newest first, so that the newest pull requests get the places that are left under the limit.
         for request in sorted(requests, reverse=True):
             assert options is not None
             self._consider_preview(request, remote, options, previews)
@@ -249,7 +270,7 @@ class SourcePlanner:
         """Plan a pull request's attempt if one is due, and then add its stack to `previews`."""
         source = self._source
         name = name_preview(source.stack, request.number)
-        parent = options.data_from or source.stack
+        parent = options.data_from or source.stack  # the stack that the preview is cloned from
 
         # Only a commit on one of the repository's branches proves write access. On Gitea, anyone may push a pull
         # request to the repository itself.
@@ -273,18 +294,24 @@ class SourcePlanner:
             previews.add(name)
 
     def _consider(self, head: _Head, obstacle: str = "") -> bool:
-        """Plan an attempt if one is due, and return whether it starts."""
+        """Plan an attempt to deploy the newest commit of a branch or pull request, and return whether one starts.
+
+        `obstacle` is the caller's reason, if any, why the commit must wait. It is shown only if an attempt is due.
+        """
         stored = self._state.tables[GIT_ATTEMPTS].objects.get(head.stack)
         last = stored.value if stored else None
         if last is not None and last.source != self._source.stack:
             self._wait(head.stack, f"its name is in use by {last.source}")
             return False
 
+        # A commit is tried once with the same options and variables, except for retries and scheduled redeploys.
         inputs = self._describe_inputs(head, last)
         if last is not None and _is_repetition(last, head.commit, inputs) and not self._is_due_again(last):
             return False
-        if obstacle := obstacle or self._find_obstacle(head.stack):
-            self._wait(head.stack, obstacle)
+
+        reason_to_wait = obstacle or self._find_obstacle(head.stack)
+        if reason_to_wait:
+            self._wait(head.stack, reason_to_wait)
             return False
 
         attempt = GitAttempt(
@@ -295,32 +322,44 @@ class SourcePlanner:
             commit=TriedCommit(hash=head.commit),
             inputs=inputs,
             started_at=self._now,
-            pulled_at=self._now,
+            pulled_at=self._now,  # the interval of scheduled redeploys, which pull image tags again, counts from here
         )
-        self._plan.starts.append(attempt if last is None else self._continue_from(last, attempt))
+        if last is not None:
+            attempt = self._continue_from(last, attempt)
+        self._plan.starts.append(attempt)
         return True
 
     def _continue_from(self, last: GitAttempt, attempt: GitAttempt) -> GitAttempt:
-        """Return a new attempt with what it inherits from the previous one."""
+        """Return a new attempt with the fields that it inherits from the last one, whose record it replaces."""
+        # Remember which status the forge (such as GitHub) shows for this commit, so that it is not posted twice.
         commit = attempt.commit
+        if last.commit.hash == commit.hash:
+            commit = commit.model_copy(update={"reported": last.commit.reported})
+
+        # Remember the replaced commits that are "unsettled": the forge lacks their status, or it can still change.
         earlier_commits = []
         if self._source.forge is not None:
             unsettled = list_unsettled_commits(self._state, last)
             earlier_commits = [earlier for earlier in unsettled if earlier.hash != commit.hash]
-        if last.commit.hash == commit.hash:
-            commit = commit.model_copy(update={"reported": last.commit.reported})
+
+        # The interval of scheduled redeploys counts from `pulled_at`. It is kept, so that pushes do not postpone them.
         fields = {"commit": commit, "earlier_commits": tuple(earlier_commits), "pulled_at": last.pulled_at}
 
         is_repetition = _is_repetition(last, commit.hash, attempt.inputs)
         if is_repetition and last.retry_at is not None:
+            # A retry after a transient failure. If the failed attempt was to pull image tags again, so is this one.
             fields |= {"count": last.count + 1, "pulls": last.pulls}
         elif is_repetition:
+            # A scheduled redeploy. It pulls, which is to look up image tags again, and begins the next interval.
             fields |= {"pulls": True, "pulled_at": self._now}
         elif last.inputs == attempt.inputs and is_fingerprint_current(self._state, last):
+            # A new commit with the same options and variables. It gets the hash of the last successful deploy request,
+            # and that deployment's number. If its own request has the same hash, nothing needs to be deployed.
             fields |= {"fingerprint": last.fingerprint, "fingerprint_deployment": last.fingerprint_deployment}
         return attempt.model_copy(update=fields)
 
     def _describe_inputs(self, head: _Head, last: GitAttempt | None) -> str:
+        """Return a version of the follow options and the stack's variables: the time of their last change, as text."""
         # A preview is not brought back from its expiry by a change of the source's options or variables.
         if last is not None and has_expired(self._state, last) and last.commit.hash == head.commit:
             return last.inputs
@@ -336,9 +375,11 @@ class SourcePlanner:
     def _is_due_again(self, last: GitAttempt) -> bool:
         """Return whether it is time for a retry or for a scheduled redeploy of the same commit."""
         if last.credential:
-            return False
+            return False  # the last attempt is still running
         if last.retry_at is not None:
             return self._has_passed(last.retry_at)
+
+        # Scheduled redeploys skip previews, and must not undo changes that were made by hand (drift).
         interval_s = self._source.options.redeploy_interval_s
         if not interval_s or last.pull_request or self._drift:
             return False
@@ -346,11 +387,13 @@ class SourcePlanner:
         return is_deployed and self._has_passed(last.pulled_at + interval_s)
 
     def _find_obstacle(self, stack: StackName) -> str:
+        """Return why a stack cannot be deployed now; empty if it can."""
         state = self._state
         if stack in state.clones and stack not in state.stacks:
             return "it is still being removed"
 
-        # A new preview's services are stopped only because those of the copied stack were.
+        # Stopped services hold a deploy back, except in a preview that is still at its first deployment: its services
+        # are stopped only because those of the copied stack were.
         current = state.current_deployment(stack)
         is_new_preview = is_preview(state, stack, self._source.stack) and current and current.value.position == 1
         if not is_new_preview and any(service.is_stopped for service in list_services(state, stack)):
@@ -364,6 +407,7 @@ class SourcePlanner:
         return at <= self._now
 
     def _wait(self, stack: str, reason: str) -> None:
+        """Record, for the source's status, why a stack's newest commit is not being deployed."""
         if len(self._waiting) < WAITING_MAX:
             self._waiting[stack] = reason
 
@@ -374,4 +418,5 @@ def has_expired(state: ClusterState, attempt: GitAttempt) -> bool:
 
 
 def _is_repetition(last: GitAttempt, commit: str, inputs: str) -> bool:
+    """Return whether the last attempt was for the same commit, options and variables."""
     return last.commit.hash == commit and last.inputs == inputs

@@ -19,7 +19,7 @@ def describe_missing_input(missing: MissingInput, stack: str) -> str:
         case InputKind.ENV_FILE if posixpath.normpath(name) == ".env":
             return f"the commit has no .env: run '{store} --file .env', and the stored variables stand in for it"
         case InputKind.ENV_FILE:
-            # They stand in for no other file, since a service would get the variables that were meant for all others.
+            # Stored variables stand in only for .env. Otherwise a service would get those meant for all other services.
             stored = f"run '{store} --file {shlex.quote(name)}' and list its variables under 'environment' instead"
             return f"the commit has no {name}: {stored}, or encrypt the file with SOPS"
         case InputKind.CONTENT_FILE:

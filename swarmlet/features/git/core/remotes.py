@@ -72,9 +72,11 @@ class PullRequest(NamedTuple):
 
     number: int
     base: str
+    """The branch that it would be merged into."""
     branch: str
-    """Empty if it comes from another repository."""
+    """The branch that it proposes. Empty if it comes from another repository."""
     ref: str
+    """The ref under which the server offers its commit, such as `refs/pull/7/head`."""
     commit: str
 
 

@@ -22,13 +22,15 @@ class RunRequest(FrozenModel):
     ref: str
     commit: str
     api: str
+    """The address of the leader's API on loopback."""
     token: str = Field(repr=False)
     age_recipient: str
     fingerprint_key: str = Field(repr=False)
     fingerprint: str = ""
-    """Nothing is submitted if the request still has this one."""
+    """The hash of the last successful deploy request, or empty. A commit with the same hash is not submitted."""
     rehearses: bool = False
     pulls: bool = False
+    """Whether image tags are looked up again, as in a scheduled redeploy."""
     default_host: str = ""
     """The host name for a repository that has only a Dockerfile. Empty if the cluster has no domain."""
     services: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Derive the status of a commit from its deployment, and find the statuses that its forge lacks.
+"""Derive the status of a commit from its deployment, and find the statuses that its forge (such as GitHub) lacks.
 
 A status may be public, so it names no cause.
 """
@@ -26,6 +26,7 @@ _STATES = {
 }
 """All other statuses are pending."""
 _OPEN_STATES = (CommitState.PENDING, CommitState.HELD)
+"""The states of a commit that has no outcome yet."""
 
 
 class CommitStatus(NamedTuple):
@@ -50,7 +51,8 @@ class CommitStatus(NamedTuple):
 def find_deciding_deployment(state: ClusterState, deployment: Deployment) -> Deployment:
     """Return the deployment whose status is that of a commit.
 
-    That is its own, unless it has changed nothing and the release that it has left running has failed afterwards.
+    That is the commit's own deployment, unless the commit changed nothing and so left an earlier release running. If
+    that release has failed since, the commit shares its status.
     """
     if deployment.status is not DeploymentStatus.UNCHANGED:
         return deployment
@@ -66,6 +68,7 @@ def find_deciding_deployment(state: ClusterState, deployment: Deployment) -> Dep
 def judge_commit(state: ClusterState, attempt: GitAttempt, commit: TriedCommit) -> CommitState:
     """Return the state of an attempt's commit, or of one of its earlier commits."""
     is_latest = commit.hash == attempt.commit.hash
+    # The attempt is still running (it has a credential), or will be retried.
     will_continue = is_latest and (bool(attempt.credential) or attempt.retry_at is not None)
     stored = find_deployment(state, attempt.stack, commit)
     if stored is not None:
@@ -74,6 +77,7 @@ def judge_commit(state: ClusterState, attempt: GitAttempt, commit: TriedCommit) 
             return CommitState.PENDING  # it was only interrupted
         return _STATES.get(status, CommitState.PENDING)
 
+    # The commit has no deployment, or none that is still in the history.
     if commit.failure:
         return CommitState.FAILED
     if commit.deployment and commit.reported is not None and commit.reported not in _OPEN_STATES:
@@ -87,7 +91,8 @@ def list_unreported(state: ClusterState, attempt: GitAttempt) -> Iterator[Commit
     """Yield the statuses that the forge lacks, oldest commit first."""
     for commit in (*attempt.earlier_commits, attempt.commit):
         commit_state = judge_commit(state, attempt, commit)
-        # A commit that is deployed again keeps its outcome until it has a new one.
+        # `reported` is the status that the forge shows. A commit that is deployed again keeps that outcome, instead of
+        # going back to pending, until it has a new one.
         has_outcome = commit.reported is not None and commit.reported not in _OPEN_STATES
         if commit_state is commit.reported or (has_outcome and commit_state is CommitState.PENDING):
             continue

@@ -29,7 +29,7 @@ class Stage(Struct):
 
 def read_last_stage(dockerfile: str) -> Stage:
     """Return the declarations of the stage that becomes the image, with those of the stages that it extends."""
-    preamble = Stage()
+    preamble = Stage()  # collects the ARGs before the first FROM
     stage = preamble
     named_stages: dict[str, Stage] = {}
     for instruction in split_instructions(dockerfile):
@@ -90,6 +90,7 @@ def _expand(word: str, variables: Mapping[str, str]) -> str:
     """Return a word without its quotes, and with its variables replaced. Unknown ones stay."""
 
     def look_up(match: re.Match[str]) -> str:
+        # The groups are the name in `$NAME`, the name in `${NAME}`, and the default in `${NAME:-default}`.
         return variables.get(match[1] or match[2]) or match[3] or match[0]
 
     return _VARIABLE.sub(look_up, word.strip("\"'"))
