@@ -20,7 +20,7 @@ from swarmlet.model.deployments import (
 )
 from swarmlet.model.git import FollowOptions, GitSource
 from swarmlet.model.ids import NodeId
-from swarmlet.model.observed import Phase
+from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import build_write
@@ -63,6 +63,29 @@ def test_first_deploy_that_crashes_fails_soon_and_recovers_with_its_tasks(cluste
     cluster.bad_images.clear()
     cluster.run_until(1, DeploymentStatus.HEALTHY)
     assert not cluster.history()[0].reason
+
+
+@pytest.mark.parametrize("does_return", [True, False], ids=["it reboots", "it stays away"])
+def test_deployment_waits_for_the_node_of_its_data_until_its_deadline(cluster: Releases, does_return: bool) -> None:
+    cluster.release(service("app:1", has_volume=True))
+    cluster.add_node("n2")
+    cluster.add_node("n3")
+    cluster.slow_images.add("migrate:2")
+    cluster.release(service("migrate:2", has_volume=True), service("app:2", after="migrate", has_volume=True))
+
+    cluster.set_liveness("n1", Liveness.DEAD)
+    cluster.run(4 * int(FAILING_S_MAX))
+    assert cluster.statuses() == ["healthy", "rolling out"]
+
+    if does_return:
+        cluster.set_liveness("n1", Liveness.ALIVE)
+        cluster.slow_images.clear()
+        cluster.run_until(2, DeploymentStatus.HEALTHY)
+        assert DeploymentStatus.FAILED not in [change.status for change in cluster.stored(2).value.timeline]
+    else:
+        cluster.now += 2 * RolloutPolicy().deadline_s
+        cluster.run(3)
+        assert cluster.stored(2).value.status.is_failure
 
 
 def test_task_that_shows_no_failure_gets_its_whole_deadline(cluster: Releases) -> None:

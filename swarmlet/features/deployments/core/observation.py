@@ -12,8 +12,9 @@ from swarmlet.api.schema.services import ServiceState, ServiceView, TaskStep
 from swarmlet.features.volumes.core.operations import find_failures
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import NodeStatus, Service
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.model.volumes import OperationKind
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, is_migrating, list_services
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
@@ -96,7 +97,9 @@ class Observer:
         # Stopping tasks may still hold what the new ones lack. A rollout that will roll back gives the better reason.
         is_any_stopping = any(view.stopping for view in unfinished)
         is_any_failing = any(view.state is ServiceState.FAILING and not _will_roll_back(view) for view in unfinished)
-        if is_any_failing and not is_any_stopping:
+        # A node that is away says nothing about the release, and the rollout continues as soon as it has rebooted.
+        awaits_node = is_any_failing and any(_has_data_on_absent_node(state, view) for view in unfinished)
+        if is_any_failing and not is_any_stopping and not awaits_node:
             self._failing_since = min(self._failing_since, now)
         else:
             self._failing_since = inf
@@ -131,6 +134,18 @@ def _is_in_observation(view: ServiceView) -> bool:
 
 def _will_roll_back(view: ServiceView) -> bool:
     return view.rollout is not None and view.rollout.auto_rollback
+
+
+def _has_data_on_absent_node(state: ClusterState, view: ServiceView) -> bool:
+    """Return whether a service mounts a volume whose node is away, but is still a member of the cluster."""
+    service = state.services[ServiceId(view.id)].value
+    for replica in list_replicas(state, service):
+        for claim in claims_of(state, service, replica.slot, replica.node):
+            volume = state.volumes.get(claim.name)
+            node = state.nodes.get(volume.value.node) if volume else None
+            if node is not None and node.value.status is not NodeStatus.UP:
+                return True
+    return False
 
 
 def _compute_patience_s(state: ClusterState, view: ServiceView) -> float:
