@@ -1,6 +1,9 @@
 """A fake cluster whose leader drives deployments with the real cores, and builders for its services."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.service_views import service_view
@@ -12,8 +15,8 @@ from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import StackName
-from swarmlet.model.observed import Phase
+from swarmlet.model.ids import NodeId, ServiceId, StackName
+from swarmlet.model.observed import Phase, ServiceProblem
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -39,6 +42,8 @@ class Releases(FakeCluster):
     """The `migrate` images whose tasks keep running."""
     stuck_images: set[str] = field(default_factory=set)
     """Images whose tasks stay in the phase that they are in."""
+    leader: NodeId | None = None
+    """The node that publishes the scheduler's problems. Without one, the services show none."""
     _observers: dict[int, Observer] = field(default_factory=dict)
 
     @property
@@ -79,8 +84,8 @@ class Releases(FakeCluster):
 
     def run(self, rounds: int = 30) -> None:
         for _ in range(rounds):
-            self.reconcile()
-            decisions = advance_deployments(self.inputs, self._observe())
+            result = self.reconcile()
+            decisions = advance_deployments(self.inputs, self._observe(result.problems))
             assert not decisions.faults
             assert all(map(self.commit, decisions.transactions))
             tasks = self.state.tasks.items()
@@ -100,12 +105,15 @@ class Releases(FakeCluster):
             self.run(1)
         raise AssertionError(f"deployment {number} is not {status}: {self.outcomes()}")
 
-    def _observe(self) -> dict[StackName, Verdict]:
+    def _observe(self, problems: Mapping[ServiceId, ServiceProblem]) -> dict[StackName, Verdict]:
         state = self.state
         current = state.current_deployment(STACK)
         if current is None or not current.value.applied_at:
             return {}
-        snapshot = ClusterSnapshot(state, self.observed, {}, None, self.now)
+        nodes = dict(self.observed.nodes)
+        if self.leader is not None:
+            nodes[self.leader] = replace(nodes[self.leader], problems=problems)
+        snapshot = ClusterSnapshot(state, replace(self.observed, nodes=nodes), {}, self.leader, self.now)
         views = [service_view(snapshot, observed) for observed in list_observed_services(state, current.value)]
         observer = self._observers.setdefault(current.value.number, Observer(self.now))
         return {STACK: observer.observe(state, views, self.now)}

@@ -19,7 +19,7 @@ from swarmlet.model.deployments import (
     RollbackVerdict,
 )
 from swarmlet.model.git import FollowOptions, GitSource
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import TaskTemplate
@@ -70,6 +70,7 @@ def test_deployment_waits_for_the_node_of_its_data_until_its_deadline(cluster: R
     cluster.release(service("app:1", has_volume=True))
     cluster.add_node("n2")
     cluster.add_node("n3")
+    cluster.leader = NodeId("n2")
     cluster.slow_images.add("migrate:2")
     cluster.release(service("migrate:2", has_volume=True), service("app:2", after="migrate", has_volume=True))
 
@@ -86,6 +87,19 @@ def test_deployment_waits_for_the_node_of_its_data_until_its_deadline(cluster: R
         cluster.now += 2 * RolloutPolicy().deadline_s
         cluster.run(3)
         assert cluster.stored(2).value.status.is_failure
+
+
+def test_migration_whose_exit_code_is_lost_runs_again_without_a_failure(running: Releases) -> None:
+    running.slow_images.add("migrate:2")
+    running.activate(service("migrate:2"), service("app:2", after="migrate"))
+    running.run(5)
+    (task,) = running.tasks(ServiceId("web.migrate"))
+
+    running.publish(task, Phase.EXITED, exit_code=None)
+    running.slow_images.clear()
+    running.run_until(2, DeploymentStatus.HEALTHY)
+
+    assert DeploymentStatus.FAILED not in [change.status for change in running.stored(2).value.timeline]
 
 
 def test_task_that_shows_no_failure_gets_its_whole_deadline(cluster: Releases) -> None:

@@ -16,6 +16,7 @@ from swarmlet.model.objects import NodeStatus, Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.model.volumes import OperationKind
+from swarmlet.workloads.controllers.dependencies import EXIT_CODE_WAIT_S
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, is_migrating, list_services
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
@@ -103,7 +104,10 @@ class Observer:
             self._failing_since = min(self._failing_since, now)
         else:
             self._failing_since = inf
-        if now - max(self._failing_since, self._progress_at) >= FAILING_S_MAX:
+        # A migration whose exit code was lost in a power failure runs again, but only after a wait for that code.
+        has_migration = any(is_migrating(state, state.services[ServiceId(view.id)].value) for view in unfinished)
+        failing_s_max = FAILING_S_MAX + (EXIT_CODE_WAIT_S if has_migration else 0.0)
+        if now - max(self._failing_since, self._progress_at) >= failing_s_max:
             return True
 
         # Without such evidence, wait as long as the most patient service does.
