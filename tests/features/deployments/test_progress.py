@@ -27,6 +27,7 @@ from swarmlet.model.transaction import build_write
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (
+    ACTIVATED_KEPT_MAX,
     ATTEMPTS_KEPT_MAX,
     SMALL_VOLUME_BYTES,
     SnapshotChoice,
@@ -266,6 +267,17 @@ def test_failed_builds_push_out_neither_activated_nor_waiting_deployments(runnin
 
     recent_numbers = range(last_number - ATTEMPTS_KEPT_MAX + 1, last_number + 1)
     assert [deployment.number for deployment in running.history()] == [1, 2, held_number, *recent_numbers]
+
+
+def test_failed_build_leaves_the_target_of_a_rollback_in_a_full_history(running: Releases) -> None:
+    for version in range(2, ACTIVATED_KEPT_MAX + 1):
+        running.activate(service(f"app:{version}"))
+    running.run_until(ACTIVATED_KEPT_MAX, DeploymentStatus.HEALTHY)
+
+    running.open(DeploymentStatus.FAILED)
+    running.roll_back()
+
+    assert running.images() == {"app:1"}
 
 
 def test_number_of_waiting_deployments_is_limited(cluster: Releases) -> None:

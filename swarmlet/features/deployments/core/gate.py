@@ -21,7 +21,7 @@ from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.controllers.stacks.deployments import build_end, prune_deployments
+from swarmlet.workloads.controllers.stacks.deployments import build_end, prune_attempts
 
 WAITING_MAX = 10
 """How many deployments of a stack may be building, queued, rehearsing or held at once."""
@@ -32,7 +32,7 @@ def build_opening(state: ClusterState, deployment: Deployment) -> Transaction:
     history = state.deployments.get(deployment.stack, {})
     if sum(stored.value.status.is_waiting for stored in history.values()) >= WAITING_MAX:
         raise refuse(deployment, f"cannot begin while {WAITING_MAX} others are waiting: see 'swarmlet history'")
-    steps = [build_write(deployment, None), *prune_deployments(state, deployment.stack)]
+    steps = [build_write(deployment, None), *prune_attempts(state, deployment.stack)]
     return merge_all(steps, f"deployment {deployment.number} of {deployment.stack}: {deployment.status}")
 
 

@@ -107,6 +107,6 @@ def build_restore_start(inputs: ReconcileInput, plan: RollbackPlan) -> Transacti
         build_write(pending, None),
         state.stacks[stack].build_update(),  # conflicts with a concurrent deploy or removal
         *(restore.transaction for restore in restores),
-        *deployments.prune_deployments(state, stack),
+        *deployments.prune_attempts(state, stack),
     ]
     return merge_all(steps, f"{stack} back to deployment {pending.rollback_to}, with its data")

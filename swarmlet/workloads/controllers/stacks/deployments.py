@@ -310,7 +310,7 @@ def build_activation(state: ClusterState, deployment: Deployment, now: float) ->
 
     if predecessor:
         steps.append(build_write(_close_predecessor(state, predecessor.value, deployment, now), predecessor))
-    steps += prune_deployments(state, deployment.stack)
+    steps += _prune_activated(state, deployment.stack)
     return merge_all(steps)
 
 
@@ -358,9 +358,22 @@ def build_input_deletion(state: ClusterState, deployment: Deployment) -> Transac
     return merge_all(stored.build_delete() for stored in own_inputs)
 
 
-def prune_deployments(state: ClusterState, stack: StackName) -> Iterator[Transaction]:
-    """Yield the deletions that make room for one more deployment of each kind. Only those that have ended go."""
-    history: Mapping[int, Versioned[Deployment]] = state.deployments.get(stack, {})
+def prune_attempts(state: ClusterState, stack: StackName) -> Iterator[Transaction]:
+    """Yield the deletions that make room for one more deployment that is not activated. Only ended ones go.
+
+    Attempts have their own limit, so that failed builds cannot push out the targets of a rollback.
+    """
+    history = state.deployments.get(stack, {})
+    # An attempt is a deployment that was never activated, and so has no position.
+    attempts = [stored for _, stored in sorted(history.items()) if not stored.value.position]
+    excess = max(0, len(attempts) + 1 - ATTEMPTS_KEPT_MAX)
+    for stored in attempts[:excess]:
+        if stored.value.status.is_outcome:
+            yield stored.build_delete()
+
+
+def _prune_activated(state: ClusterState, stack: StackName) -> Iterator[Transaction]:
+    """Yield the deletions that make room for one more activated deployment. Only ended ones go."""
     protected_numbers = set()
     current = state.current_deployment(stack)
     if current is not None:
@@ -369,15 +382,11 @@ def prune_deployments(state: ClusterState, stack: StackName) -> Iterator[Transac
         if last_healthy is not None and current.value.status is not DeploymentStatus.HEALTHY:
             protected_numbers.add(last_healthy.number)  # the deployment that a rollback would return to
 
-    # The two kinds have separate limits, so that failed builds cannot push out the targets of a rollback.
     activated = state.list_activated_deployments(stack)
-    # An attempt is a deployment that was never activated, and so has no position.
-    attempts = [stored.value for _, stored in sorted(history.items()) if not stored.value.position]
-    for deployments, kept_max in ((activated, ACTIVATED_KEPT_MAX), (attempts, ATTEMPTS_KEPT_MAX)):
-        excess = max(0, len(deployments) + 1 - kept_max)
-        for deployment in deployments[:excess]:
-            if deployment.status.is_outcome and deployment.number not in protected_numbers:
-                yield history[deployment.number].build_delete()
+    excess = max(0, len(activated) + 1 - ACTIVATED_KEPT_MAX)
+    for deployment in activated[:excess]:
+        if deployment.status.is_outcome and deployment.number not in protected_numbers:
+            yield state.deployments[stack][deployment.number].build_delete()
 
 
 def find_troubled_deployment(state: ClusterState, stack: StackName) -> Deployment | None:
