@@ -1,5 +1,6 @@
 """Deployments that meet another request, or whose circumstances change while they wait."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -8,6 +9,8 @@ import pytest
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.features.deployments.commands.build_log import BuildLog
 from swarmlet.features.deployments.inputs import Inputs, load_inputs
 from swarmlet.features.deployments.planning import Planner
 from swarmlet.model.access import AccessGrant, AccessRole, Credential, CredentialKind, Principal
@@ -20,7 +23,7 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import create_deployment, find_troubled_deployment
 from swarmlet.workloads.controllers.volumes.provisioning import build_volume
-from tests.api.api_builders import NODE, a_single_node_agent, an_api
+from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api
 
 SHOP = StackName("shop")
 GRANT = AccessGrant(role=AccessRole.ADMIN)
@@ -97,6 +100,23 @@ async def test_removal_conflicts_with_a_deployment_that_has_begun_to_wait(cluste
     assert await cluster.commit(await cluster.plan_rehearsal(ADMIN))
 
     assert not await cluster.commit(removal)
+
+
+async def test_build_stops_when_its_stack_is_removed_and_spares_the_next_deployment(cluster: Cluster) -> None:
+    async with an_api(cluster.agent) as api:
+        await api.post("/v1/stacks/shop/deployments", json={})
+        log = BuildLog(ApiClient(f"127.0.0.1:{api.port}", token=TOKEN), SHOP, 1)
+        assert await cluster.commit(build_stack_removal(cluster.state, SHOP))
+        log.add("step 1")
+        await asyncio.to_thread(log.flush)
+
+        with pytest.raises(ApiError, match="there is no stack"):
+            log.add_or_stop("step 2")
+
+        await api.post("/v1/stacks/shop/deployments", json={})
+        await asyncio.to_thread(log.end, DeploymentStatus.FAILED, "its client has failed")
+
+    assert cluster.get(1).value.status is DeploymentStatus.BUILDING
 
 
 @pytest.mark.parametrize("change", [{"digest": "b" * 64}, {"expires_at": 1.0}], ids=["issued again", "expired"])

@@ -28,6 +28,8 @@ KEEPALIVE_S = BUILD_SILENCE_S_MAX / 6
 BATCH_LINES = 200
 """Even lines of the greatest length then fit into one request."""
 UNSENT_LINES_MAX = 50_000
+ENDED_STATUSES = (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND)
+"""The replies for a deployment that is no longer building, and for one that was removed with its stack."""
 
 BuildOutcome = Literal[DeploymentStatus.FAILED, DeploymentStatus.CANCELLED, DeploymentStatus.UNCHANGED]
 
@@ -44,7 +46,7 @@ class BuildLog:
         self._sent_at = time.monotonic()
         self._sending = threading.Lock()
         self.refusal: ApiError | None = None
-        """Set once the deployment has ended without this client, as by being cancelled or superseded."""
+        """Set once the deployment has ended without this client, as by being cancelled, superseded or removed."""
 
     def add(self, line: str) -> None:
         """Queue a line. It must be free of secrets already."""
@@ -87,7 +89,7 @@ class BuildLog:
                 try:
                     self._client.call(SEND_BUILD_OUTPUT, *self._path, body=output)
                 except SwarmletError as error:
-                    if isinstance(error, ApiError) and error.problem.status == HTTPStatus.CONFLICT:
+                    if isinstance(error, ApiError) and error.problem.status in ENDED_STATUSES:
                         self.refusal = error
                     return
                 for _ in lines:
@@ -103,6 +105,8 @@ class BuildLog:
     def end(self, outcome: BuildOutcome, reason: str) -> None:
         """End the deployment without sending its files. If this fails, the cluster notices the client's silence."""
         self.flush()
+        if self.refusal is not None:
+            return  # it has ended already, and after a removal of the stack its number may be another deployment's
         with suppress(SwarmletError):
             end = BuildEnd(outcome=outcome, reason=reason[:REASON_CHARACTERS_MAX])
             self._client.call(END_BUILD, *self._path, body=end)
