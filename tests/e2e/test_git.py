@@ -93,7 +93,9 @@ class Shop:
         return [status["state"] for status in self.forge.statuses if status["commit"] == commit]
 
     def count_events(self, text: str) -> int:
-        return sum(text in entry["text"] for entry in self.get("activity")["items"])
+        """Count the events with a text. An alert repeats one only if the failure lasts, so alerts do not count."""
+        events = [entry for entry in self.get("activity")["items"] if entry["kind"] != "alert"]
+        return sum(text in entry["text"] for entry in events)
 
 
 @pytest.fixture(scope="module")

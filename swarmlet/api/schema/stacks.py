@@ -114,6 +114,8 @@ class DeployRequest(DeploymentIntent):
     deployment: int | None = Field(default=None, ge=1)
     """The deployment that the caller has opened for its build. It keeps the intent with which it was opened, and
     gets `message` and `commit_author` if it has none."""
+    opened_at: float = 0.0
+    """Required with `deployment`: the value from the reply that opened it."""
     check: list[Annotated[str, Field(max_length=65_536)]] = Field(default_factory=list, max_length=256, repr=False)
     """For a rehearsal: a service and a command that must succeed."""
     accepted_risks: list[RiskId] = Field(default_factory=list, max_length=100)

@@ -86,6 +86,8 @@ class OpenReply(WriteReply):
     """The result of opening a deployment."""
 
     number: int
+    opened_at: float
+    """Send it back with the files, since numbers start again when a stack is removed."""
 
 
 class BuildOutput(RequestModel):

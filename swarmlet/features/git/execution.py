@@ -182,6 +182,7 @@ class Execution:
             stack=attempt.stack,
             source=attempt.source,
             deployment=deployment.number,
+            opened_at=deployment.created_at,
             ref=attempt.ref,
             commit=attempt.commit.hash,
             api=api,

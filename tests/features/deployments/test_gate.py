@@ -178,10 +178,11 @@ async def test_leader_ends_a_build_once_its_client_is_silent(shop: Shop, monkeyp
 
 async def test_repeated_request_applies_nothing_twice(shop: Shop) -> None:
     await shop.post("")
-    first = await shop.deploy("second", deployment=2, accepted_risks=[RISK_A])
+    opened_at = shop.deployment(2).created_at
+    first = await shop.deploy("second", deployment=2, opened_at=opened_at, accepted_risks=[RISK_A])
     revision = shop.api.agent.consensus.store.revision
 
-    second = await shop.deploy("second", deployment=2, accepted_risks=[RISK_A])
+    second = await shop.deploy("second", deployment=2, opened_at=opened_at, accepted_risks=[RISK_A])
 
     assert (first["status"], second["status"], second["deployment"]) == ("rolling out", "rolling out", 2)
     assert shop.api.agent.consensus.store.revision == revision

@@ -142,7 +142,8 @@ async def test_request_to_rehearse_never_deploys_without_one(cluster: Cluster, f
     await cluster.deploy(WEB)
     async with an_api(cluster.agent) as api:
         await api.post("/v1/stacks/shop/deployments", json={})
-        response = await api.put("/v1/stacks/shop", json={"compose": NEW_WEB, "deployment": 2, **fields})
+        files = {"compose": NEW_WEB, "deployment": 2, "opened_at": cluster.get(2).value.created_at}
+        response = await api.put("/v1/stacks/shop", json=files | fields)
 
     assert response.status in (400, 422)
     assert cluster.get(2).value.status is DeploymentStatus.BUILDING
@@ -214,3 +215,16 @@ async def test_database_is_held_only_if_its_data_directory_moves(
     planner = await cluster.deploy(compose_database(image, **after))
 
     assert [risk.id for risk in planner.reply.risks] == ["detaches-data:shop_data"] * is_held
+
+
+async def test_files_of_a_removed_deployment_never_reach_a_new_one_with_its_number(cluster: Cluster) -> None:
+    async with an_api(cluster.agent) as api:
+        removed = await (await api.post("/v1/stacks/shop/deployments", json={})).json()
+        assert await cluster.commit(build_stack_removal(cluster.state, SHOP))
+        await api.post("/v1/stacks/shop/deployments", json={})
+
+        files = {"compose": WEB, "deployment": removed["number"], "opened_at": removed["opened_at"]}
+        response = await api.put("/v1/stacks/shop", json=files)
+
+    assert response.status == 409
+    assert cluster.get(1).value.status is DeploymentStatus.BUILDING

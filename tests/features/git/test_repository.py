@@ -65,6 +65,7 @@ class Project:
             fingerprint_key="key",
             source="shop",
             deployment=1,
+            opened_at=1.0,
         )
         result, unsent_lines = await repository.deploy(request)
         return "\n".join([result.summary, *unsent_lines])

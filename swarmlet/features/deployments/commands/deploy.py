@@ -149,13 +149,15 @@ def deploy(
 
     # The deployment is recorded before the build, so that the history has it even if that fails.
     intent = _describe_intent(project, commit, rehearses=rehearse, applies=apply)
-    number = client.call(OPEN_DEPLOYMENT, stack, body=intent).number
+    opened = client.call(OPEN_DEPLOYMENT, stack, body=intent)
+    number = opened.number
 
     # Build the images while their output goes to the deployment's log, and then send the files.
     log = BuildLog(client, stack, number)
     with log.sending(), _end_on_error(log, project):
         request = build_request(log)
         request.deployment = number
+        request.opened_at = opened.opened_at
         log.flush()
         with limit_slow_responses(timeout):
             reply = retry_after_remedies(client, stack, lambda: deploy_with_uploads(client, stack, request))

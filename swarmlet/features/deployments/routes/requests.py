@@ -43,16 +43,17 @@ async def open_deployment(call: Call[DeploymentIntent]) -> OpenReply:
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack) or is_test_copy(stack):
         why = "is reserved, too long, or not a stack's name: use a-z, 0-9, - and _"
         raise web.HTTPBadRequest(text=f"{quote_for_message(stack)} {why}")
-    number = 0  # set by `build`, which runs again after a conflict
+    reply = OpenReply(revision=0, number=0, opened_at=0.0)  # filled by `build`, which runs again after a conflict
 
     def build(state: ClusterState) -> Transaction:
-        nonlocal number
         deployment = _create_deployment(call, state, call.body).with_status(DeploymentStatus.BUILDING, call.now())
-        number = deployment.number
+        reply.number = deployment.number
+        reply.opened_at = deployment.created_at
         return gate.build_opening(state, deployment)
 
     await call.commit(build)
-    return OpenReply(revision=call.revision, number=number)
+    reply.revision = call.revision
+    return reply
 
 
 @routes.handle(endpoints.SEND_BUILD_OUTPUT, by_voter=True)
@@ -102,6 +103,10 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
             return await planner.build(deployment, None)
         stored = _require_own_deployment(call, state, request.deployment)
         deployment = stored.value
+        # Numbers start again when a stack is removed, so the number alone may name another client's deployment.
+        if request.opened_at != deployment.created_at:
+            why = "does not match 'opened_at': the stack may have been removed during the build, so deploy again"
+            raise gate.refuse(deployment, why)
         if deployment.is_planned:
             planner.describe_repetition(deployment)  # the client has missed the reply to this same request
             return Transaction((), ())

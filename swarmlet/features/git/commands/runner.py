@@ -97,6 +97,7 @@ class Run:
         client = self._client
         deploy = compose_files.build_encrypted_deploy_request(client, request.stack, given)
         deploy.deployment = request.deployment
+        deploy.opened_at = request.opened_at
         deploy.message = self._details.message
         deploy.commit_author = self._details.author
         deploy.pulls = request.pulls

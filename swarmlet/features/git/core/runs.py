@@ -19,6 +19,7 @@ class RunRequest(FrozenModel):
     """The stack that follows the repository. It differs from `stack` for a preview."""
     deployment: int
     """The deployment that the leader has opened."""
+    opened_at: float
     ref: str
     commit: str
     api: str
