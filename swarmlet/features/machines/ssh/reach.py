@@ -59,7 +59,11 @@ class _Path(NamedTuple):
 
 
 def list_probes(peers: Sequence[Peer]) -> Iterator[Probe]:
-    """Yield the probes to run between new hosts and members. List the voters first, so that they become hubs."""
+    """Yield the probes to run between new hosts and members.
+
+    Testing every pair would take too long, so new hosts are tested against a few peers, the "hubs". List the voters
+    first, so that they become hubs.
+    """
     hubs = peers[:HUBS_MAX]
     # Probes that new hosts send: to every hub, and, if the sender is a hub itself, to every new host.
     for source, target in permutations(peers, 2):

@@ -168,6 +168,7 @@ def admit_stack(
 ) -> tuple[dict[ServiceId, ServiceSpec], Transaction]:
     """Run admission control, and return the specs to store and a transaction with their preconditions.
 
+    `salt` is the random value for the revision hashes of services whose template is new (see `_with_salt`).
     Raises `AdmissionError`.
     """
     admission = admit_change(state, DesiredChange.for_stack_deploy(spec), initiator, context, now)

@@ -120,7 +120,7 @@ def add(
     release: ReleaseOption = None,
     allow_unsupported_os: UnsupportedOsOption = False,
     password_file: PasswordOption = None,
-    _dry_run: DryRunOption = False,
+    _dry_run: DryRunOption = False,  # takes effect through the context variable `DRY_RUN`
     yes: YesOption = False,
 ) -> None:
     """Add servers to the cluster over SSH, in parallel.
@@ -153,7 +153,7 @@ def restore(
     release: ReleaseOption = None,
     allow_unsupported_os: UnsupportedOsOption = False,
     password_file: PasswordOption = None,
-    _dry_run: DryRunOption = False,
+    _dry_run: DryRunOption = False,  # takes effect through the context variable `DRY_RUN`
     yes: YesOption = False,
 ) -> None:
     """Restore a cluster from its backups onto new servers over SSH.
