@@ -1,5 +1,6 @@
 """`swarmlet approve`: accept the risks of a held deployment."""
 
+import sys
 from typing import Annotated
 
 import typer
@@ -51,6 +52,7 @@ def approve(
     progress = ProgressPrinter()
     watcher = Watcher(client, stack, view.number, progress)
     watcher.skip_earlier_lines()
+    earlier_risk_texts = {risk.text for risk in view.risks}
 
     if accept_risk:
         client.call(APPROVE_DEPLOYMENT, *path, body=ApprovalRequest(risks=accept_risk))
@@ -67,6 +69,10 @@ def approve(
         print_result(view, f"{stack}: deployment {view.number} is approved")
         return
     view = watcher.wait(timeout)
+    # An approved deployment is planned again, and the stack may have changed while it was held.
+    has_new_risks = any(risk.text not in earlier_risk_texts for risk in view.risks)
+    if view.status is DeploymentStatus.HELD and has_new_risks:
+        print("the risks have changed since the deployment was held, so they need a new approval", file=sys.stderr)
     require_success(client, view)
     services = client.latest.call(GET_STACK, stack).services
     print_result(view, f"{stack}: deployment {view.number} is {summarize_health(services, progress)}")

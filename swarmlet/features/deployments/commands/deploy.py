@@ -230,6 +230,7 @@ def _approve_or_exit(client: ApiClient, view: DeploymentView, *, may_ask: bool) 
         ask_for_approval(client, view)
     except ActionFailed:  # the user has declined
         client.call(CANCEL_DEPLOYMENT, view.stack, str(view.number))
+        print(f"deployment {view.number} of {view.stack} is cancelled", file=sys.stderr)
         raise
 
 

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.cli.connection import connect
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.output import (
     ProgressPrinter,
@@ -79,6 +80,7 @@ def _show_deployment(client: ApiClient, stack: str, number: int, *, follows: boo
         return view, _read_log(client, view, after=lines[-1].number if lines else 0)
 
     for view, new_lines in poll_until_timeout(poll, None, ProgressPrinter()):
+        HEARTBEAT.status = _describe_wait(view)
         if not is_machine_readable():
             for text in _format_log(view, new_lines, lines[-1].number if lines else 0):
                 print_text(text)
@@ -90,6 +92,13 @@ def _show_deployment(client: ApiClient, stack: str, number: int, *, follows: boo
         print_document({**view.model_dump(), "log": lines})
     else:
         print_text("\n".join(_format_summary(view)))
+
+
+def _describe_wait(view: DeploymentView) -> str:
+    """Say what a followed deployment is waiting for, since a held one does not continue by itself."""
+    if view.status is DeploymentStatus.HELD:
+        return f"it is held until someone runs 'swarmlet approve {view.stack} {view.number}'"
+    return f"it is {view.status}"
 
 
 def _read_log(client: ApiClient, view: DeploymentView, after: int) -> Sequence[LogLine]:

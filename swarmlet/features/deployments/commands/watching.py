@@ -128,6 +128,11 @@ def ask_for_approval(client: ApiClient, view: DeploymentView) -> None:
         confirm(f"Accept {subject}, and deploy {view.stack}?", yes=False)
     except ActionFailed as declined:  # its own advice, --yes, approves nothing here
         raise ActionFailed(declined.kind, "nothing was changed: answer y, or pass --accept-risk") from None
+    except KeyboardInterrupt:
+        arguments = f"{view.stack} {view.number}"
+        next_steps = f"run 'swarmlet approve {arguments}' or 'swarmlet cancel {arguments}'"
+        print(f"\nswarmlet: the deployment stays held: {next_steps}", file=sys.stderr)
+        raise
     client.call(APPROVE_DEPLOYMENT, view.stack, str(view.number), body=ApprovalRequest(risks=risk_ids))
 
 

@@ -206,16 +206,20 @@ def _describe_switch(
     if new.host_path or new.mount.is_shared:
         return f"{service.id} mounts other storage at {target}. Its data is not copied and stays in {old.name}"
     if _has_data(state, new):
-        return f"{service.id} switches from the volume {old.name} to {new.name} at {target}. Both keep their data"
+        return (
+            f"{service.id} switches from the volume {old.name} to {new.name} at {target}. Both keep their data, and "
+            f"nothing is copied: anything written to {old.name} after your last copy is missing from {new.name}"
+        )
     if old.volume_class in (VolumeClass.HOST, VolumeClass.NETWORK):
         source = shlex.quote(old.path or "DIRECTORY")
         command = f"swarmlet volume import {new.name} {source} --stack {service.stack} --replace"
     else:
         import_command = f"swarmlet volume import {new.name} - --stack {service.stack} --replace --yes"
         command = f"swarmlet volume export {old.name} - | {import_command}"
+    # A copy of a volume that is in use may be inconsistent, and lacks what is written until the switch.
     return (
         f"{service.id} starts on a NEW VOLUME at {target}, WITHOUT ITS DATA, which stays in the volume {old.name}. "
-        f"To carry the data over: {command}"
+        f"To carry the data over: swarmlet stack stop {service.stack} && {command}"
     )
 
 
