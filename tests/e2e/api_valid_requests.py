@@ -138,7 +138,9 @@ class ValidRequests:
 
     def _hold_deployment(self) -> Valid:
         """Return the approval of a deployment that removes a volume's mount."""
-        stack = self._deployed("command: [counter], volumes: [/data]").removesuffix(".web")
+        stack = f"sh{secrets.token_hex(4)}p"
+        web = "{image: swarmlet-demo:latest, command: [counter], volumes: ['data:/data']}"
+        self._made.deploy(stack, f"services: {{web: {web}}}\nvolumes: {{data: }}", self._agent)
         request = {"compose": "services: {web: {image: swarmlet-demo:latest, scale: 0}}"}
         plan = partial(self._agent.request, "PUT", f"/v1/dry-run/stacks/{stack}", request)
         eventually("its volume exists", lambda: plan()["risks"], WITHIN_S, 0.2)
