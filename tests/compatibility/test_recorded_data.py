@@ -69,9 +69,8 @@ def check_replies(lab: Cluster, expected: dict[str, list[Any]]) -> None:
         assert [row for row in recorded if not contains(rows, [row])] == [], f"{path} now has {rows}"
 
 
-def start_and_check(lab: Cluster, facts: Any) -> None:
+def check_cluster(lab: Cluster, facts: Any) -> None:
     (agent,) = lab.agents
-    lab.start(timeout_s=WITHIN_S)
     check_replies(lab, facts["cluster"])
     assert "object_unreadable" not in agent.log_file.read_text()
     assert agent.cli("secret", "reveal", "pin").stdout == "hush"
@@ -91,10 +90,12 @@ def test_this_version_is_recorded_unless_it_is_in_development() -> None:
 def test_an_agent_opens_the_data_directory(recording: Path, facts: Any, lab: Cluster) -> None:
     unpack(recording, lab)
 
-    start_and_check(lab, facts)
+    lab.start(timeout_s=WITHIN_S)
 
-    check_replies(lab, facts["node"])
+    # This comes first, because the deploy in `check_cluster` withdraws the held deployment and deletes its inputs.
     assert [kind for kind in facts["kinds"] if not read_rows(lab.agents[0], f"objects/{kind}")] == []
+    check_cluster(lab, facts)
+    check_replies(lab, facts["node"])
     assert ApiClient(f"{lab.hosts[0].address}:8420", facts["test_only"]["token"]).call(WHOAMI).name == "token:ada"
     assert read_volume(lab) == [ROWS]
 
@@ -102,7 +103,9 @@ def test_an_agent_opens_the_data_directory(recording: Path, facts: Any, lab: Clu
 def test_the_backup_file_is_restored(recording: Path, facts: Any, lab: Cluster) -> None:
     restore(lab, recording / "cluster.backup", "--identity", facts["test_only"]["age_key"])
 
-    start_and_check(lab, facts)
+    lab.start(timeout_s=WITHIN_S)
+
+    check_cluster(lab, facts)
 
 
 @pytest.mark.full
@@ -110,6 +113,7 @@ def test_the_cluster_and_its_volume_are_restored_from_the_repository(recording: 
     unpack(recording, lab, REPOSITORY)
     restore(lab, lab.hosts[0].directory / REPOSITORY, "--password-file", facts["test_only"]["repository_password"])
 
-    start_and_check(lab, facts)
+    lab.start(timeout_s=WITHIN_S)
 
+    check_cluster(lab, facts)
     assert eventually("the volume is restored", lambda: read_volume(lab), WITHIN_S) == [ROWS]
