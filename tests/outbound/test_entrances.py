@@ -22,6 +22,7 @@ EXCEPTIONS = {
     "cluster/transport/": "peers, and tunnels to this node's own listeners",
     "node/runtime/podman/": "Podman's Unix socket",
     "node/tasks/probes.py": "a task's own address",
+    "node/tasks/startup_samples.py": "a task's own address, without redirects",
     "node/usage/scraper.py": "a task's own address, without redirects",
     "features/sessions/node_sessions.py": "a port inside a task's network namespace",
     "features/alerts/apprise_child.py": "it can connect only to `outbound.guard`",

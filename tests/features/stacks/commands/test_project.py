@@ -81,7 +81,7 @@ def test_a_directory_without_a_usable_name_needs_an_explicit_one() -> None:
 
 def test_deploy_without_arguments_deploys_the_current_directory(raw_peer: Callable[..., RawPeer]) -> None:
     write({"compose.yaml": WEB})
-    reply = {"revision": 1, "number": 1, "changed": [], "warnings": []}
+    reply = {"revision": 1, "number": 1, "opened_at": 1.0, "changed": [], "warnings": []}
     agent = raw_peer(an_http_response(200, json.dumps(reply)))
 
     done = CliRunner().invoke(app, "deploy --detach", env={"SWARMLET_ADDR": agent.address})
@@ -169,7 +169,7 @@ def test_deploy_reports_all_missing_secrets_before_it_builds(
 ) -> None:
     secrets = "secrets: {a: {environment: UNSET_PASSWORD}, b: {file: absent.txt}}"
     write({"compose.yaml": "services: {web: {build: ., secrets: [a, b]}}\n" + secrets, "Dockerfile": "FROM scratch"})
-    agent = raw_peer(an_http_response(200, '{"revision": 1, "number": 1, "items": []}'))
+    agent = raw_peer(an_http_response(200, '{"revision": 1, "number": 1, "opened_at": 1.0, "items": []}'))
 
     done = CliRunner().invoke(app, "deploy", env={"SWARMLET_ADDR": agent.address})
 
