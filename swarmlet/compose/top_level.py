@@ -145,6 +145,10 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     """The [lease](../concepts/failure-handling.md#leases) of the volume's writers, from 8s to 30s (the default). A
     shorter one fails over sooner, but stops them during shorter network outages.
     """
+    has_snapshots = key(boolean, True, name="snapshot")
+    """`false` leaves it out of the [snapshot before each deployment](../guides/undo.md) and of points in time, so that
+    a restore does not change it. For caches and bulk media.
+    """
     btrfs = key(boolean, False)
     """Keep it on btrfs without replicas, for [instant snapshots, points in time and clones](../guides/rehearsing.md).
     `replicas` above 1 and `size` imply this.

@@ -22,9 +22,10 @@ from msgspec import Struct
 
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId, service_id
 from swarmlet.model.objects import Service, Task
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, TaskTemplate, VolumeMode
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import VOLUMES, Volume, VolumeClass
+from swarmlet.model.volumes import MANAGED_CLASSES, VOLUMES, Volume, VolumeClass
 
 SLOT_PLACEHOLDER = re.compile(r"\{\{\s*\.Task\.Slot\s*\}\}")
 PATH_CHARACTERS_MAX = 40
@@ -266,6 +267,25 @@ class VolumeUsage:
         if replica.service not in members:
             return []
         return [replica._replace(service=member) for member in members]
+
+
+def list_stack_volumes(state: ClusterState, stack: StackName, usage: VolumeUsage | None = None) -> list[Volume]:
+    """Return a stack's data, sorted by name: its volumes that exist on a node, are managed, and are mounted.
+
+    Snapshots, points in time and backups cover these together, except for those that have opted out.
+    """
+    usage = usage or VolumeUsage(state)
+    volumes = []
+    for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
+        if not volume.is_provisioned or volume.volume_class not in MANAGED_CLASSES:
+            continue
+        users = usage.services_of(volume)
+        # A migration that uses its database's image gets an anonymous volume, which no lasting service can read.
+        if volume.service:
+            users = [service for service in users if not is_init_service(service.spec)]
+        if users:
+            volumes.append(volume)
+    return volumes
 
 
 def users_of(state: ClusterState, volume: Volume) -> VolumeUsers:

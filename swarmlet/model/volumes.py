@@ -71,6 +71,8 @@ class VolumeOptions(FrozenModel):
     backup: BackupPolicy | None = None
     is_left_out_of_backups: bool = False
     """Leave this volume out when the other volumes of its services are backed up."""
+    has_snapshots: bool = True
+    """Whether the volume is part of its stack's snapshots before deployments, and of its points in time."""
     btrfs: bool = False
     size_bytes: int = 0
     """The btrfs quota of its data, without snapshots. 0 means none."""

@@ -86,9 +86,9 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
         return None
     most_replicated = max(btrfs_options, key=lambda options: options.replicas)
 
-    # The named volume's size and backup settings are not inherited. A size limit implies btrfs, so without the limit,
-    # btrfs must be requested explicitly.
-    overrides = {"backup": None, "is_left_out_of_backups": False, "size_bytes": 0, "btrfs": True}
+    # The named volume's size, opt-outs and backup settings are not inherited. A size limit implies btrfs, so without
+    # the limit, btrfs must be requested explicitly.
+    overrides = {"backup": None, "is_left_out_of_backups": False, "has_snapshots": True, "size_bytes": 0, "btrfs": True}
     return most_replicated.model_copy(update=overrides)
 
 
