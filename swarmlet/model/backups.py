@@ -196,6 +196,8 @@ class Backup(FrozenModel):
     set_id: PublicName = Field(max_length=16)
     """Shared by the backups of several volumes that were taken at one instant. `set_size` is their number."""
     set_size: int = Field(default=1, ge=1, le=10_000)
+    is_standalone: bool = False
+    """No service of its stack mounted the volume, so this is not a backup of the stack."""
     created_at: float = Field(ge=0, lt=2**34)
     method: BackupMethod
     manifest: Manifest

@@ -1,6 +1,7 @@
 """Lookups and writes of the backup records."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import is_available, may_hold_data
 from swarmlet.model.backups import (
@@ -24,6 +25,38 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 IDLE = {"run": None, "request": None, "restore_operation": "", "restore_error": "", "is_pruning": False}
 """The field values of a backup record that has no backup, restore or pruning in progress."""
+
+
+class BackupSet(NamedTuple):
+    """The backups of all volumes of a stack that one run has taken."""
+
+    id: str
+    stack: StackName
+    taken_at: float
+    backups: dict[str, Backup]
+    """By volume name."""
+
+
+def list_complete_sets(records: Iterable[VolumeBackups], stack: StackName) -> list[BackupSet]:
+    """Return a stack's sets of which the records have every backup, oldest first.
+
+    The rest of a set that has lost a backup is never the stack's data, since it matches no other backup of that volume.
+    Nor is the backup of a volume that the stack did not mount.
+    """
+    backups_by_set: dict[str, dict[str, Backup]] = {}
+    for record in records:
+        if record.stack != stack:
+            continue
+        for backup in record.backups:
+            if backup.id not in record.missing and not backup.is_standalone:
+                backups_by_set.setdefault(backup.set_id, {})[record.volume_name] = backup
+
+    complete_sets = []
+    for set_id, backups in backups_by_set.items():
+        first = next(iter(backups.values()))
+        if len(backups) == first.set_size:
+            complete_sets.append(BackupSet(set_id, stack, first.created_at, dict(sorted(backups.items()))))
+    return sorted(complete_sets, key=lambda backup_set: backup_set.taken_at)
 
 
 def records_of(state: ClusterState) -> Mapping[str, Versioned[VolumeBackups]]:
