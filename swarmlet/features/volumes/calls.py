@@ -4,9 +4,11 @@ Data travels on bulk streams, which yield to Raft and gossip on the same connect
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
+
+from pydantic import Field
 
 from swarmlet._util.channel import Channel
 from swarmlet.cluster.raft.consensus import Consensus
@@ -20,6 +22,7 @@ from swarmlet.model.volumes import VolumeOperation, VolumeRef
 
 T = TypeVar("T")
 END_OF_UPLOAD = b""
+ESTIMATE_TIMEOUT_S = 20.0
 
 
 class VolumeRequest(FrozenModel):
@@ -33,7 +36,17 @@ class VolumeRequest(FrozenModel):
     is_final: bool = False
     """Whether this is the last pass of a move, after the volume's tasks have stopped."""
     group: tuple[VolumeRef, ...] = ()
-    """When a replica asks for a new snapshot (`name` is empty): the other volumes to snapshot at the same instant."""
+    """The other volumes of a snapshot: one to estimate, or a new one that a replica asks for (`name` is empty)."""
+
+
+class SnapshotCost(FrozenModel):
+    """A node's answer to `ESTIMATE_SNAPSHOT`. `SnapshotEstimate` describes the fields."""
+
+    size_bytes: int = Field(ge=0, lt=1 << 63)
+    copy_bytes: int = Field(ge=0, lt=1 << 63)
+    room_bytes: int = Field(ge=0, lt=1 << 63)
+    has_room: bool
+    duration_s: float = Field(ge=0, allow_inf_nan=False)
 
 
 # A member may fetch a volume only if an operation or a replica assignment sends it there.
@@ -44,6 +57,7 @@ FETCH_SNAPSHOT = StreamRpc("volume.fetch-snapshot", VolumeRequest, bytes, TrustL
 UPLOAD = DuplexRpc("volume.upload", VolumeRequest, TrustLevel.VOTER)
 EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)
 DELETE_SNAPSHOT = Rpc("volume.delete-snapshot", VolumeRequest, EMPTY, TrustLevel.VOTER, QUICK_JOB_TIMEOUT_S)
+ESTIMATE_SNAPSHOT = Rpc("volume.estimate-snapshot", VolumeRequest, SnapshotCost, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S)
 
 
 class VolumeCalls:
@@ -80,6 +94,11 @@ class VolumeCalls:
     async def delete_snapshot(self, node: NodeId, ref: VolumeRef, snapshot: str) -> None:
         """Delete a snapshot, if it exists. Only voters may call this."""
         await self._network.call(node, DELETE_SNAPSHOT, self._build_request(ref, snapshot))
+
+    async def estimate_snapshot(self, node: NodeId, refs: Sequence[VolumeRef]) -> SnapshotCost:
+        """Measure the cost of a snapshot of volumes on their node. Only voters may call this."""
+        request = self._build_request(refs[0], group=tuple(refs[1:]))
+        return await self._network.call(node, ESTIMATE_SNAPSHOT, request)
 
     def fetch_snapshot(self, node: NodeId, ref: VolumeRef, snapshot: str) -> AsyncGenerator[bytes, None]:
         """Stream the snapshot that this node is restoring."""

@@ -39,6 +39,7 @@ VOLUMES = Feature(
         "mounts.staging",
         "protection",
         "schema",
+        "snapshot_estimates",
         "storage.errors",
         "storage.helper",
         "storage.rsync",

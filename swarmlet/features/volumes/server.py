@@ -14,7 +14,7 @@ from swarmlet._util.waiting import wait_for_event
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.volumes import calls
-from swarmlet.features.volumes.calls import VolumeRequest
+from swarmlet.features.volumes.calls import SnapshotCost, VolumeRequest
 from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_snapshot
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.storage.errors import TransferFailed
@@ -39,6 +39,7 @@ class VolumeServer:
         network.serve(calls.UPLOAD, self._receive_upload)
         network.serve(calls.EXPORT, self._export)
         network.serve(calls.DELETE_SNAPSHOT, self._delete_snapshot)
+        network.serve(calls.ESTIMATE_SNAPSHOT, self._estimate_snapshot)
 
     async def _catch_up(self, request: VolumeRequest) -> None:
         """Wait until this node's state is at least as new as the caller's."""
@@ -110,6 +111,19 @@ class VolumeServer:
             await self._store.delete_snapshot(request.ref.id, request.name)
         finally:
             self._copies.refresh(request.ref.id)
+
+    async def _estimate_snapshot(self, _caller: NodeId, request: VolumeRequest) -> SnapshotCost:
+        await self._catch_up(request)
+        usages = [await self._store.measure(ref.id) for ref in (request.ref, *request.group)]
+        size_bytes = sum(usage.used_bytes for usage in usages)
+        room_bytes = min(usage.free_bytes for usage in usages)
+        return SnapshotCost(
+            size_bytes=size_bytes,
+            copy_bytes=size_bytes,
+            room_bytes=room_bytes,
+            has_room=size_bytes <= room_bytes,
+            duration_s=size_bytes / 50e6,
+        )
 
     async def _receive_upload(self, _caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)

@@ -27,9 +27,9 @@ def test_two_days_of_points_leave_a_thinned_day() -> None:
 
 
 def test_old_points_go_first_and_the_last_deploy_s_snapshot_last() -> None:
-    snapshots = [a_snapshot(name, at) for at, name in enumerate(["mine", "before-revision-2", "point-2", "point-3"])]
+    snapshots = [a_snapshot(name, at) for at, name in enumerate(["mine", "before-deployment-2", "point-2", "point-3"])]
 
     assert select_for_space(snapshots, 3 * GIB, 10 * GIB) == []
     assert select_for_space(snapshots, GIB + 1, 10 * GIB) == ["point-2"]
     assert select_for_space(snapshots, 0, 10 * GIB) == ["point-2", "point-3"]
-    assert select_for_space(snapshots[:2], 0, 10 * GIB) == ["before-revision-2"]
+    assert select_for_space(snapshots[:2], 0, 10 * GIB) == ["before-deployment-2"]

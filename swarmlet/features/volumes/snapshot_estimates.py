@@ -1,0 +1,63 @@
+"""The cost of a snapshot of volumes, which their nodes measure on request. Gossiped sizes may be minutes old."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from swarmlet._util.channel import run_all
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.features.volumes.calls import VolumeCalls
+from swarmlet.model.ids import NodeId
+from swarmlet.model.volumes import Volume
+
+
+@dataclass(frozen=True)
+class SnapshotEstimate:
+    """The space and time that one node needs for its part of a snapshot."""
+
+    node: NodeId
+    volumes: tuple[str, ...]
+    size_bytes: int = 0
+    """The size of the live data."""
+    copy_bytes: int = 0
+    """The data that the snapshot cannot share with the previous one. A btrfs volume adds nothing."""
+    room_bytes: int = 0
+    """The free space above the reserve, plus the space that dropping older automatic snapshots would free."""
+    has_room: bool = False
+    """Whether the snapshot fits. A full btrfs pool has no room even for a snapshot that copies nothing."""
+    duration_s: float = 0.0
+    error: str = ""
+    """Why the node could not measure the volumes. The other fields then have their defaults."""
+
+
+async def estimate_snapshot(
+    agent: AgentContext, network: PeerNetwork, volumes: Sequence[Volume]
+) -> list[SnapshotEstimate]:
+    """Measure a snapshot of provisioned, managed volumes, and return an estimate for each of their nodes.
+
+    Only voters may call this. A node that fails or misses the call's deadline gets an estimate with an `error`.
+    """
+    calls = VolumeCalls(agent.consensus, network)
+    volumes_by_node = defaultdict[NodeId, list[Volume]](list)
+    for volume in volumes:
+        volumes_by_node[volume.node].append(volume)
+    return await run_all(*(_ask_node(calls, node, volumes_by_node[node]) for node in sorted(volumes_by_node)))
+
+
+async def _ask_node(calls: VolumeCalls, node: NodeId, volumes: Sequence[Volume]) -> SnapshotEstimate:
+    names = tuple(volume.name for volume in volumes)
+    try:
+        cost = await calls.estimate_snapshot(node, [volume.ref for volume in volumes])
+    except SwarmletError as error:
+        return SnapshotEstimate(node, names, error=str(error))
+    return SnapshotEstimate(
+        node,
+        names,
+        size_bytes=cost.size_bytes,
+        copy_bytes=cost.copy_bytes,
+        room_bytes=cost.room_bytes,
+        has_room=cost.has_room,
+        duration_s=cost.duration_s,
+    )
