@@ -186,6 +186,18 @@ class SnapshotRef(FrozenModel):
     name: PublicName
 
 
+class RestorePointKind(StrEnum):
+    """The way in which a stack's data was saved."""
+
+    SNAPSHOT = "snapshot"
+    """Just before a deployment."""
+    POINT = "point"
+    """One of the periodic snapshots of btrfs volumes."""
+    BACKUP = "backup"
+    REPLACED = "replaced"
+    """The data that a restore has replaced."""
+
+
 class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """One attempt to change a stack. Times are Unix times, and services are named without their stack."""
 

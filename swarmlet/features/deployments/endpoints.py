@@ -1,4 +1,4 @@
-"""Endpoints for the deployments of a stack, and for rollbacks.
+"""Endpoints for the deployments of a stack, and for rollbacks and restores.
 
 A client that builds images opens a deployment, sends its output to the log, and then sends its files with
 `DEPLOY_STACK`. A client with nothing to build can begin with that last request. Both then only watch.
@@ -12,10 +12,11 @@ from swarmlet.api.endpoint import DryRun, Endpoint, filtered_listing, in_stack
 from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber
 from swarmlet.api.schema import ApiModel, RequestModel, WriteReply
 from swarmlet.api.schema.services import FieldChangeView
-from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest, RiskId, RiskView
+from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest, PlanView, RiskId, RiskView
 from swarmlet.features.deployments.core.log import LINE_CHARACTERS_MAX, LogLine
 from swarmlet.model.access import Permission
-from swarmlet.model.deployments import DeploymentStatus, Origin, RehearsalReport, StatusChange
+from swarmlet.model.deployments import DeploymentStatus, Origin, RehearsalReport, RestorePointKind, StatusChange
+from swarmlet.model.ids import NAME_PATTERN
 
 BUILD_SILENCE_S_MAX = 60.0
 """A deployment that is building fails if its client sends nothing to its log for this long, not even an empty list."""
@@ -179,20 +180,12 @@ class DiffQuery(Query):
 
 
 class StackRollbackRequest(RequestModel):
-    """A request to return all services of a stack to an earlier deployment."""
+    """A request to return the code of a stack, or of one service, to an earlier deployment. No data changes."""
 
     to: int | None = Field(default=None, ge=1)
-    """Default: the previous healthy deployment."""
-    with_data: bool = False
-    """Also restore the volumes as that deployment left them."""
-    at: float | None = Field(default=None, ge=0, le=1e10)
-    """Restore the volumes as they were at this Unix time, with the deployment that ran then."""
-
-    @model_validator(mode="after")
-    def _has_one_target(self) -> Self:
-        if self.to is not None and self.at is not None:
-            raise ValueError("give a deployment or a time, not both")
-        return self
+    """The number of a deployment. Default: the previous healthy one that was not undone."""
+    service: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
+    """Roll back only this service, which is named without its stack."""
 
 
 class RollbackQuery(Query):
@@ -215,11 +208,88 @@ class RollbackPreview(ApiModel):
     notes: list[str]
 
 
-class StackRollbackReply(WriteReply):
-    """The result of a committed rollback."""
+class UndoReply(WriteReply):
+    """What the replies to a rollback and to a restore have in common. A dry run gets the same reply."""
 
+    stack: str
+    """The stack to watch, which for a restore under another name is the copy."""
     number: int
-    """The stack's new deployment."""
+    """The deployment of that stack to watch: the new one, or with `is_repeat` the existing one."""
+    to: int
+    """The earlier deployment whose code runs afterwards."""
+    is_repeat: bool = False
+    """Whether the request has changed nothing, because deployment `number` has done the same or is doing it."""
+    summary: str
+    """What happens, in sentences for the user. For a repeat, why nothing does, and how to go on."""
+    notes: list[str] = Field(default_factory=list)
+    """Sentences about the things that stay as they are."""
+    plan: PlanView | None = None
+    """The effects on services and tasks. Only for a dry run that would change the stack in place."""
+
+
+class StackRollbackReply(UndoReply):
+    """The result of a rollback."""
+
+    kept_services: list[str] = Field(default_factory=list)
+    """The databases that keep their new image."""
+
+
+class RestorePointView(ApiModel):
+    """The data of a stack at one instant, to which it can be restored."""
+
+    id: str
+    kind: RestorePointKind
+    taken_at: float
+    deployment: int
+    """The deployment that ran on this data, and that a restore runs. 0 if it has left the history."""
+    before_deployment: int = 0
+    """For a snapshot or for replaced data, the deployment that came next."""
+    volumes: dict[str, str]
+    """The name of the snapshot, or the id of the backup, by volume."""
+    unavailable: str = ""
+    """Why it cannot be restored now, as a sentence. Empty if it can."""
+
+
+class TimelineQuery(Query):
+    """The query parameters that reduce a timeline to the one restore point that a restore would choose."""
+
+    before: WholeNumber | None = None
+    at: UnixTime | None = None
+
+
+class RestoreRequest(RequestModel):
+    """A request to restore a stack's data, with the deployment that ran on it. Give one of `before`, `at` and `id`."""
+
+    before: int | None = Field(default=None, ge=1)
+    """Restore the data from just before this deployment."""
+    at: float | None = Field(default=None, ge=0, le=1e10)
+    """Restore the newest data from no later than this Unix time."""
+    at_words: str = Field(default="", max_length=100, pattern=r"^[ -~]*$")
+    """The user's words for `at`, such as `10 minutes ago` or `now`. The same words again are a repeat."""
+    id: str = Field(default="", max_length=100)
+    """Restore this restore point of the timeline."""
+    name: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
+    """Restore into a clone of this name, and leave the stack as it is."""
+    again: bool = False
+    """Restore even if the stack's current deployment is this same restore, which loses the writes since."""
+    repository: str = Field(default="", max_length=64)
+    """Use only the backups in this repository, as for a stack from another cluster."""
+
+    @model_validator(mode="after")
+    def _has_one_target(self) -> Self:
+        targets = [self.before is not None, self.at is not None, bool(self.id)]
+        if targets.count(True) != 1:
+            raise ValueError("give exactly one of before, at and id")
+        return self
+
+
+class RestoreReply(UndoReply):
+    """The result of a restore, which continues in the background."""
+
+    point: RestorePointView
+    """The restored data. To restore exactly what a dry run has shown, send its `id` together with `at_words`."""
+    losses: list[str] = Field(default_factory=list)
+    """Sentences about everything that is lost or not restored. Show them before asking for a confirmation."""
 
 
 OPEN_DEPLOYMENT = Endpoint(
@@ -272,6 +342,21 @@ ROLL_BACK_STACK = Endpoint(
     in_stack(Permission.DEPLOY),
     body=StackRollbackRequest,
     reply=StackRollbackReply,
-    dry_run=DryRun.PLAN,
-    shown_by="swarmlet history {stack}",
+    dry_run=DryRun.REPLY,
 )
+GET_TIMELINE = Endpoint(
+    "GET /v1/stacks/{stack}/timeline", in_stack(Permission.READ), query=TimelineQuery, reply=list[RestorePointView]
+)
+RESTORE_STACK = Endpoint(
+    "POST /v1/stacks/{stack}/restore",
+    in_stack(Permission.DEPLOY),
+    body=RestoreRequest,
+    reply=RestoreReply,
+    dry_run=DryRun.REPLY,
+    timeout_s=3600,
+)
+"""With `name`, it also needs `exec` on the stack and `deploy` on the new name.
+
+If the deployment has to be read from a backup repository, it needs `administer`, and the response follows the download
+of the stack's images.
+"""
