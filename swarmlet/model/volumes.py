@@ -197,6 +197,8 @@ class OperationStep(StrEnum):
 
     PREPARING = "preparing"
     """Data is being copied while tasks run."""
+    CAPTURING = "capturing"
+    """The writers of a set of snapshots are frozen for a moment, and the last changes are copied."""
     STOPPING = "stopping"
     """The tasks that mount the volumes are being stopped or fenced."""
     FINALIZING = "finalizing"
@@ -247,6 +249,10 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     restore_from: RestoreSource | None = None
     snapshot: PublicName = ""
     """The name of the snapshot to take."""
+    set_id: PublicName = ""
+    """Shared by the operations, one per node, that take their snapshots at one instant, and by those snapshots."""
+    set_nodes: tuple[NodeId, ...] = ()
+    """The nodes of those operations, sorted."""
     is_forced: bool = False
     """An operator requested this failover, and accepts any loss of writes."""
     is_joint: bool = False
@@ -298,7 +304,7 @@ class SnapshotInfo(FrozenModel):
     created_at: float
     epoch: int
     set_id: PublicName = ""
-    """The same for the snapshots of a placement group that are from one instant."""
+    """The same for the snapshots that are from one instant, also across nodes."""
 
 
 class CopyReport(FrozenModel):

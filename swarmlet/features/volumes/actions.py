@@ -82,7 +82,7 @@ class ActionRunner:
                 await store.unseal(volume.ref)
             case ActionKind.DISCARD_INCOMING:
                 await store.discard_incoming(volume.id, action.name)
-            case ActionKind.DISCARD_PARTIAL_SNAPSHOT:
+            case ActionKind.DISCARD_SNAPSHOT:
                 await store.delete_snapshot(volume.id, action.name)
             case ActionKind.DISCARD_MOVED_DATA:
                 await store.discard_stale_data(volume.ref)
@@ -124,8 +124,11 @@ class ActionRunner:
                     self._run_move_pass, volume, operation, assignment.group, progress, is_final=action.is_final
                 )
                 await _repeat_until_quick(copy, action)
+            case ActionKind.SNAPSHOT if operation and action.is_final:
+                await self._take_snapshots(operation.volumes, operation.snapshot, operation.set_id, progress)
             case ActionKind.SNAPSHOT if operation:
-                await self._take_snapshots(operation.volumes, operation.snapshot, operation.id, progress)
+                request = SnapshotRequest(operation.snapshot, operation.set_id, is_preparation=True)
+                await self._store.take_snapshots(operation.volumes, request, progress=progress)
             case _:
                 raise AssertionError(f"{action} does not fit its assignment")
 
@@ -254,7 +257,8 @@ def _is_full_copy(action: Action, volume: Volume, operation: VolumeOperation | N
         is_instant = volume.volume_class is VolumeClass.BTRFS and operation.restore_from.node == operation.target
         return not is_instant and operation.restore_from.kind in (RestoreSourceKind.SNAPSHOT, RestoreSourceKind.BACKUP)
     if action.kind is ActionKind.SNAPSHOT:
-        return volume.volume_class is not VolumeClass.BTRFS  # only btrfs takes a snapshot without copying
+        # Only btrfs takes a snapshot without copying. A capture must not queue, since other nodes and tasks await it.
+        return volume.volume_class is not VolumeClass.BTRFS and not action.is_final
     # The final pass of a move copies only what has changed since the earlier passes.
     return action.kind is ActionKind.COPY and not action.is_final
 

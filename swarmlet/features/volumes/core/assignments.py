@@ -43,6 +43,8 @@ class Assignment(Struct, frozen=True):
     """The primary is alive and reports intact data at the current epoch."""
     is_peer_alive: bool = True
     """The node from which this one would fetch data is alive."""
+    failed_sets: frozenset[str] = frozenset()
+    """The ids of the volume's sets of snapshots that have failed. Their snapshots may be complete, but are useless."""
 
 
 class Assignments:
@@ -54,8 +56,13 @@ class Assignments:
         self._origins = find_origins(state)
 
         self._deleted = set[VolumeId]()
+        self._failed_sets = dict[VolumeId, set[str]]()
         for stored_operation in state.volume_operations.values():
-            self._deleted.update(ref.id for ref in deleted_volumes(stored_operation.value))
+            operation = stored_operation.value
+            self._deleted.update(ref.id for ref in deleted_volumes(operation))
+            if operation.set_id and operation.step is OperationStep.FAILED:
+                for ref in operation.volumes:
+                    self._failed_sets.setdefault(ref.id, set()).add(operation.set_id)
 
         self._volumes = dict[VolumeId, Volume]()
         for stored in state.volumes.values():
@@ -136,6 +143,7 @@ class Assignments:
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
             # A restore from an upload or a backup names no source node.
             is_peer_alive=not data_source or observed.liveness(data_source) is Liveness.ALIVE,
+            failed_sets=frozenset(self._failed_sets.get(id_, ())),
         )
 
 

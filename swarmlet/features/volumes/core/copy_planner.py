@@ -51,7 +51,8 @@ class ActionKind(Enum):
     UNSEAL = auto()
     """Make a sealed primary mountable again."""
     DISCARD_INCOMING = auto()
-    DISCARD_PARTIAL_SNAPSHOT = auto()
+    DISCARD_SNAPSHOT = auto()
+    """Delete what a failed operation has taken of a snapshot."""
     DISCARD_MOVED_DATA = auto()
     KEEP_DIVERGED_DATA = auto()
     """Turn outdated data, which may have writes that the new primary lacks, into a snapshot."""
@@ -65,7 +66,7 @@ class ActionKind(Enum):
     FILL = auto()
     """Fill the incoming copy of a restore. For an upload, only create it."""
     SNAPSHOT = auto()
-    """Take the snapshots of all volumes of the operation."""
+    """Prepare the snapshots of all volumes of the operation. The final pass captures them at one instant."""
 
 
 class Action(Struct, frozen=True):
@@ -75,7 +76,7 @@ class Action(Struct, frozen=True):
     epoch: int = 0
     """The volume's committed epoch."""
     name: str = ""
-    """The id of the operation, or the name of the partial snapshot."""
+    """The id of the operation, or the name of the snapshot to discard."""
     is_final: bool = False
 
 
@@ -106,7 +107,7 @@ class CopyPlanner:
 
     def __init__(self) -> None:
         self._precopied_operation_id = ""
-        """The move whose data this node has copied while the tasks were still running."""
+        """The move or snapshot whose data this node has copied while the tasks were still running."""
         self._abandoned_operation_id = ""
         """An operation that this node cannot complete. `_abandon_reason` says why."""
         self._abandon_reason = ""
@@ -173,7 +174,7 @@ class CopyPlanner:
             self._last_fetch = _ReplicaFetch(action.epoch, started_at)
         elif action.kind is ActionKind.DISCARD_SYNC_SNAPSHOTS:
             self._last_fetch = None
-        elif action.kind is ActionKind.COPY:
+        elif action.kind in (ActionKind.COPY, ActionKind.SNAPSHOT):
             self._precopied_operation_id = action.name
 
     def record_failure(
@@ -273,16 +274,17 @@ class CopyPlanner:
 
         if operation.kind is OperationKind.SNAPSHOT:
             # The action on the first volume takes the snapshots of all volumes of the operation.
-            is_first_volume = operation.volumes[0].id == volume.id
-            # A snapshot of locked volumes first waits for their tasks to stop.
-            is_due = is_first_volume and operation.step is not OperationStep.STOPPING
-            return Action(ActionKind.SNAPSHOT, volume.epoch, operation.id) if is_due else None
+            if operation.volumes[0].id != volume.id:
+                return None
+            kind = ActionKind.SNAPSHOT
+        else:
+            kind = ActionKind.COPY
 
-        # The operation is a move. It copies the data while the tasks run, and the last changes after they have stopped.
-        if operation.step is OperationStep.FINALIZING:
-            return Action(ActionKind.COPY, volume.epoch, operation.id, is_final=True)
+        # Moves and snapshots copy the data while the tasks run, and the last changes while they are stopped or frozen.
+        if operation.step in (OperationStep.FINALIZING, OperationStep.CAPTURING):
+            return Action(kind, volume.epoch, operation.id, is_final=True)
         needs_pass = operation.step is OperationStep.PREPARING and self._precopied_operation_id != operation.id
-        return Action(ActionKind.COPY, volume.epoch, operation.id) if needs_pass else None
+        return Action(kind, volume.epoch, operation.id) if needs_pass else None
 
     def _find_completed_step(self, facts: CopyFacts, operation: VolumeOperation) -> OperationStep | None:
         """Return the step of the operation that this node has finished, which the leader waits for; None if none."""
@@ -292,8 +294,8 @@ class CopyPlanner:
         is_restore = operation.kind is OperationKind.RESTORE
         is_staged = is_target and assignment.volume is not None and _is_staged(operation, assignment.volume, copy)
 
-        if operation.step is OperationStep.FINALIZING:
-            return OperationStep.FINALIZING if is_staged else None
+        if operation.step in (OperationStep.FINALIZING, OperationStep.CAPTURING):
+            return operation.step if is_staged else None
         if operation.step is OperationStep.STOPPING and operation.source == assignment.node:
             # The source must first seal its copy, so that no container can start on it. `_plan_role` returns that
             # action until it is done.
@@ -303,7 +305,11 @@ class CopyPlanner:
             # Sealing does not end a container that is already running, so `is_mounted` is checked separately.
             is_done = not pending_role_change and not facts.is_mounted and not awaits_restored_data
             return OperationStep.STOPPING if is_done else None
-        # The target is prepared once it has all the data ("staged"), or has made a move's first copy.
+        # The report on a snapshot's first volume speaks for the preparation of all.
+        is_first_volume = assignment.volume is not None and assignment.volume.id == operation.volumes[0].id
+        if operation.kind is OperationKind.SNAPSHOT and not is_first_volume:
+            return OperationStep.PREPARING
+        # The target is prepared once it has all the data ("staged"), or has copied it while the tasks were running.
         return OperationStep.PREPARING if is_staged or self._precopied_operation_id == operation.id else None
 
     def _measure_replica_age(self, facts: CopyFacts, operation: VolumeOperation, now: float) -> float | None:
@@ -393,7 +399,10 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
         is_automatic = name.startswith((POINT_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX))
         is_being_taken = operation is not None and name == operation.snapshot
         if not is_automatic and not is_being_taken:
-            return Action(ActionKind.DISCARD_PARTIAL_SNAPSHOT, volume.epoch, name)
+            return Action(ActionKind.DISCARD_SNAPSHOT, volume.epoch, name)
+    for info in copy.snapshots:
+        if info.set_id in assignment.failed_sets:
+            return Action(ActionKind.DISCARD_SNAPSHOT, volume.epoch, info.name)
 
     if not assignment.is_primary_active or (operation and operation.kind is OperationKind.FAILOVER):
         return None  # without an intact primary, an outdated copy may turn out to be the only one
@@ -416,7 +425,7 @@ def _is_staged(operation: VolumeOperation, volume: Volume, copy: Copy | None) ->
     if copy is None:
         return False
     if operation.kind is OperationKind.SNAPSHOT:
-        return any(info.name == operation.snapshot for info in copy.snapshots)
+        return any(info.set_id == operation.set_id for info in copy.snapshots)
     if volume.name in operation.adopted:
         # This failover uses data that the node already has, and `adopted` gives the epoch of that data.
         return copy.has_data and copy.role is not CopyRole.MISSING and copy.epoch == operation.adopted[volume.name]

@@ -175,6 +175,12 @@ def find_failures(state: ClusterState, kind: OperationKind, volume: Volume) -> l
     return failures
 
 
+def find_set_operations(state: ClusterState, set_id: str) -> list[VolumeOperation]:
+    """Return the operations that take one set of snapshots, sorted by node."""
+    operations = [stored.value for stored in state.volume_operations.values() if stored.value.set_id == set_id]
+    return sorted(operations, key=lambda operation: operation.target)
+
+
 def are_volumes_readable(state: ClusterState) -> bool:
     """Return whether this release understands all volumes and operations. If not, it must not act on any."""
     return not any(key.startswith((VOLUMES, VOLUME_OPERATIONS)) for key in state.unreadable)

@@ -16,6 +16,7 @@ from swarmlet.features.volumes.core.operations import (
     build_failure,
     build_step,
     build_success,
+    find_set_operations,
     volumes_of,
 )
 from swarmlet.model.ids import NodeId
@@ -62,15 +63,30 @@ class Decisions(Struct):
 def advance_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Add the next transaction of each operation that can proceed or must fail."""
     for _, stored in sorted(inputs.state.volume_operations.items()):
-        if stored.value.is_finished:
+        operation = stored.value
+        if operation.is_finished:
             continue
-        with decisions.isolate(f"operation {stored.value.id}"):
-            progress = _Progress(inputs, stored.value, decisions)
+        with decisions.isolate(f"operation {operation.id}"):
+            progress = _Progress(inputs, operation, decisions)
             step = progress.decide()
-            # A joint operation must succeed in the same transaction as its partners, so it is left to `advance_jointly`
-            # unless it has failed.
-            if step and (progress.has_failed or not stored.value.is_joint):
+            if step and not progress.has_failed:
+                if operation.is_joint:
+                    # It must succeed in the same transaction as its partners, so it is left to `advance_jointly`.
+                    step = None
+                elif len(operation.set_nodes) > 1:
+                    # The first operation of a set advances all of them.
+                    partners = find_set_operations(inputs.state, operation.set_id)
+                    step = advance_jointly(inputs, partners) if operation.id == partners[0].id else None
+            if step:
                 decisions.transactions.append(step)
+
+
+def is_prepared(inputs: ReconcileInput, operations: Sequence[VolumeOperation]) -> bool:
+    """Return whether the joint operations of a set of snapshots have all copied the bulk of their data.
+
+    It is false again for a moment after an agent has restarted.
+    """
+    return all(_Progress(inputs, operation, Decisions()).is_prepared() for operation in operations)
 
 
 def advance_jointly(inputs: ReconcileInput, operations: Sequence[VolumeOperation]) -> Transaction | None:
@@ -96,6 +112,7 @@ class _Progress:
         self._now = inputs.now
         self._volumes = volumes_of(inputs.state, operation)
         self.has_failed = False
+        self._is_cancelled = False
         # A clock jump restarts the timeouts, which it would otherwise expire at once.
         self._elapsed_s = inputs.now - max(operation.step_since, inputs.clock_jumped_at)
 
@@ -106,7 +123,7 @@ class _Progress:
             return self._decide_deletion()
         if tuple(volume.ref for volume in self._volumes) != operation.volumes:
             return self._fail("its volumes were changed by another request")
-        if error := self._find_reported_error():
+        if error := self._find_reported_error() or self._find_partner_error():
             return self._fail(error)
 
         step = self._decide_failover() if operation.kind is OperationKind.FAILOVER else self._decide_copying()
@@ -119,6 +136,13 @@ class _Progress:
         nodes_unchanged = (RevisionPrecondition(key, self._state.revision_of(key)) for key in keys)
         return step.with_preconditions(*nodes_unchanged) if step else None
 
+    def is_prepared(self) -> bool:
+        """Return whether a snapshot has nothing left to do before its capture."""
+        operation = self._operation
+        if operation.step in (OperationStep.PREPARING, OperationStep.STOPPING):
+            return self._has_completed(operation.target, operation.step)
+        return operation.step is not OperationStep.FAILED
+
     def _decide_deletion(self) -> Transaction | None:
         """Complete a deletion once no available node reports a copy."""
         for node in self._inputs.observed.nodes.values():
@@ -130,16 +154,17 @@ class _Progress:
         """Return the transaction that advances or completes a move, a restore or a snapshot; None while it must wait.
 
         The steps are PREPARING (copy while the tasks run), STOPPING (the source stops the tasks and "seals" its copy
-        against new mounts) and FINALIZING (copy the last changes).
+        against new mounts) and FINALIZING (copy the last changes). No task has to stop for a snapshot, so CAPTURING
+        takes the place of the last two, unless its volumes are locked.
         """
         operation = self._operation
         match operation.step:
             case OperationStep.PREPARING if self._has_completed(operation.target, OperationStep.PREPARING):
-                # No task has to stop for a snapshot, nor for volumes that have never been mounted.
+                if operation.kind is OperationKind.SNAPSHOT:
+                    return self._go_to(OperationStep.CAPTURING)
+                # No task has to stop for volumes that have never been mounted.
                 is_new = not any(volume.is_provisioned for volume in self._volumes)
-                if is_new or operation.kind is OperationKind.SNAPSHOT:
-                    return self._succeed()
-                return self._go_to(OperationStep.STOPPING)
+                return self._succeed() if is_new else self._go_to(OperationStep.STOPPING)
             case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE:
                 # The target has the restored data once it has completed PREPARING. A target that is also the source
                 # goes on to report STOPPING as completed.
@@ -151,7 +176,9 @@ class _Progress:
                 return self._succeed() if self._is_source_sealed() and is_ready else None
             case OperationStep.STOPPING if self._is_source_sealed():
                 return self._go_to(OperationStep.FINALIZING)
-            case OperationStep.FINALIZING if self._has_completed(operation.target, OperationStep.FINALIZING):
+            case OperationStep.FINALIZING | OperationStep.CAPTURING if self._has_completed(
+                operation.target, operation.step
+            ):
                 return self._succeed()
         return None
 
@@ -265,6 +292,18 @@ class _Progress:
                     return f"on {self._name(node)}: {escape_unprintable(report.error)}"
         return ""
 
+    def _find_partner_error(self) -> str:
+        """Return why the operation's set of snapshots cannot be complete, or "" if it still can."""
+        operation = self._operation
+        if len(operation.set_nodes) <= 1:
+            return ""
+        partners = find_set_operations(self._state, operation.set_id)
+        for partner in partners:
+            if partner.step is OperationStep.FAILED:
+                self._is_cancelled = partner.is_cancelled
+                return partner.error
+        return "a part of its set is no longer known" if len(partners) < len(operation.set_nodes) else ""
+
     def _find_obstacle(self) -> str:
         """Return why an operation that is waiting will not complete; empty if it still may."""
         inputs = self._inputs
@@ -316,4 +355,4 @@ class _Progress:
 
     def _fail(self, error: str) -> Transaction:
         self.has_failed = True
-        return build_failure(self._state, self._operation, error, self._now)
+        return build_failure(self._state, self._operation, error, self._now, is_cancelled=self._is_cancelled)

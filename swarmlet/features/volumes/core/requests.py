@@ -201,6 +201,30 @@ def build_snapshot(
     inputs: ReconcileInput, names: Sequence[str], snapshot: str, *, is_temporary: bool = False
 ) -> NewOperation:
     """Take a snapshot of volumes on one node, at one instant. Their writers may be frozen briefly."""
+    for prefix in RESERVED_PREFIXES:
+        if not is_temporary and snapshot.startswith(prefix):
+            message = f"the prefix '{prefix}' is reserved for temporary snapshots: choose another name"
+            raise _refusal(names[0], message, RefusalKind.INVALID)
+
+    first, *others = build_snapshot_set(inputs, names, snapshot)
+    if others:
+        message = f"it is not on the node of volume {first.operation.volumes[0].name}"
+        raise _refusal(others[0].operation.volumes[0].name, message, RefusalKind.INVALID)
+    return first
+
+
+def build_snapshot_set(
+    inputs: ReconcileInput, names: Sequence[str], snapshot: str, *, is_joint: bool = False
+) -> list[NewOperation]:
+    """Take snapshots of volumes at one instant, with one operation per node. Commit all in one transaction.
+
+    The operations succeed together. If one fails or is cancelled, the others fail, and their snapshots are deleted.
+
+    Args:
+        snapshot: The snapshots' name, which may have a reserved prefix.
+        is_joint: The operations only copy the bulk of the data, and then wait for any time (`is_prepared`). The caller
+            chooses the instant, by calling `advance_jointly` until they are done.
+    """
     volumes = []
     for name in sorted(set(names)):
         volumes.append(_require_data(inputs, require_volume(inputs.state, name)))
@@ -208,26 +232,28 @@ def build_snapshot(
     if not re.fullmatch(SNAPSHOT_NAME_PATTERN, snapshot):
         message = "a snapshot's name has up to 64 letters, digits, '_', '.' and '-'"
         raise _refusal(names[0], message, RefusalKind.INVALID)
-    for prefix in RESERVED_PREFIXES:
-        if not is_temporary and snapshot.startswith(prefix):
-            message = f"the prefix '{prefix}' is reserved for temporary snapshots: choose another name"
-            raise _refusal(names[0], message, RefusalKind.INVALID)
 
+    volumes_by_node = dict[NodeId, list[Volume]]()
     for volume in volumes:
         report = live_report(inputs, volume.node, volume)
         existing = [info.name for info in report.snapshots] if report else []
-        if volume.node != volumes[0].node:
-            raise _refusal(volume.name, f"it is not on the node of volume {volumes[0].name}", RefusalKind.INVALID)
         if snapshot in existing:
             raise _refusal(volume.name, f"it already has a snapshot '{snapshot}': choose another name")
         if len(existing) >= SNAPSHOTS_MAX:
             raise _refusal(volume.name, f"it has {SNAPSHOTS_MAX} snapshots: delete some first")
+        volumes_by_node.setdefault(volume.node, []).append(volume)
 
     # A volume is locked while it is migrated elsewhere. Its snapshot must then contain the very last write, so the
     # operation first waits until the tasks have stopped.
     step = OperationStep.STOPPING if any(volume.lock for volume in volumes) else OperationStep.PREPARING
-    fields = {"target": volumes[0].node, "snapshot": snapshot, "step": step}
-    return start_operation(inputs.state, OperationKind.SNAPSHOT, volumes, inputs.now, **fields)
+    seed = f"set {[volume.id for volume in volumes]} {inputs.state.revision} {inputs.now!r}"
+    set_id = hashlib.sha256(seed.encode()).hexdigest()[:12]
+    nodes = tuple(sorted(volumes_by_node))
+    fields = {"snapshot": snapshot, "step": step, "set_id": set_id, "set_nodes": nodes, "is_joint": is_joint}
+    return [
+        start_operation(inputs.state, OperationKind.SNAPSHOT, members, inputs.now, target=node, **fields)
+        for node, members in volumes_by_node.items()
+    ]
 
 
 def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str | None) -> Transaction:

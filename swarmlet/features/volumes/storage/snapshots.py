@@ -38,6 +38,8 @@ class SnapshotRequest(NamedTuple):
     """If this is just `POINT_SNAPSHOT_PREFIX`, the snapshot is a periodic one, and its time is appended to the name."""
     set_id: str = ""
     warning: str = ""
+    is_preparation: bool = False
+    """Only copy the data while its writers run, and leave the snapshots incomplete for a later request to resume."""
 
 
 class _VolumeSnapshot(NamedTuple):
@@ -60,7 +62,7 @@ class Snapshotter:
     ) -> None:
         """Take a snapshot of each volume at one instant. Do nothing if an earlier attempt has completed it."""
         earlier = (await self._disk.read(refs[0].id)).find(TreeKind.SNAPSHOT, request.name)
-        if earlier and earlier.is_complete:
+        if earlier and earlier.is_complete and earlier.set_id == request.set_id:
             return
 
         with ExitStack() as in_use:
@@ -70,6 +72,10 @@ class Snapshotter:
             plain_directories = [part for part in parts if not part.data.is_btrfs]
             count_copied_bytes = await self._check_space(parts, progress)
             space_watchers = [watch_space(self._disk.directory)] if plain_directories else []
+            if request.is_preparation:
+                copy = self._copy_while_running(plain_directories, count_copied_bytes)
+                await run_with_background(copy, *space_watchers)
+                return
             pause_s = await run_with_background(
                 self._fill_snapshots(parts, freeze, count_copied_bytes), *space_watchers
             )

@@ -242,7 +242,8 @@ class Host:
                 copy.role = CopyRole.STALE
             case ActionKind.DISCARD_INCOMING:
                 copy.incoming = None
-            case ActionKind.DISCARD_PARTIAL_SNAPSHOT:
+            case ActionKind.DISCARD_SNAPSHOT:
+                copy.snapshots.pop(action.name, None)
                 copy.partial_snapshots.discard(action.name)
             case ActionKind.DISCARD_MOVED_DATA:
                 copy.data = None
@@ -280,10 +281,10 @@ class Host:
             source = self.find_common_snapshot(volume.id, () if is_replica else running.assignment.group)
             copy.stage_replica(operation.next_ref(volume.ref).epoch, operation.id, source)
         elif action.kind is ActionKind.SNAPSHOT:
-            for ref, files in running.files.items():
+            for ref, files in running.files.items() if action.is_final else ():
                 taken = self.copy(ref.id)
                 taken.partial_snapshots.discard(operation.snapshot)
-                taken.snapshots[operation.snapshot], taken.snapshot_sets[operation.snapshot] = files, operation.id
+                taken.snapshots[operation.snapshot], taken.snapshot_sets[operation.snapshot] = files, operation.set_id
         elif action.kind is ActionKind.FILL or action.is_final:
             if copy.incoming is None:
                 raise StorageError("the incoming copy is gone")
