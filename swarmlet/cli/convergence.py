@@ -50,7 +50,7 @@ class PausedAtCanaryStep(NotConverged):
     def __init__(self, service: ServiceView, rollout: RolloutView) -> None:
         super().__init__(
             f"{service.name}: {rollout.canary_percent} % of its tasks are updated and ready, waiting to be resumed: "
-            f"{_resume_or_abort_hint(service)}"
+            f"{_describe_next_steps(service)}"
         )
         self.service = service
         self.rollout = rollout
@@ -152,11 +152,11 @@ def _check_rollout_continues(service: ServiceView, requested: str) -> None:
         # A rollout that waits at a canary step is still in the state "running".
         if rollout.canary_percent is not None and rollout.state != "paused":
             raise PausedAtCanaryStep(service, rollout)
-        raise RolloutEnded(f"{service.name}: its rollout is paused: {rollout.reason}", _resume_or_abort_hint(service))
+        raise RolloutEnded(f"{service.name}: its rollout is paused: {rollout.reason}", _describe_next_steps(service))
 
 
-def _resume_or_abort_hint(service: ServiceView) -> str:
-    return f"see 'swarmlet service rollout resume {service.id}' and 'swarmlet service rollout abort {service.id}'"
+def _describe_next_steps(service: ServiceView) -> str:
+    return f"see 'swarmlet service rollout resume {service.id}' and 'swarmlet rollback {service.id}'"
 
 
 def _format_unconverged_reason(service: ServiceView) -> str:

@@ -49,7 +49,10 @@ DOCKER_EQUIVALENTS = {
     **dict.fromkeys(("kill", "pause", "service stop"), "swarmlet stack stop"),
     **dict.fromkeys(("unpause", "service start"), "swarmlet stack start"),
     **dict.fromkeys(("redeploy", "stack up", "service create", "service update"), "swarmlet deploy"),
-    "rollback": "swarmlet stack rollback STACK",
+    **dict.fromkeys(("undo", "stack rollback"), "swarmlet rollback"),
+    **dict.fromkeys(("service rollback", "service rollout abort"), "swarmlet rollback STACK.SERVICE"),
+    "stack restore": "swarmlet restore",
+    "volume restore": "swarmlet restore --volume VOLUME",
     **dict.fromkeys(("remove", "stack down"), "swarmlet stack rm STACK"),
     "create": "swarmlet deploy --no-start",
     "images": "swarmlet image ls",
@@ -65,7 +68,7 @@ DOCKER_EQUIVALENTS = {
     "service logs": "swarmlet logs STACK.SERVICE",
     "service ps": "swarmlet ps STACK.SERVICE",
 }
-"""The commands to suggest for the commands of Docker Compose, Swarm and Kamal that swarmlet does not have."""
+"""The commands to suggest for likely guesses, and for those of Docker Compose, Swarm and Kamal that swarmlet lacks."""
 
 
 def print_error(error: SwarmletError) -> None:

@@ -16,7 +16,7 @@ COMPOSE = "services:\n  web: {image: web:1}\n"
 ODD_NAMES = ("s?x", "s#x", "s/x", "s%2Fx", "..", "s x", "sü", "s;x", "s+x", "s&x=1")
 COMMANDS = (
     "stack rm",
-    "service rollback",
+    "service restart",
     "service history",
     "service rollout status",
     "job run",

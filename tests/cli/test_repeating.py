@@ -71,14 +71,8 @@ def test_idempotent_request_is_retried_on_the_next_agent(raw_peer: RawPeers, ans
 @pytest.mark.parametrize(
     ("command", "asked", "shown_by"),
     [
-        ("service rollback shop.web", "POST /v1/services/shop.web/rollback", "swarmlet service history shop.web"),
         (
             "service rollout resume shop.web",
-            "POST /v1/services/shop.web/rollout",
-            "swarmlet service rollout status shop.web",
-        ),
-        (
-            "service rollout abort shop.web",
             "POST /v1/services/shop.web/rollout",
             "swarmlet service rollout status shop.web",
         ),

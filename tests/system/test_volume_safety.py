@@ -128,7 +128,7 @@ def test_a_database_waits_for_its_host_through_a_power_cut_and_a_partition(shop:
     cluster, home, (entry_agent, _) = shop.cluster, volume.primary(), volume.others()
     with ledger.writing():
         home.lose_host()
-        assert "swarmlet volume restore shop_data" in shop.wait_for_problem(f"is on {home.name} (is down)")
+        assert "swarmlet restore --volume shop_data" in shop.wait_for_problem(f"is on {home.name} (is down)")
         assert [task["node"] for task in shop.tasks()] == [home.name] and not ledger.servers()
         assert "shop_data" in output(entry_agent.cli("diagnose", "shop.db", check=False))
         assert "shop_data" in output(entry_agent.cli("status", check=False))

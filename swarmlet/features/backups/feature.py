@@ -19,9 +19,8 @@ def _load() -> "AgentParts":
 BACKUPS = Feature(
     _load,
     subcommands={
-        "volume": "swarmlet.features.backups.commands.volume",
+        "volume": "swarmlet.features.backups.commands.backup",
         "cluster": "swarmlet.features.backups.commands.cluster",
-        "stack": "swarmlet.features.backups.commands.stack",
     },
-    public=("commands.repository_options", "stack_copies"),
+    public=("commands.repository_options", "commands.volume_restore", "endpoints", "schema", "stack_copies"),
 )

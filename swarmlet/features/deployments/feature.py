@@ -24,6 +24,8 @@ DEPLOYMENTS = Feature(
         "history": "swarmlet.features.deployments.commands.history",
         "approve": "swarmlet.features.deployments.commands.approve",
         "cancel": "swarmlet.features.deployments.commands.cancel",
+        "rollback": "swarmlet.features.deployments.commands.rollback",
+        "restore": "swarmlet.features.deployments.commands.restore",
         "run": "swarmlet.features.deployments.commands.run",  # it deploys a project that has no stack yet
     },
     subcommands={"stack": "swarmlet.features.deployments.commands.stack"},

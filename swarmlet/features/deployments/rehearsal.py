@@ -210,7 +210,7 @@ class _Rehearsal:
 
     async def _try_rollback(self, probes: Sequence[Probe], *, runs_check: bool) -> tuple[RollbackVerdict, str]:
         """Start the current release on the data that the new one has left, and return the verdict with its reason."""
-        remedy = "only 'swarmlet stack rollback --with-data' undoes this release"
+        remedy = "only 'swarmlet restore' undoes this release"
 
         def plan_rollback() -> Deployment:
             inputs = self._agent.take_snapshot().reconcile_input

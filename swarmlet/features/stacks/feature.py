@@ -42,7 +42,6 @@ STACKS = Feature(
         "commands.endpoints_output",
         "commands.images.build_step",
         "commands.one_off",
-        "commands.past_times",
         "commands.task_tables",
         "commands.variables",
         "deploy.release",

@@ -39,6 +39,6 @@ def restrict_earlier_service(state: ClusterState, stack: StackName, spec: Servic
     changes_others = any(restricted[name] != specs[name] for name in specs if name != spec.name)
     if changes_others or restricted[spec.name].template != spec.template:
         id_ = service_id(stack, spec.name)
-        message = f"that revision of '{id_}' is more open than its parent: use 'swarmlet stack rollback {stack}'"
+        message = f"that revision of '{id_}' is more open than its parent: use 'swarmlet rollback {stack}'"
         raise AdmissionError(AdmissionRefusal("stack-copy", SERVICES + id_, message, RefusalKind.CONFLICT))
     return restricted[spec.name]

@@ -217,7 +217,7 @@ def test_a_lost_node_is_reported_with_the_next_command() -> None:
     assert view_of(cluster).state == "unavailable"
     assert diagnosed(cluster) == ["node-down: the other nodes cannot reach it", f"volume-unavailable: {summary}"]
     assert volume_problems(snapshot_of(cluster), ADMIN) == [
-        f"{summary}: bring n2 back, or restore it with 'swarmlet volume restore web_data'"
+        f"{summary}: bring n2 back, or restore it with 'swarmlet restore --volume web_data'"
     ]
 
 

@@ -281,7 +281,7 @@ def _find_backup(view: VolumeBackupsView, backup_id: str) -> BackupView:
 
 
 def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest, *, detach: bool, yes: bool) -> None:
-    """Confirm and restore one of a volume's backups, for `volume restore --backup`."""
+    """Confirm and restore one of a volume's backups, for `restore --volume`."""
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
     backup = _find_backup(view, request.backup)
     if not request.name:  # a restore under a new name replaces nothing

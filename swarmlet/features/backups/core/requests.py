@@ -177,7 +177,7 @@ def _find_or_create_volume(inputs: ReconcileInput, record: VolumeBackups, backup
     if stored := inputs.state.volumes.get(record.volume_name):
         return stored.value
     if backup.method.is_dump:
-        message = f"backup {backup.id} is a dump, which needs its service: use 'swarmlet stack restore {record.stack}'"
+        message = f"backup {backup.id} is a dump, which needs its service: use 'swarmlet restore {record.stack}'"
         raise refuse(record.name, message)
     return new_volume(inputs, record.volume_name, record.stack)
 

@@ -361,7 +361,7 @@ class _SchedulingPass:
             raise BackupFailed(f"it is a {volume.volume_class} volume, whose data swarmlet does not manage")
         # A backup of a half-restored stack would become the newest, and the next restore would choose it.
         if any(member.is_awaiting_restore for member in group_volumes):
-            raise BackupFailed(f"the restore of its stack has failed: repeat 'swarmlet stack restore {volume.stack}'")
+            raise BackupFailed(f"the restore of its stack has failed: repeat 'swarmlet restore {volume.stack}'")
         if not is_available(self._inputs, volume.node):
             raise BackupFailed(f"its node {node_name(self._state, volume.node)} is not available")
         if (repository := repositories_of(self._state).get(name)) is None:

@@ -21,7 +21,6 @@ from swarmlet.features.clones.endpoints import CLONE_STACK, LIST_CLONES, CloneRe
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
 from swarmlet.features.projects.commands.compose_files import StackArgument
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
-from swarmlet.features.stacks.commands.past_times import AtOption, parse_past_time
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.clones import CloneAllowance
 
@@ -35,10 +34,6 @@ def clone(
     ttl: Annotated[
         str | None, typer.Option(metavar="DURATION", help="Remove the clone and its volumes after this long, like 3d.")
     ] = None,
-    at: AtOption = None,
-    from_backup: Annotated[
-        bool, typer.Option("--from-backup", help="Take the data from the latest backups, or the last before --at.")
-    ] = False,
     sanitize: Annotated[
         str | None,
         typer.Option(metavar="'SERVICE COMMAND'", help="Remove personal data with this command before routes open."),
@@ -61,8 +56,6 @@ def clone(
         CloneRequest,
         name=name,
         ttl_s=None if ttl is None else parse_duration_s(ttl),
-        at=parse_past_time(at),
-        from_backup=from_backup,
         allowances=allow or [],
         has_routes=routes,
         sanitizer=split_service_command(sanitize),

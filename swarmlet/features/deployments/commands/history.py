@@ -27,7 +27,15 @@ from swarmlet.features.deployments.commands.arguments import StackOrNumberArgume
 from swarmlet.features.deployments.commands.deploy_output import format_rehearsal
 from swarmlet.features.deployments.commands.watching import describe_rollback
 from swarmlet.features.deployments.core.log import LogLine
-from swarmlet.features.deployments.endpoints import GET_DEPLOYMENT, LIST_DEPLOYMENTS, READ_LOG, DeploymentView, LogQuery
+from swarmlet.features.deployments.endpoints import (
+    GET_DEPLOYMENT,
+    GET_TIMELINE,
+    LIST_DEPLOYMENTS,
+    READ_LOG,
+    DeploymentView,
+    LogQuery,
+    TimelineQuery,
+)
 from swarmlet.model.deployments import DeploymentStatus, Origin
 from swarmlet.model.quantities import format_duration
 
@@ -53,9 +61,10 @@ def history(
     if follow and views:
         _show_deployment(client, stack, views[0].number, follows=True)
         return
+    restorable_numbers = set() if is_machine_readable() else _find_restorable_numbers(client, stack)
     show_table(
         views,
-        "deployment=number status age=created_at duration author commit message remarks=reason "
+        "deployment=number status age=created_at duration author commit message restore=snapshots remarks=reason "
         "| *number origin changed snapshot=snapshots images",
         empty=f"{stack} has no deployment yet",
         deployment=lambda view: f"{view.number}{' *' if view.is_current else ''}",
@@ -63,11 +72,23 @@ def history(
         duration=_format_duration,
         author=_name_author,
         commit=lambda view: view.commit[:8],
+        restore=lambda view: f"--before {view.number}" if view.number in restorable_numbers else "",
         remarks=lambda view: "; ".join(_list_remarks(view)),
         changed=lambda view: ", ".join(view.changed),
         snapshot=lambda view: ", ".join(view.snapshots),
         images=lambda view: " ".join(view.images.values()),
     )
+
+
+def _find_restorable_numbers(client: ApiClient, stack: str) -> set[int]:
+    """Return the deployments whose earlier data can still be restored."""
+    try:
+        points = client.call(GET_TIMELINE, stack, query=TimelineQuery())
+    except ApiError as error:
+        if error.problem.status != HTTPStatus.NOT_FOUND:  # the stack does not exist before its first activation
+            raise
+        return set()
+    return {point.before_deployment for point in points if not point.unavailable}
 
 
 def _show_deployment(client: ApiClient, stack: str, number: int, *, follows: bool) -> None:

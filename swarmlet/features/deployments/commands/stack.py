@@ -1,7 +1,6 @@
-"""`swarmlet stack source`, `diff` and `rollback`."""
+"""`swarmlet stack source` and `diff`."""
 
 import difflib
-import sys
 from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Annotated
@@ -9,30 +8,17 @@ from typing import Annotated
 import typer
 
 from swarmlet.cli.connection import connect
-from swarmlet.cli.convergence import summarize_health
-from swarmlet.cli.options import DryRunOption, YesOption
-from swarmlet.cli.output import ProgressPrinter, format_age, format_time, print_result
-from swarmlet.cli.remedies import retry_after_remedies
-from swarmlet.cli.waiting import DetachOption, TimeoutOption
+from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.errors import escape_unprintable
-from swarmlet.features.deployments.commands.watching import Watcher, describe_rollback, require_success
 from swarmlet.features.deployments.endpoints import (
     DIFF_DEPLOYMENTS,
     GET_SOURCE,
-    PREVIEW_ROLLBACK,
-    ROLL_BACK_STACK,
     DiffQuery,
-    RollbackQuery,
     SourceQuery,
     SourceView,
     StackDiffView,
-    StackRollbackRequest,
 )
 from swarmlet.features.projects.commands.compose_files import StackArgument
-from swarmlet.features.stacks.commands.past_times import AtOption, parse_past_time
-from swarmlet.features.stacks.endpoints import GET_STACK
-from swarmlet.features.volumes.commands.operations import confirm_data_loss
 
 SIGNS = {"add": "+", "change": "~", "remove": "-"}
 
@@ -75,52 +61,6 @@ def diff(
     query = DiffQuery(old=first, new=second) if second else DiffQuery(new=first)
     view = client.call(DIFF_DEPLOYMENTS, stack, query=query)
     print_result(view, _format_diff(client, stack, view))
-
-
-@app.command()
-def rollback(
-    stack: StackArgument,
-    to: Annotated[
-        int | None, typer.Option("--to", min=1, help="The deployment number. Default: the previous healthy deployment.")
-    ] = None,
-    with_data: Annotated[
-        bool, typer.Option("--with-data", help="Also restore the volumes as that deployment left them.")
-    ] = False,
-    at: AtOption = None,
-    detach: DetachOption = False,
-    timeout: TimeoutOption = None,
-    yes: YesOption = False,
-    _dry_run: DryRunOption = False,
-) -> None:
-    """Return all services of a stack to an earlier deployment, and on request its data too.
-
-    Migrations that have run are not run again. With --with-data or --at, all services restart and later writes are
-    undone. The replaced data is kept, so another rollback with --with-data brings it back.
-    """
-    if to is not None and at is not None:
-        raise typer.BadParameter("pass --to or --at, not both")
-    client = connect()
-    time_ = parse_past_time(at)
-    preview = client.latest.call(PREVIEW_ROLLBACK, stack, query=RollbackQuery(to=to, with_data=with_data, at=time_))
-    for note in preview.notes if preview.changes_services or preview.volumes else ():
-        print(f"warning: {escape_unprintable(note)}", file=sys.stderr)
-    if preview.volumes:
-        losses = (
-            f"{volume} loses all writes since {format_time(taken_at, 'second')} ({format_age(taken_at)} ago)"
-            for volume, taken_at in preview.volumes.items()
-        )
-        question = f"Restart {stack} at deployment {preview.to} with that data? The present data is kept as snapshots."
-        confirm_data_loss(losses, question, yes)
-    request = StackRollbackRequest(to=preview.to if at is None else None, with_data=with_data, at=time_)
-    progress = ProgressPrinter()
-    reply = retry_after_remedies(client, stack, lambda: client.call(ROLL_BACK_STACK, stack, body=request))
-    if detach:
-        print_result(reply, f"{stack}: rolling back to deployment {preview.to}; see 'swarmlet history {stack}'")
-        return
-    view = Watcher(client, stack, reply.number, progress).wait(timeout)
-    require_success(client, view)
-    stack_view = client.latest.call(GET_STACK, stack)
-    print_result(stack_view, f"{stack}: {describe_rollback(view)}, {summarize_health(stack_view.services, progress)}")
 
 
 def _list_source_files(view: SourceView) -> dict[str, str]:

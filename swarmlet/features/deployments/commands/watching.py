@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import NoReturn
+from typing import Literal, NoReturn
 
 import typer
 
@@ -41,9 +41,17 @@ ANNOUNCED_STATUSES = (DeploymentStatus.REHEARSING, DeploymentStatus.ROLLING_BACK
 
 
 class Watcher:
-    """Shows the progress of one deployment."""
+    """Shows the progress of one deployment. `undo` names one that goes back, and that `cancel` is not meant for."""
 
-    def __init__(self, client: ApiClient, stack: str, number: int, progress: ProgressPrinter) -> None:
+    def __init__(
+        self,
+        client: ApiClient,
+        stack: str,
+        number: int,
+        progress: ProgressPrinter,
+        undo: Literal["rollback", "restore"] | None = None,
+    ) -> None:
+        self._undo = undo
         self._client = client
         self._stack = stack
         self._number = number
@@ -107,6 +115,8 @@ class Watcher:
     def _describe_next_steps(self) -> str:
         arguments = " ".join(self._path)
         watch = f"'swarmlet history {arguments} --follow'"
+        if self._undo:
+            return f"the {self._undo} continues: watch it with {watch}"
         return f"the deployment continues: watch it with {watch}, or stop it with 'swarmlet cancel {arguments}'"
 
     @contextmanager

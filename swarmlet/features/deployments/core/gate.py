@@ -118,7 +118,7 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
     if status in (DeploymentStatus.CANCELLED, DeploymentStatus.ROLLING_BACK):
         return Transaction((), ())  # it is already cancelled or being undone
     if status.is_outcome:
-        raise refuse(deployment, f"has ended ({status}): 'swarmlet stack rollback {deployment.stack}' goes back")
+        raise refuse(deployment, f"has ended ({status}): 'swarmlet rollback {deployment.stack}' goes back")
     if deployment.is_rollback:
         raise refuse(deployment, "is a rollback, which cannot be cancelled: deploy the stack instead")
     if deployment.applied_at and state.last_healthy_deployment(deployment) is None:

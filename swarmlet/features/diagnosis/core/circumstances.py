@@ -96,7 +96,7 @@ def suggest_rollback_command(case: TaskUnderDiagnosis) -> str:
     revision = case.revision
     if revision is None or revision.was_healthy or revision.healthy_before is None:
         return ""
-    return f"swarmlet service rollback {case.service.id}" if revision.revision == case.service.revision else ""
+    return f"swarmlet rollback {case.service.id}" if revision.revision == case.service.revision else ""
 
 
 def _is_healthy(task: TaskFacts) -> bool:

@@ -132,7 +132,7 @@ class Tools:
     async def rollback(self, context: Context, stack: Stack, to: DeploymentNumber = 0) -> str:
         """Return a stack's services to the previous healthy deployment, or to another. Its data stays as it is."""
         await self._check_target(stack)
-        return await self._run_exclusively(context, stack, "stack", "rollback", stack, *_format_options(to=to))
+        return await self._run_exclusively(context, stack, "rollback", stack, *_format_options(to=to))
 
     async def _check_target(self, stack: str) -> None:
         """Raise `ToolError` unless this server may change the stack."""

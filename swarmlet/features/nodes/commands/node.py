@@ -214,7 +214,7 @@ def _data_loss_warning(client: ApiClient, node: str) -> list[str]:
     view = client.call(GET_NODE, node)
     volume_warning = (
         f"{node} holds the data of {', '.join(view.data)}. Services that mount it wait until you run "
-        "'swarmlet volume restore', 'volume promote' or 'volume rm'."
+        "'swarmlet restore --volume', 'volume promote' or 'volume rm'."
     )
     image_warning = f"{node} holds the only copy of some pushed images, which must then be pushed again."
     retained_warning = f"{node} holds {', '.join(view.retained_data)}, which the cluster loses with it."

@@ -213,7 +213,7 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
             remedies.append(f"use another copy with 'swarmlet volume promote {name}'")
             break
     if volume.volume_class is not VolumeClass.HOST:
-        remedies.append(f"restore it with 'swarmlet volume restore {name}'")
+        remedies.append(f"restore it with 'swarmlet restore --volume {name}'")
 
     if is_node_away:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"

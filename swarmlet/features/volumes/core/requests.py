@@ -301,7 +301,7 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
             promotable_copies[candidate] = copy
     if not promotable_copies or (node and node not in promotable_copies):
         where = f"{node_name(state, node)} has no" if node else "no available node has a"
-        raise _refusal(name, f"{where} complete copy: bring its node back, or use 'swarmlet volume restore {name}'")
+        raise _refusal(name, f"{where} complete copy: bring its node back, or use 'swarmlet restore --volume {name}'")
 
     group = placement_group(state, volume)
     refusals = find_refusals(inputs, group)

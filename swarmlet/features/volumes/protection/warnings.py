@@ -125,8 +125,8 @@ class _GroupProtection:
             record = records_of(state)[name].value
             if record.backups and any(state.services[id_].value.stack == record.stack for id_ in self._group.services):
                 yield (
-                    f"the volume {name} starts EMPTY, but a removed one has backups: 'swarmlet volume restore {name} "
-                    "--backup latest' restores them until its first scheduled backup"
+                    f"the volume {name} starts EMPTY, but a removed one has backups: 'swarmlet restore --volume {name} "
+                    "--from latest' restores them until its first scheduled backup"
                 )
 
     def _check_repository(self, volume: str, repository: str) -> str:

@@ -187,6 +187,6 @@ def _describe_last_resorts(volume: Volume) -> str:
     if volume.volume_class in MANAGED_CLASSES:
         if volume.replica_nodes:
             options.append(f"run 'swarmlet volume promote {volume.name}'")
-        options.append(f"restore a backup with 'swarmlet volume restore {volume.name} --backup ID'")
+        options.append(f"restore a backup with 'swarmlet restore --volume {volume.name} --from ID'")
     options.append(f"give up the data with 'swarmlet volume rm {volume.name}' (remove the service, or pass --force)")
     return ", or ".join(options)

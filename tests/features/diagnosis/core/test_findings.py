@@ -113,7 +113,7 @@ def test_a_failing_revision_is_reported_with_its_diff_and_concurrent_deploys() -
 
     (found,) = findings_for(web, a_service("db", revisions=[second]))
 
-    assert found.command == "swarmlet service rollback shop.web"
+    assert found.command == "swarmlet rollback shop.web"
     assert set(found.evidence) >= {
         "only this revision fails: tasks of another one are healthy",
         "revision 2 (30 s old) differs from healthy revision 1: command changed",

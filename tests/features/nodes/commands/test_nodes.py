@@ -160,7 +160,7 @@ def test_node_forget_prompt_names_the_data_on_the_node(agent: OneNode, monkeypat
 
     shown = CliRunner().invoke(app, ["node", "forget", "node1"])
 
-    assert "node1 holds the data of shop_data" in questions[0] and "swarmlet volume restore" in questions[0]
+    assert "node1 holds the data of shop_data" in questions[0] and "swarmlet restore --volume" in questions[0]
     assert "shop_data" in shown.stdout
 
 

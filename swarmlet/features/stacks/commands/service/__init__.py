@@ -1,4 +1,4 @@
-"""`swarmlet service`: list, scale, restart and roll back services.
+"""`swarmlet service`: list, scale and restart services.
 
 Commands that change a service wait until it has converged.
 """
@@ -184,24 +184,6 @@ def history(
             ", ".join(item.changed[:KEYS_SHOWN_MAX]) + (", …" if len(item.changed) > KEYS_SHOWN_MAX else "")
         ),
     )
-
-
-@app.command()
-def rollback(
-    service: ServiceArgument,
-    to: Annotated[
-        int | None, typer.Option("--to", min=1, help="The revision number. Default: the previous healthy revision.")
-    ] = None,
-    detach: DetachOption = False,
-    timeout: TimeoutOption = None,
-    _dry_run: DryRunOption = False,
-) -> None:
-    """Roll a service back to an earlier revision."""
-    client = connect()
-    reply = retry_after_remedies(
-        client, stack_of(service), lambda: client.call(ROLL_BACK_SERVICE, service, body=RollbackRequest(to=to))
-    )
-    report_rollout(service, reply, "rolling back", timeout_s=timeout, detach=detach)
 
 
 class ServiceExplanation(schema.ScalingView):

@@ -14,13 +14,11 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import PausedAtCanaryStep, wait_converged
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result, print_text
-from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.features.projects.commands.names import resolve_service
 from swarmlet.features.stacks.endpoints import CONTROL_ROLLOUT
-from swarmlet.model.ids import stack_of
 
-app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")
+app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause or resume a rollout.")
 ServiceArgument = Annotated[
     str,
     typer.Argument(
@@ -84,38 +82,13 @@ def resume(
         )
 
 
-@app.command()
-def abort(
-    service: ServiceArgument,
-    detach: DetachOption = False,
-    timeout: TimeoutOption = None,
-    _dry_run: DryRunOption = False,
-) -> None:
-    """Abort a rollout and return to the last healthy revision."""
-    client = connect()
-    stack = stack_of(service)
-    reply = retry_after_remedies(
-        client,
-        stack,
-        lambda: client.call(CONTROL_ROLLOUT, service, body=RolloutRequest(action=schema.RolloutAction.ABORT)),
-    )
-    report_rollout(service, reply, "the rollout is being aborted", "aborted", timeout, detach=detach)
-
-
 def report_rollout(
     service: str, reply: WriteReply, begun: str, done: str = "", timeout_s: float | None = None, *, detach: bool
 ) -> None:
-    """Wait for the service to converge and report `done`; with `detach`, report `begun` at once.
-
-    A rollback passes no `done`, and then reports the revision that the service has returned to.
-    """
+    """Wait for the service to converge and report `done`; with `detach`, report `begun` at once."""
     if detach:
         print_result(reply, f"{service}: {begun}")
         return
     progress = ProgressPrinter()
     view = wait_converged(partial(connect().latest.call, GET_SERVICE, service), timeout_s, progress)
-    is_rollback = done == ""  # a rollback passes no text for the outcome, which is known only now
-    if is_rollback:
-        number = view.rollout.rollback_to if view.rollout else 0
-        done = f"back to revision {number}" if number else "rolled back"
     print_result(view, f"{service}: {done}, {view.ready} of {view.desired} ready after {progress.elapsed_s:.1f} s")

@@ -1,0 +1,46 @@
+"""Restore one volume with its placement group from a snapshot or a backup, for `swarmlet restore --volume`."""
+
+from http import HTTPStatus
+
+from swarmlet.cli.arguments import build_validated_request
+from swarmlet.cli.output import format_time
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.features.backups.commands import backup
+from swarmlet.features.backups.schema import BackupRestoreRequest
+from swarmlet.features.volumes.commands.operations import confirm_data_loss, describe_replacement, finish_operation
+from swarmlet.features.volumes.endpoints import GET_VOLUME, RESTORE_VOLUME
+from swarmlet.features.volumes.schema import VolumeRestoreRequest, VolumeSnapshotView
+
+
+def fetch_snapshots(client: ApiClient, volume: str) -> list[VolumeSnapshotView]:
+    """Return a volume's snapshots. A removed volume has none, but may still have backups."""
+    try:
+        return client.latest.call(GET_VOLUME, volume).snapshots
+    except ApiError as error:
+        if error.problem.status != HTTPStatus.NOT_FOUND:
+            raise
+        return []
+
+
+def restore_volume_backup(
+    client: ApiClient, volume: str, backup_id: str, *, name: str, node: str, detach: bool, yes: bool
+) -> None:
+    """Confirm and restore a backup. With a `name`, create a new volume from it instead."""
+    request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name)
+    backup.restore_backup(client, volume, request, detach=detach, yes=yes)
+
+
+def restore_volume_snapshot(
+    client: ApiClient, volume: str, snapshot: str, taken_at: float, *, node: str, detach: bool, yes: bool
+) -> None:
+    """Confirm and restore a snapshot or a point in time."""
+    request = VolumeRestoreRequest(snapshot=snapshot, node=node)
+    # Only the cluster knows which other volumes are restored together with this one.
+    plan = client.plan(RESTORE_VOLUME, volume, body=request)
+    losses = [f"The snapshot {snapshot} was taken at {format_time(taken_at, 'second')}."]
+    for change in plan.volumes:
+        if change.action == "restore":
+            losses.append(describe_replacement(client.latest.call(GET_VOLUME, change.name)))
+    confirm_data_loss(losses, f"Restore the snapshot {snapshot}?", yes)
+    started = client.call(RESTORE_VOLUME, volume, body=request)
+    finish_operation(client, started, f"restored on {started.target}", detach=detach)

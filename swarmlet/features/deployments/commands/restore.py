@@ -1,0 +1,278 @@
+"""`swarmlet restore`: return a stack's data to an earlier time, together with the deployment that ran then.
+
+The cluster chooses the data and states the losses in a dry run. The real request then names that very restore point,
+so that the user gets what they have confirmed even if newer data was saved meanwhile.
+"""
+
+import time
+from functools import partial
+from typing import Annotated, NamedTuple, NoReturn
+
+import typer
+
+from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.cli.arguments import build_validated_request, parse_timestamp
+from swarmlet.cli.completion import complete_names
+from swarmlet.cli.connection import connect
+from swarmlet.cli.convergence import summarize_health
+from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
+from swarmlet.cli.output import ProgressPrinter, format_age, format_time, print_result
+from swarmlet.cli.remedies import retry_after_remedies
+from swarmlet.cli.waiting import DetachOption, TimeoutOption
+from swarmlet.client import ApiClient
+from swarmlet.errors import ActionFailed
+from swarmlet.features.backups.commands import volume_restore
+from swarmlet.features.backups.endpoints import GET_VOLUME_BACKUPS
+from swarmlet.features.backups.schema import LATEST
+from swarmlet.features.clones.commands.clone import wait_until_created
+from swarmlet.features.deployments.commands.timeline import show_timeline
+from swarmlet.features.deployments.commands.undo import format_notes, print_detached, print_dry_run, print_remarks
+from swarmlet.features.deployments.commands.watching import Watcher, require_success
+from swarmlet.features.deployments.endpoints import (
+    GET_TIMELINE,
+    RESTORE_STACK,
+    RestoreReply,
+    RestoreRequest,
+    TimelineQuery,
+)
+from swarmlet.features.projects.commands.names import require_project
+from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
+from swarmlet.features.stacks.endpoints import GET_STACK
+from swarmlet.features.volumes.commands.operations import NodeOption, confirm_data_loss
+from swarmlet.features.volumes.endpoints import LIST_VOLUMES
+from swarmlet.model.deployments import RestorePointKind
+
+NOW = "now"
+
+app = typer.Typer()
+
+
+class NothingChosen(ActionFailed):
+    """The command has only listed the data that could be restored."""
+
+    is_usage_error = True
+
+    def __init__(self, next_step: str) -> None:
+        super().__init__("NothingChosen", f"Nothing was restored. {next_step}")
+
+
+class _VolumeSource(NamedTuple):
+    """A snapshot or a backup of one volume."""
+
+    name: str
+    is_backup: bool
+    taken_at: float = 0.0
+    """Known only for a snapshot."""
+
+
+@app.command()
+def restore(
+    stack: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="STACK", help="The stack. Default: this directory's.", autocompletion=complete_names(LIST_STACKS)
+        ),
+    ] = None,
+    before: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Use the data from just before this deployment.")
+    ] = None,
+    at: Annotated[
+        str, typer.Option(metavar="TIME", show_default=False, help="Use the last data up to '2h ago', 'now' or a date.")
+    ] = "",
+    id_: Annotated[
+        str, typer.Option("--from", metavar="ID", show_default=False, help="Use this snapshot or backup.")
+    ] = "",
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", show_default=False, help="Restore a copy, and replace nothing.")
+    ] = "",
+    volume: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            show_default=False,
+            help="Restore only this volume and its placement group, and no code.",
+            autocompletion=complete_names(LIST_VOLUMES),
+        ),
+    ] = "",
+    node: NodeOption = "",
+    repository: Annotated[
+        str, typer.Option(metavar="NAME", show_default=False, help="Use only the backups in this repository.")
+    ] = "",
+    again: Annotated[bool, typer.Option("--again", help="Repeat a restore, and lose the writes since.")] = False,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = None,
+    yes: YesOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Return a stack's data to an earlier time, with the code that ran then.
+
+    It finds the snapshot, point in time or backup, states what will be lost, and asks. The replaced data is kept.
+    Repeating the command changes nothing. Without --before, --at or --from, it lists the choices.
+
+    With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules.
+    """
+    choice_count = [before is not None, bool(at), bool(id_)].count(True)
+    if choice_count > 1:
+        raise typer.BadParameter("pass only one of --before, --at and --from")
+    if node and not volume:
+        raise typer.BadParameter("--node needs --volume")
+    if volume and (repository or again):
+        raise typer.BadParameter("--repository and --again apply to a whole stack, not to --volume")
+    query = TimelineQuery(before=before, at=_parse_past_time(at) if at else None)
+
+    if volume:
+        client = connect()
+        if not choice_count:
+            _list_volume_choices(client, volume)
+        source = _find_volume_source(client, stack, volume, query, id_)
+        _restore_volume(client, volume, source, name=name, node=node, detach=detach, yes=yes)
+        return
+
+    stack = stack or require_project()
+    client = connect()
+    if not choice_count:
+        _list_stack_choices(client, stack)
+    request = build_validated_request(
+        RestoreRequest, before=before, at=query.at, at_words=at, id=id_, name=name, again=again, repository=repository
+    )
+    reply = _request_restore(client, stack, request, yes=yes)
+    if detach:
+        print_detached(reply)
+    else:
+        _watch_restore(client, reply, timeout, is_copy=bool(name))
+
+
+def _parse_past_time(argument: str) -> float:
+    now = time.time()
+    at = now if argument == NOW else parse_timestamp(argument, now)
+    if at > now:
+        raise typer.BadParameter(f"{argument} is in the future, in this machine's time zone", param_hint="'--at'")
+    return at
+
+
+def _list_stack_choices(client: ApiClient, stack: str) -> NoReturn:
+    points = client.latest.call(GET_TIMELINE, stack, query=TimelineQuery())
+    if not points:
+        raise NothingChosen(f"The cluster knows no snapshot, point in time or backup of {stack}.")
+    show_timeline(stack, points)
+    raise NothingChosen("Choose the data with --before, --at or --from.")
+
+
+def _request_restore(client: ApiClient, stack: str, request: RestoreRequest, *, yes: bool) -> RestoreReply:
+    """Show what a restore would do, ask, and start it. With `--dry-run`, exit before the question."""
+
+    def send(body: RestoreRequest, *, dry_run: bool) -> RestoreReply:
+        call = partial(client.call, RESTORE_STACK, stack, body=body, dry_run=dry_run)
+        return retry_after_remedies(client, request.name or stack, call)
+
+    preview = send(request, dry_run=True)
+    if DRY_RUN.get():
+        print_dry_run(preview, _describe_restore(preview))
+        raise typer.Exit
+    print_remarks(_describe_restore(preview))
+    if preview.is_repeat:
+        return preview
+    if not request.name:  # a copy replaces nothing
+        confirm_data_loss([], f"Restore {stack}?", yes)
+
+    confirmed = request.model_copy(update={"before": None, "at": None, "id": preview.point.id})
+    try:
+        reply = send(confirmed, dry_run=False)
+    except KeyboardInterrupt:
+        print_remarks(["", f"swarmlet: The restore may have begun. See 'swarmlet history {preview.stack}'."])
+        raise
+    if reply.is_repeat:  # someone else was faster
+        print_remarks([reply.summary])
+    return reply
+
+
+def _describe_restore(reply: RestoreReply) -> list[str]:
+    if reply.is_repeat:
+        return [reply.summary]
+    taken_at = reply.point.taken_at
+    lines = [reply.summary, f"  data  as of {format_time(taken_at, 'second')} ({format_age(taken_at)} ago)"]
+    lines.append(f"  code  deployment {reply.to}" if reply.to else "  code  as saved with that data")
+    lines += [f"  loss  {loss}" for loss in reply.losses]
+    return [*lines, *format_notes(reply)]
+
+
+def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | None, *, is_copy: bool) -> None:
+    """Wait for the outcome of a restore, and print it. Raises `SwarmletError` unless the stack becomes healthy."""
+    stack = reply.stack
+    progress = ProgressPrinter()
+    if is_copy:
+        try:
+            wait_until_created(client, stack, timeout_s, progress)
+        except KeyboardInterrupt:
+            print_remarks(["", "swarmlet: The restore continues. Watch it with 'swarmlet stack clones --watch'."])
+            raise
+    view = Watcher(client, stack, reply.number, progress, undo="restore").wait(timeout_s)
+
+    # The data may have been replaced although the services have failed on it, so this comes before the outcome.
+    if view.snapshots and view.activated_at:
+        command = f"swarmlet restore {stack} --before {view.number}"
+        print_remarks([f"The replaced data is kept. '{command}' brings it back."])
+    require_success(client, view)
+    stack_view = client.latest.call(GET_STACK, stack)
+    data_time = format_time(reply.point.taken_at, "second")
+    lines = [f"{stack}: restored to {data_time}, {summarize_health(stack_view.services, progress)}"]
+    if is_copy:
+        lines += format_endpoints(client, stack_view)
+    print_result(reply, lines)
+
+
+def _list_volume_choices(client: ApiClient, volume: str) -> NoReturn:
+    """List a volume's own snapshots and backups. A timeline lacks those that cover only a part of the stack."""
+    entries = []
+    for snapshot in volume_restore.fetch_snapshots(client, volume):
+        entries.append((snapshot.created_at, "snapshot", snapshot.name))
+    for backup in client.latest.call(GET_VOLUME_BACKUPS, volume).backups:
+        entries.append((backup.created_at, "backup", backup.id))
+    if not entries:
+        raise NothingChosen(f"{volume} has no snapshot or backup. For a point in time, pass --at.")
+    for taken_at, kind, id_ in sorted(entries, reverse=True):
+        print_remarks([f"{format_time(taken_at, 'second')}  {kind:8}  swarmlet restore --volume {volume} --from {id_}"])
+    raise NothingChosen("Choose the data with --before, --at or --from.")
+
+
+def _find_volume_source(
+    client: ApiClient, stack: str | None, volume: str, query: TimelineQuery, id_: str
+) -> _VolumeSource:
+    """Return the snapshot or backup of a volume that `id_` names, or else that the query chooses."""
+    if id_:
+        for snapshot in volume_restore.fetch_snapshots(client, volume):
+            if snapshot.name == id_:
+                return _VolumeSource(id_, is_backup=False, taken_at=snapshot.created_at)
+    backups = client.latest.call(GET_VOLUME_BACKUPS, volume)
+    if id_ == LATEST or any(backup.id == id_ for backup in backups.backups):
+        return _VolumeSource(id_, is_backup=True)
+
+    points = client.latest.call(GET_TIMELINE, stack or backups.stack, query=query)
+    for point in points:
+        if volume in point.volumes and id_ in ("", point.id):
+            return _VolumeSource(point.volumes[volume], point.kind is RestorePointKind.BACKUP, point.taken_at)
+    remedy = f"'swarmlet restore --volume {volume}' lists the choices"
+    raise ActionFailed("NoSource", f"{volume} has no such snapshot or backup. {remedy}.")
+
+
+def _restore_volume(
+    client: ApiClient, volume: str, source: _VolumeSource, *, name: str, node: str, detach: bool, yes: bool
+) -> None:
+    if name and not source.is_backup:
+        raise typer.BadParameter(f"--volume with --as needs a backup, but {source.name} is a snapshot")
+    if not name:
+        print_remarks(["The rest of the stack is not restored. Its code and its other data stay as they are."])
+    try:
+        if source.is_backup:
+            volume_restore.restore_volume_backup(
+                client, volume, source.name, name=name, node=node, detach=detach, yes=yes
+            )
+        else:
+            volume_restore.restore_volume_snapshot(
+                client, volume, source.name, source.taken_at, node=node, detach=detach, yes=yes
+            )
+    except KeyboardInterrupt:
+        print_remarks(["", "swarmlet: A restore that was confirmed continues. Watch it with 'swarmlet volume ls'."])
+        raise
+    if not (name or detach):
+        print_remarks([f"'swarmlet restore --volume {volume}' lists the snapshot of the replaced data."])

@@ -1,0 +1,36 @@
+"""The output that `swarmlet rollback` and `swarmlet restore` share."""
+
+import sys
+from collections.abc import Iterable
+
+from swarmlet.cli.output import is_machine_readable, print_result
+from swarmlet.cli.plan_output import print_plan
+from swarmlet.errors import escape_unprintable
+from swarmlet.features.deployments.endpoints import UndoReply
+
+
+def print_remarks(lines: Iterable[str]) -> None:
+    """Print sentences for the user to standard error, which leaves standard output to the result."""
+    for line in lines:
+        print(escape_unprintable(line), file=sys.stderr)
+
+
+def format_notes(reply: UndoReply) -> list[str]:
+    """Format the things that a rollback or a restore leaves as they are."""
+    return [f"warning: {note}" for note in reply.notes]
+
+
+def print_dry_run(reply: UndoReply, lines: Iterable[str]) -> None:
+    """Print the reply to a dry run: as the given lines and its plan, or in the selected format."""
+    print_result(reply, lines)
+    if is_machine_readable():
+        return
+    if reply.plan is None:
+        print("dry run: nothing was changed")
+    else:
+        print_plan(reply.plan)
+
+
+def print_detached(reply: UndoReply) -> None:
+    """Print the result of a request that the user does not wait for."""
+    print_result(reply, f"{reply.stack}: watch it with 'swarmlet history {reply.stack} {reply.number} --follow'")
