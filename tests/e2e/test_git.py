@@ -241,7 +241,7 @@ def test_a_bad_commit_is_rolled_back_once_and_a_rollback_by_hand_pauses(shop: Sh
     shop.wait_for(fixed := shop.push({"compose.yaml": compose(2)}), "healthy")
     assert list(dict.fromkeys(shop.statuses(bad))) == ["pending", "failure"] and len(shop.history()) == 4
 
-    shop.cli("stack", "rollback", "shop", "--to", "1")
+    shop.cli("rollback", "shop", "--to", "1")
     shop.wait_for(fixed, "paused")
     later = shop.push({"compose.yaml": compose(3)})
     assert shop.variables() == {"VERSION": "1"}

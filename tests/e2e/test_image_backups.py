@@ -93,7 +93,7 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         )
         shutil.rmtree(f"{voter.data_directory}-images/blobs")
         shutil.rmtree(f"{worker.data_directory}-images/blobs")
-        voter.cli("stack", "restore", "shop", "--yes")
+        voter.cli("restore", "shop", "--at", "now", "--yes")
         assert (saved(client, "shop/db:1"), client.call(GET_IMAGE, query=ImageQuery(name="shop/db:1")).copies) == (
             before,
             2,

@@ -53,7 +53,7 @@ async def import_rows(trio: Trio, rows: bytes) -> None:
 
 async def restore_rows(trio: Trio, backup: str, primary: int) -> bytes:
     """Restore a backup on a node, and return the volume's content."""
-    await cli(trio, "volume", "restore", NAME, f"--backup={backup}", f"--node=node{primary}", "--yes")
+    await cli(trio, "restore", "--volume", NAME, f"--from={backup}", f"--node=node{primary}", "--yes")
     await trio.wait_for_role(primary, CopyRole.PRIMARY)
     return (trio.data(primary) / "rows").read_bytes()
 
@@ -165,7 +165,7 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
 
         problem = f"the repository no longer has its backup {lost.id}"
         await until("the loss is reported", lambda: problem in " ".join(trio.agents[2].context.problems()))
-        assert f"backup {kept.id} restored" in await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
+        assert f"backup {kept.id} restored" in await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
 
 
 @pytest.mark.full
@@ -178,7 +178,7 @@ async def test_exclusions_are_left_out_and_holes_are_kept(tmp_path: Path) -> Non
         await set_policy(trio, BackupPolicy(schedule="@yearly", exclusions=("/cache", "*.log")))
         assert not (await back_up(trio)).doubt
 
-        await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
+        await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
         await cli(trio, "volume", "backup", "download", NAME, str(tmp_path / "app.tar"), "--path=app")
 
         await trio.wait_for_role(0, CopyRole.PRIMARY)
@@ -279,7 +279,7 @@ volumes:
             return is_idle and repository["state_saved_at"] > record["finished_at"]
 
         eventually("the state is saved", is_saved, 180)
-        voter.cli("stack", "restore", "shop", "--yes", timeout_s=180)
+        voter.cli("restore", "shop", "--at", "now", "--yes", timeout_s=180)
         assert voter.get(f"/v1/volumes/{NAME}")["epoch"] == 2
         password.write_text(voter.cli("volume", "backup", "repository", "password", "default").stdout)
         volumes = Path(f"{voter.data_directory}-volumes")
@@ -312,7 +312,7 @@ async def test_a_replicated_volume_is_backed_up_from_a_snapshot_and_restored(tmp
         await replicate(trio)
 
         assert "(files, " in await cli(trio, "volume", "backup", "run", NAME)
-        await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
+        await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
 
         await trio.wait_for_role(0, CopyRole.PRIMARY)
         await cli(trio, "volume", "snapshot", NAME, "restored")

@@ -93,7 +93,7 @@ def test_data_is_imported_moved_restored_drained_exported_and_removed(shell: She
 
     assert "moved from node3 to node2" in shell.text("volume move shop_data node2")
     assert rows_in(shell.run("volume export shop_data -").stdout) == (b"tuesday", OWNER)
-    shell.run("volume restore shop_data --snapshot monday --yes")
+    shell.run("restore --volume shop_data --from monday --yes")
 
     assert "volume shop_data: moves from node2 to node" in shell.text("node drain node2 --dry-run")
     assert "drained" in shell.text("node drain node2")

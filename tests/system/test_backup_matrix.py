@@ -64,7 +64,7 @@ def test_acknowledged_writes_are_restored(shop: Stack, name: str, layout: str, r
     assert (view["backups"][-1]["method"] != "files") == is_dumped, view["dump_error"]
 
     shop.remove("--volumes")
-    shop.cli("stack", "restore", "shop", "--yes")
+    shop.cli("restore", "shop", "--at", "now", "--yes")
 
     assert acknowledged <= read_rows(shop, "db", database)
     assert layout != "shared" or shop.shell("app", "cat /srv/app/upload") == "picture"

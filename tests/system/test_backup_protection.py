@@ -83,8 +83,8 @@ def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_acces
     shop.cli("volume", "backup", "run", "shop_data")
     run_client(shop, "db", POSTGRES, "write(2)")
 
-    shop.cli("stack", "restore", "shop", "--as", "drill")
-    shop.cli("volume", "restore", "shop_data", "--backup", "latest", "--as", "shop_yesterday")
+    shop.cli("restore", "shop", "--at", "now", "--as", "drill")
+    shop.cli("restore", "--volume", "shop_data", "--from", "latest", "--as", "shop_yesterday")
     dump = shop.cli("volume", "backup", "download", "shop_data", "-").stdout
 
     drill = Stack(shop.cluster, "drill", shop.directory)
@@ -114,7 +114,7 @@ def test_loading_a_dump_follows_no_link_in_a_host_path(shop: Stack) -> None:
     for directory in directories:
         directory.rmdir()
         directory.symlink_to("/etc")
-    restored = shop.cli("volume", "restore", "shop_data", "--backup", "latest", "--as", "shop_copy", check=False)
+    restored = shop.cli("restore", "--volume", "shop_data", "--from", "latest", "--as", "shop_copy", check=False)
 
     assert "/srv/shop/conf is a symbolic link" in output(restored)
 
@@ -175,7 +175,7 @@ def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stac
     suspect = shop.cli("volume", "backup", "run", "shop_data", check=False)
 
     assert suspect.returncode == 1 and "it may lack data of shop.db (cannot log in" in output(suspect)
-    shop.cli("volume", "restore", "shop_data", "--backup", backups_of(shop)["backups"][-2]["id"], "--yes")
+    shop.cli("restore", "--volume", "shop_data", "--from", backups_of(shop)["backups"][-2]["id"], "--yes")
     assert read_rows(shop, "db", REDIS) == {1}
 
 
@@ -215,9 +215,9 @@ def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: S
     shop.remove("--volumes")
     assert "starts EMPTY, but a removed one has backups" in output(shop.deploy(services, verb="plan", **volumes))
 
-    restored = output(shop.cli("stack", "restore", "shop", "--yes"))
+    restored = output(shop.cli("restore", "shop", "--at", "now", "--yes"))
 
-    assert "1 volume as of" in restored and "warning" not in restored
+    assert "shop: restored to" in restored and "warning" not in restored
     assert shop.shell("app", "wc -l </data/log; wc -l </cache/log").split() == ["2", "1"]
 
 

@@ -190,7 +190,7 @@ def test_deploy_rolls_out_only_changed_sources(hosts_lab: Cluster, project: Proj
     project.cli("deploy", "--remote")
     assert running()[0][1] == f"swarmlet.internal/{project.stack}/web:latest@{project.tags()['latest']}" != first[0][1]
     assert len(project.tags()) == 2
-    project.cli("service", "rollback", f"{project.stack}.web")
+    project.cli("rollback", f"{project.stack}.web")
     assert running()[0][1] == first[0][1]
 
 

@@ -26,7 +26,7 @@ def test_an_edit_is_built_and_rolled_out_and_a_rollback_restores_the_old_image(t
     project.deploy(agent=three_hosts.agents[1])
     project.wait_until_served(NOTES_PORT, "v2")
 
-    three_hosts.agents[2].cli("service", "rollback", "notes.web")
+    three_hosts.agents[2].cli("rollback", "notes.web")
     project.wait_until_served(NOTES_PORT, "v1")
 
 

@@ -80,8 +80,10 @@ def test_failed_deploy_is_undone_with_its_data_and_a_clone_has_that_data(shop: S
     failed = shop.deploy(release(2, is_broken=True), data=BTRFS, check=False)
 
     assert failed.returncode == 1 and "deployment 2 of shop was rolled back: web:" in output(failed)
-    assert "migrate may have changed the data" in output(failed) and "--to 1 --with-data" in output(failed)
-    shop.cli("stack", "rollback", "shop", "--with-data", "--yes")
+    assert "migrate may have changed the data" in output(failed) and "swarmlet restore shop --before 2" in output(
+        failed
+    )
+    shop.cli("restore", "shop", "--before", "2", "--yes")
     assert describe(shop) == "1: 1"
     shop.cli("stack", "clone", "shop", "copy")
     assert describe(a_clone(shop)) == "1: 1", "the init service has not run again"
@@ -91,15 +93,15 @@ def test_failed_deploy_is_undone_with_its_data_and_a_clone_has_that_data(shop: S
 def test_replaced_data_comes_back_and_the_migration_runs_again_with_its_release(shop: Stack) -> None:
     shop.deploy(release(1), data={})
     shop.deploy(release(2), "--snapshot", data={})
-    shop.cli("stack", "rollback", "shop", "--with-data", "--yes")
+    shop.cli("restore", "shop", "--before", "2", "--yes")
     assert describe(shop) == "1: 1"
 
-    shop.cli("stack", "rollback", "shop", "--with-data", "--yes")
+    shop.cli("restore", "shop", "--before", "3", "--yes")
     assert describe(shop) == "2: 1 2"
-    assert "migrate may have changed the data" in output(shop.cli("stack", "rollback", "shop"))
+    assert "migrate may have changed the data" in output(shop.cli("rollback", "shop"))
     assert describe(shop) == "1: 1 2", "the old migration has not run on the new data"
 
-    shop.cli("stack", "rollback", "shop", "--to", "1", "--with-data", "--yes")
+    shop.cli("restore", "shop", "--before", "2", "--yes")
     shop.deploy(release(2), data={})
     assert describe(shop) == "2: 1 2"
 
@@ -227,7 +229,7 @@ def fill_pool(_shop: Stack, primary: Agent) -> Callable[[], object]:
 @pytest.mark.full
 @pytest.mark.parametrize("delay_s", [0.0, 0.4, 1.2])
 @pytest.mark.parametrize("fault", [kill_leader, cut_power, fill_pool])
-def test_fault_during_a_clone_and_a_rollback_leaves_one_deployment_with_its_data(
+def test_fault_during_a_clone_and_a_restore_leaves_one_deployment_with_its_data(
     shop: Stack, fault: Callable[[Stack, Agent], Callable[[], object]], delay_s: float
 ) -> None:
     """The simulation in tests/features/deployments strikes at every step. This shows that real hosts behave alike."""
@@ -235,7 +237,7 @@ def test_fault_during_a_clone_and_a_rollback_leaves_one_deployment_with_its_data
         shop.deploy(release(version), data=BTRFS)
     primary, agent = shop.volume().primary(), shop.cluster.alive()[0]
     agent.request("POST", "/v1/stacks/shop/clones", {"name": "copy", "ttl_s": 20})
-    agent.request("POST", "/v1/stacks/shop/rollback", {"with_data": True})
+    agent.request("POST", "/v1/stacks/shop/restore", {"before": 2})
     time.sleep(delay_s)
 
     repair = fault(shop, primary)
@@ -248,7 +250,7 @@ def test_fault_during_a_clone_and_a_rollback_leaves_one_deployment_with_its_data
         newest = shop.cluster.alive()[0].get("/v1/stacks/shop/deployments?consistency=linearizable")["items"][0]
         return str(newest["status"]) if newest["ended_at"] else ""
 
-    outcome = eventually("the rollback has ended", find_outcome, WITHIN_S, 0.5)
+    outcome = eventually("the restore has ended", find_outcome, WITHIN_S, 0.5)
     shop.cluster.wait_converged("shop", WITHIN_S)
     is_applied = shop.cluster.alive()[0].get("/v1/stacks/shop")["deployment"] == 3
     assert describe(shop) == ("1: 1" if is_applied else "2: 1 2"), outcome

@@ -45,7 +45,7 @@ def test_application_is_deployed_updated_and_rolled_back_on_one_host(hosts: list
     assert "web" in host.type(f"cd hello; {inline_command('swarmlet plan')}")
     host.type("cd hello; swarmlet deploy")
     wait_for_output(host, "curl localhost:8080", ["Goodbye"])
-    host.type(inline_command("swarmlet stack rollback"))
+    host.type(inline_command("swarmlet rollback"))
     wait_for_output(host, "curl localhost:8080", ["Hello"])
     host.type(inline_command("swarmlet diagnose"))
 

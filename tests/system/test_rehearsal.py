@@ -117,9 +117,10 @@ def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(gues
     assert guestbook.visit(name="Late") == ["guest", "guest", "guest", "Late"]
     assert guestbook.history()[0]["snapshots"] == ["guestbook_data"]
 
-    refused = guestbook.cli("stack", "rollback", "guestbook", "--with-data", check=False)
+    restore = ("restore", "guestbook", "--before", str(guestbook.history()[0]["number"]))
+    refused = guestbook.cli(*restore, check=False)
     assert refused.returncode == 1 and "guestbook_data loses all writes since" in output(refused)
-    guestbook.cli("stack", "rollback", "guestbook", "--with-data", "--yes")
+    guestbook.cli(*restore, "--yes")
 
     assert guestbook.visit() == ["Ada", "Grace", "Ada"]
     newest = guestbook.history()[0]
@@ -143,10 +144,10 @@ def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
     before = time.strftime("%Y-%m-%dT%H:%M:%S")
     guestbook.cli("exec", "guestbook.db", *PSQL, "DROP TABLE guests")
 
-    guestbook.cli("stack", "clone", "guestbook", "earlier", "--at", before)
+    guestbook.cli("restore", "guestbook", "--at", before, "--as", "earlier")
     assert guestbook.cli("exec", "earlier.db", *PSQL, "SELECT name FROM guests ORDER BY id").stdout.split() == rows
     guestbook.cli("stack", "rm", "earlier", "--yes")
-    guestbook.cli("stack", "rollback", "guestbook", "--at", before, "--yes")
+    guestbook.cli("restore", "guestbook", "--at", before, "--yes")
 
     assert guestbook.visit() == rows
     guestbook.wait_until_nothing_is_left()
@@ -164,7 +165,7 @@ def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_conver
         assert "cannot-be-undone" not in output(deployed) and ("is copied to btrfs" in output(deployed)) == btrfs
         assert guestbook.visit() == []
 
-        guestbook.cli("stack", "rollback", "guestbook", "--with-data", "--yes")
+        guestbook.cli("restore", "guestbook", "--before", str(guestbook.history()[0]["number"]), "--yes")
 
         assert guestbook.visit() == ["Ada"]
 

@@ -124,8 +124,8 @@ def test_canary_holds_at_its_step_until_resumed_and_can_be_rolled_back(three_hos
     assert "6 of 6 ready" in agent.cli("service", "rollout", "resume", WEB).stdout
     roll.wait_only("2")
 
-    output = agent.cli("service", "rollback", WEB, "--to", "1").stdout
-    assert "back to revision 1" in output
+    output = agent.cli("rollback", WEB, "--to", "1").stdout
+    assert "back to deployment 1" in output
     roll.wait_only("1")
     assert "healthy" in agent.cli("service", "history", "roll").stdout
 
@@ -151,7 +151,7 @@ def test_rollout_can_be_paused_resumed_and_aborted(three_hosts: Cluster, tmp_pat
 
     other.cli("service", "rollout", "resume", WEB, "--detach")
     eventually("it goes on", lambda: {task["id"] for task in three_hosts.tasks(WEB)} != held, 30)
-    assert "6 of 6 ready" in agent.cli("service", "rollout", "abort", WEB).stdout
+    assert "back to deployment 1, healthy" in agent.cli("rollback", WEB).stdout
 
     roll.wait_only("1")
     assert roll.outcomes() == ["healthy", "aborted", "healthy"]
@@ -211,7 +211,7 @@ def test_unstartable_task_is_parked_while_the_old_tasks_keep_serving(three_hosts
     delay_s = int(task["message"].rpartition(", for ")[2].removesuffix(" s"))
     assert "status 127" in task["message"] and delay_s == pytest.approx(60, rel=0.2)  # with jitter
     assert serving <= {task["id"] for task in three_hosts.tasks(WEB) if task["ready"]}
-    three_hosts.agents[1].cli("service", "rollout", "abort", WEB)
+    three_hosts.agents[1].cli("rollback", WEB)
     three_hosts.wait_converged("roll")
     assert roll.versions() == {"1"}
 

@@ -89,7 +89,7 @@ class Reader:
             "s3:s3.eu-central-1.amazonaws.com/my-bucket": bucket,
             "https://git.example.org/you/guestbook.git": gitea.url("ada/guestbook"),
             "--token-stdin": f"--token-stdin --ca-file {gitea.ca_file}",
-            "--with-data": "--with-data --yes",
+            "guestbook --before 5": "guestbook --before 5 --yes",
             "~": str(self.home),
             "hetzner": "command",
             "{sizes: [cx23], locations: [fsn1]}": json.dumps(self.cloud.settings),
@@ -236,11 +236,11 @@ def test_rehearsal_catches_a_migration_that_fails_on_the_real_data(reader: Reade
     assert reader.type("guestbook") == WITH_DUPLICATE
 
 
-def test_deleted_rows_come_back_with_a_rollback(reader: Reader) -> None:
+def test_deleted_rows_come_back_with_a_restore(reader: Reader) -> None:
     assert reader.follow("DELETE FROM").endswith("\nThanks for visiting\n")
     assert reader.type("guestbook") == "Thanks for visiting\n"
 
-    assert reader.follow("--with-data").endswith(WITH_DUPLICATE)
+    assert reader.follow("--before 5").endswith(WITH_DUPLICATE)
 
 
 def test_push_is_rehearsed_and_deployed(reader: Reader) -> None:

@@ -148,7 +148,7 @@ def test_every_backup_restores_into_its_running_service(three_hosts: Cluster, ur
     add_rows(agent, "tuesday")
 
     for volume in ACCESS:
-        agent.cli("volume", "restore", f"shop_{volume}", "--backup", "latest", "--yes", timeout_s=SLOW_S)
+        agent.cli("restore", "--volume", f"shop_{volume}", "--from", "latest", "--yes", timeout_s=SLOW_S)
 
     assert read_rows(three_hosts) == {volume: ["monday"] for volume in ACCESS}
 
@@ -157,7 +157,7 @@ def test_a_stack_is_restored_after_its_removal_with_its_volumes(three_hosts: Clu
     agent = three_hosts.agents[0]
     agent.cli("stack", "rm", "shop", "--volumes", "--yes", timeout_s=SLOW_S)
 
-    agent.cli("stack", "restore", "shop", "--yes", timeout_s=SLOW_S)
+    agent.cli("restore", "shop", "--at", "now", "--yes", timeout_s=SLOW_S)
 
     assert read_rows(three_hosts) == {volume: ["monday"] for volume in ACCESS}
 

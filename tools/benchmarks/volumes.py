@@ -171,7 +171,7 @@ def measure_many_files(lab: Cluster, file_count: int, rounds: int) -> Row:
 
 
 def measure_undo(lab: Cluster, size_mb: int) -> list[Row]:
-    """Clone a PostgreSQL on btrfs, and roll it back with its data. The times are those of whole commands."""
+    """Clone a PostgreSQL on btrfs, and restore it. The times are those of whole commands."""
     ledger, volume, agent = Ledger(lab, 6004), Volume(lab, "undo_data"), lab.agents[0]
 
     def deploy(version: int) -> None:
@@ -203,7 +203,7 @@ def measure_undo(lab: Cluster, size_mb: int) -> list[Row]:
         clone_s = time_command("stack", "clone", "undo", "undo-copy")
         pause_s, added_mb = ledger.longest_outage_s(began_at), measure_pool_mb() - before_mb
     agent.cli("stack", "rm", "undo-copy", "--yes")
-    rollback_s = time_command("stack", "rollback", "undo", "--with-data", "--yes")
+    rollback_s = time_command("restore", "undo", "--before", "2", "--yes")
     agent.cli("stack", "rm", "undo", "--volumes", "--yes")
     what = f"{size_mb} MB on btrfs"
     return [

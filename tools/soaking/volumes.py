@@ -115,7 +115,7 @@ class VolumeSoak:
                 ("deploys", lambda: self._deploy(requested)),
                 ("clones", lambda: requested.request("POST", f"/v1/stacks/{STACK}/clones", clone)),
                 ("rolls back", lambda: requested.request("POST", f"/v1/stacks/{STACK}/rollback", {})),
-                ("rolls back with data", lambda: self._roll_back_with_data(requested)),
+                ("restores", lambda: self._restore(requested)),
                 (f"drains {node.name}", lambda: requested.request("PUT", f"/v1/nodes/{node.name}/drain", {})),
                 (f"moves {volume.name} to {node.name}", lambda: volume.start_move(node, requested)),
             )
@@ -126,13 +126,13 @@ class VolumeSoak:
             what += f": refused: {str(error)[:160]}"
         self._timeline.tell(f"through {requested.name}, a user {what}")
 
-    def _roll_back_with_data(self, agent: Agent) -> None:
+    def _restore(self, agent: Agent) -> None:
         """Restore a recent point in time. Its loss ends with the restore, which `_verify` has waited for."""
         at = time.time() - POINT_AGE_S
-        volumes = agent.get(f"/v1/stacks/{STACK}/rollback?at={at}")["volumes"]
-        if min(volumes.values()) > self._began_at:  # or the table would go
-            self._undone_since = min(self._undone_since, *volumes.values())
-            agent.request("POST", f"/v1/stacks/{STACK}/rollback", {"at": at})
+        points = agent.get(f"/v1/stacks/{STACK}/timeline?at={at}")["items"]
+        if points and points[0]["taken_at"] > self._began_at:  # or the table would go
+            self._undone_since = min(self._undone_since, points[0]["taken_at"])
+            agent.request("POST", f"/v1/stacks/{STACK}/restore", {"id": points[0]["id"], "again": True})
 
     def _deploy(self, agent: Agent) -> None:
         self._version += 1

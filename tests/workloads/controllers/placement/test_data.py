@@ -81,7 +81,9 @@ def test_a_volume_outlives_its_node_until_it_is_removed_and_the_old_copy_is_neve
     lose(cluster)
 
     assert cluster.commit(nodes.build_node_deletion(cluster.state, "n2"))
-    assert "(was removed from the cluster): restore a backup with 'swarmlet restore --volume web_data" in problem(cluster)
+    assert "(was removed from the cluster): restore a backup with 'swarmlet restore --volume web_data" in problem(
+        cluster
+    )
     assert (where(cluster), volume(cluster)) == ([], before)
 
     assert cluster.commit(cluster.state.volumes["web_data"].build_delete())
