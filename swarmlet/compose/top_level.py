@@ -150,7 +150,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     a restore does not change it. For caches and bulk media.
     """
     btrfs = key(boolean, False)
-    """Keep it on btrfs without replicas, for [instant snapshots, points in time and clones](../guides/undo.md#points-in-time).
+    """Keep it on btrfs without replicas, for [instant snapshots and points in time](../guides/undo.md#points-in-time).
     `replicas` above 1 and `size` imply this.
     """
     size_bytes = key(byte_size, 0, name="size")

@@ -180,33 +180,37 @@ def test_earlier_backup_is_restored_beside_production(page: Page, lab: Cluster) 
     act(page, "Back up")
     backups = card(page, "Backups").locator("tbody tr")
     expect(backups).to_have_count(2, timeout=600_000)
-    expect(card(page, "Points in time")).to_contain_text("Restore in place")
+    card(page, "Backups").get_by_role("link", name="Restore…").click()
+    expect(card(page, "Timeline")).to_contain_text(re.compile("points? in time"))
     check_page(page)
 
-    act(page, "Restore beside", backups.last)
+    act(page, "Restore beside", page.get_by_role("article", name="Backup").last)
 
     expect(page.locator("h1")).to_have_text("shop-restored")
     expect(state(page)).to_have_text("healthy")
-    # The first backup has had one migration, and the present release adds its own.
-    assert describe(lab, "shop-restored") == describe(lab) == "welcome: 1 2"
+    # The first backup comes with the release of its time, and no migration runs again.
+    assert (describe(lab, "shop-restored"), describe(lab)) == ("hello: 1", "welcome: 1 2")
     check_page(page)
     act(page, "Remove", page.locator("main > header"), **{"Type shop-restored": "shop-restored"})
     expect(page.locator("h1")).to_have_text("Stacks")
     expect(card(page, "shop-restored")).to_have_count(0)
 
 
-def test_release_is_rolled_back_with_its_data(page: Page, lab: Cluster) -> None:
+def test_data_is_restored_from_the_timeline_with_its_release(page: Page, lab: Cluster) -> None:
     visit(page, "stacks/shop/deployments/5")
     expect(page.locator("main")).to_contain_text("+ environment.GREETING")
     visit(page, "stacks/shop/deployments/1")
     expect(card(page, "Deployment 1")).to_be_visible()
     page.get_by_text("Source", exact=True).click()
     expect(page.get_by_label("compose.yaml")).to_contain_text("started release 1")
-    button(page, "Roll back to 1").click()
-    page.get_by_label("Also restore the data").check()
-    expect(page.get_by_role("dialog")).to_contain_text("shop_data loses all writes since")
+    visit(page, "stacks/shop")
+    button(page.get_by_role("article", name="Data before deployment 5"), "Restore").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text(re.compile("Data as of.*Deployment 1.*swarmlet restore shop --before 5"))
+    expect(dialog.get_by_role("alert")).to_contain_text("shop_data")
+    check_page(page)
 
-    button(page.get_by_role("dialog"), "Roll back to 1").click()
+    button(dialog, "Restore").click()
 
     expect(card(page, "Deployment 6").locator("header")).to_contain_text(re.compile("healthy.*current"))
     assert describe(lab) == "hello: 1"

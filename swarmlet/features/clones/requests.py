@@ -86,7 +86,7 @@ def plan_clone(
             lacks_database |= bool(DATABASE_FILE_PATTERN.search(volume.path))
             lacks_database |= any(looks_like_database(service.spec) for service in usage.services_of(volume))
         elif not is_available(inputs, volume.node) or is_missing(inputs, volume):
-            raise refuse(name, f"the data of volume {volume.name} is not available: wait, or use 'swarmlet restore --as'")
+            raise refuse(name, f"the data of volume {volume.name} is not available: wait, or use 'restore --as'")
         else:
             snapshots[volume.name] = SnapshotSource(volume.node, f"{CLONE_SNAPSHOT_PREFIX}{state.revision}")
             if request.at:

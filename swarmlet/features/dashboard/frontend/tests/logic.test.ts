@@ -20,6 +20,7 @@ import { addRoute } from "../src/logic/compose";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
 import { encodeBase64, mergeLines, stripEscapes } from "../src/logic/text";
+import { buildTimeline } from "../src/logic/timeline";
 import { fillPath, pageUrl, parseHash, portUrl, repositoryUrl, routeUrl } from "../src/logic/urls";
 
 test("quantities are rounded, and an unknown one is not zero", () => {
@@ -211,6 +212,27 @@ test("a service that has finished or has no tasks counts neither as healthy nor 
   deepEqual(
     services.filter(shouldServe).map(({ status }) => status),
     ["healthy", "warning", "new word"],
+  );
+});
+
+test("the timeline puts a snapshot below its deployment, and joins consecutive points in time", () => {
+  const deployments = [
+    { number: 2, created_at: 50 },
+    { number: 1, created_at: 10 },
+  ];
+  const points = [
+    { id: "p4", kind: "point", taken_at: 80 },
+    { id: "b", kind: "backup", taken_at: 75 },
+    { id: "p3", kind: "point", taken_at: 70 },
+    { id: "s", kind: "snapshot", taken_at: 60, before_deployment: 2 },
+    { id: "p2", kind: "point", taken_at: 55 },
+    { id: "p1", kind: "point", taken_at: 20 },
+    { id: "old", kind: "backup", taken_at: 5 },
+  ];
+  const entries = buildTimeline(deployments as never, points as never);
+  deepEqual(
+    entries.map((entry) => ("deployment" in entry ? entry.deployment.number : entry.points.map(({ id }) => id).join())),
+    ["p4", "b", "p3", 2, "s", "p2,p1", 1, "old"],
   );
 });
 

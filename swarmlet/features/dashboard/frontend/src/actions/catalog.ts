@@ -28,25 +28,10 @@ export const restart = (id: string): Action => ({
   build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet service restart ${id}` }),
 });
 
-export const rollBack = (id: string, to: number | null = null): Action => ({
-  ...onService(id),
-  label: "Roll back",
-  description: `Return to ${to ? `revision ${to}` : "the last healthy revision"}. Data in volumes is not rolled back.`,
-  isDestructive: true,
-  preview: PLAN,
-  build: () => ({
-    method: "POST",
-    path: `/v1/services/${id}/rollback`,
-    body: { to } satisfies api.RollbackRequest,
-    command: to ? `swarmlet service rollback ${id} --to ${to}` : `swarmlet service rollback ${id}`,
-  }),
-});
-
 const ROLLOUT_CONTROLS = {
   Promote: ["resume", "Accept the canary and continue with the next step."],
   Resume: ["resume", "Continue replacing tasks."],
   Pause: ["pause", "Replace no more tasks until the rollout is resumed."],
-  Abort: ["abort", "Stop the rollout and return to the last healthy revision."],
 } as const;
 
 export function controlRollout(id: string, shown: api.RolloutView, label: keyof typeof ROLLOUT_CONTROLS): Action {
@@ -55,7 +40,6 @@ export function controlRollout(id: string, shown: api.RolloutView, label: keyof 
     ...onService(id),
     label,
     description,
-    isDestructive: action === "abort",
     async verify() {
       const { rollout } = await request<api.ServiceView>("GET", `/v1/services/${id}?consistency=linearizable`);
       const isSameStep = rollout?.canary_percent === shown.canary_percent && rollout.state === shown.state;

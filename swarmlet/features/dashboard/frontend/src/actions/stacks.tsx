@@ -4,11 +4,10 @@ import type * as api from "../api/schema";
 import { Command } from "../components/Command";
 import type { Field } from "../components/Input";
 import { Facts, Notice } from "../components/layout";
-import { deploymentUrl } from "../logic/deployments";
-import { formatDate, quote } from "../logic/format";
+import { quote } from "../logic/format";
 import { encodeBase64 } from "../logic/text";
-import { fillPath, pageUrl, type Parameters } from "../logic/urls";
-import type { Action, Preview } from "./action";
+import { pageUrl } from "../logic/urls";
+import type { Action } from "./action";
 import { PLAN } from "./Plan";
 
 export const STACK_NAME: Field = {
@@ -23,9 +22,6 @@ export const pathOf = (stack: string, rest = "") => `/v1/stacks/${encodeURICompo
 const option = (name: string, value: string | number | undefined | null) =>
   value ? ` ${name} ${quote(`${value}`)}` : "";
 const flag = (name: string, isSet: unknown) => (isSet ? ` ${name}` : "");
-/** The CLI takes whole seconds, and chooses the last data before them. */
-const timeOption = (at?: number) =>
-  option("--at", at && new Date(Math.ceil(at) * 1000).toISOString().replace(".000", ""));
 
 const CONTROLS = {
   Stop: "Stop all services, in the order of their dependencies. Their data is kept.",
@@ -58,16 +54,15 @@ export const removeStack = ({ name, parent }: api.StackView): Action => ({
   onDone: () => void (location.hash = pageUrl("stacks")),
 });
 
-/** Clone a stack with its present data, or else restore a backup or a point in time beside it. */
-export const cloneStack = (stack: string, data?: { at: number; isBackup: boolean }): Action => ({
+export const cloneStack = (stack: string): Action => ({
   ...onStack(stack),
   permission: "exec",
-  label: data ? "Restore beside" : "Clone",
+  label: "Clone",
   description:
-    `Start an isolated copy with the data of ${data ? formatDate(data.at) : "this moment"}. It has no outbound ` +
+    "Start an isolated copy with the data of this moment. It has no outbound " +
     `network, published ports or schedules, and ${stack} does not change.`,
   fields: [
-    { ...STACK_NAME, initial: `${stack}-${data ? "restored" : "copy"}` },
+    { ...STACK_NAME, initial: `${stack}-copy` },
     {
       label: "Remove it and its data",
       options: [
@@ -87,65 +82,14 @@ export const cloneStack = (stack: string, data?: { at: number; isBackup: boolean
     path: pathOf(stack, "/clones"),
     body: {
       name,
-      at: data?.at,
-      from_backup: data?.isBackup,
       ttl_s: Number(hours) * 3600 || null,
       has_routes: !!hasRoutes,
     } satisfies Partial<api.CloneRequest>,
     command:
-      `swarmlet stack clone ${stack} ${quote(name)}${flag("--from-backup", data?.isBackup)}${timeOption(data?.at)}` +
+      `swarmlet stack clone ${stack} ${quote(name)}` +
       `${option("--ttl", hours && `${hours}h`)}${flag("--no-routes", !hasRoutes)}`,
   }),
   onDone: ({ name }: api.CloneView) => void (location.hash = pageUrl("stacks", name)),
-});
-
-const ROLLBACK: Preview<api.RollbackPreview> = {
-  fetch: ({ path, body }) => request("GET", fillPath(path, body as Parameters)),
-  isSame: (confirmed, current) => JSON.stringify(confirmed) === JSON.stringify(current),
-  show: ({ to, changes_services, volumes, notes }) => (
-    <>
-      <p>{changes_services ? `All services return to deployment ${to}.` : "No service changes."}</p>
-      <Notice
-        tone="bad"
-        text={Object.entries(volumes).map(
-          ([volume, at]) =>
-            `${volume} loses all writes since ${formatDate(at)}. Its present data is kept as a snapshot.`,
-        )}
-      />
-      <Notice text={notes} />
-    </>
-  ),
-};
-
-export const rollBackStack = (stack: string, to: number): Action => ({
-  ...onStack(stack),
-  label: `Roll back to ${to}`,
-  target: `in ${stack}`,
-  description: `Return all services to deployment ${to}, in one step.`,
-  isDestructive: true,
-  fields: [{ label: "Also restore the data", kind: "checkbox", hint: "From the snapshot after that deployment." }],
-  preview: ROLLBACK,
-  build: (withData) => ({
-    method: "POST",
-    path: pathOf(stack, "/rollback"),
-    body: { to, with_data: withData ? true : undefined } satisfies Partial<api.StackRollbackRequest>,
-    command: `swarmlet stack rollback ${stack} --to ${to}${flag("--with-data", withData)}`,
-  }),
-  onDone: ({ number }: api.StackRollbackReply) => void (location.hash = deploymentUrl({ stack, number })),
-});
-
-export const restoreInPlace = (stack: string, at: number): Action => ({
-  ...onStack(stack),
-  label: "Restore in place",
-  description: `Return the data to ${formatDate(at)}, with the release that ran then. The services stop meanwhile.`,
-  isDestructive: true,
-  preview: ROLLBACK,
-  build: () => ({
-    method: "POST",
-    path: pathOf(stack, "/rollback"),
-    body: { at } satisfies Partial<api.StackRollbackRequest>,
-    command: `swarmlet stack rollback ${stack}${timeOption(at)}`,
-  }),
 });
 
 const TAKES_EFFECT = "This takes effect with the next deploy. A stack that follows Git is deployed again at once.";

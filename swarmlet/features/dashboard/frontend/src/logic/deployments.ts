@@ -21,8 +21,8 @@ export const hasChangedRisk = (shown: RiskView[], current: RiskView[]) =>
 export function describeDeployment(deployment: DeploymentView): string {
   const { message, rollback_to, rolled_back_service, data_at, is_only_rehearsal, changed } = deployment;
   if (rolled_back_service) return `Rollback of ${rolled_back_service}`;
-  if (rollback_to)
-    return `Rollback to deployment ${rollback_to}${data_at ? `, with the data of ${formatDate(data_at)}` : ""}`;
+  if (data_at) return `Restore to ${formatDate(data_at)}${rollback_to ? `, with deployment ${rollback_to}` : ""}`;
+  if (rollback_to) return `Rollback to deployment ${rollback_to}`;
   if (is_only_rehearsal) return message ? `Rehearsal: ${message}` : "Rehearsal";
   return message || (changed.length ? `New tasks for ${changed.join(", ")}` : "");
 }

@@ -1,6 +1,7 @@
 /** One service or job. */
 import { ActionButton } from "../actions/ActionDialog";
-import { restart, rollBack, runJob, scale } from "../actions/catalog";
+import { restart, runJob, scale } from "../actions/catalog";
+import { rollBackService } from "../actions/undo";
 import type { ServiceView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
@@ -73,7 +74,7 @@ function Actions({ service }: { service: ServiceView }) {
     <>
       {service.mode === "replicated" && <ActionButton action={scale(service)} />}
       <ActionButton action={restart(service.id)} />
-      {service.rollout?.number !== 1 && <ActionButton action={rollBack(service.id)} />}
+      {service.rollout?.number !== 1 && <ActionButton action={rollBackService(service)} />}
     </>
   );
 }

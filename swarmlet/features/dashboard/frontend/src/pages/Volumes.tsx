@@ -133,7 +133,7 @@ function Backups({ volume }: { volume: string }) {
             <code>{view.schedule}</code>
             <Badge state={view.state} />
             {view.stack && (
-              <a class="button" href={pageUrl("stacks", view.stack, "data")}>
+              <a class="button" href={pageUrl("stacks", view.stack, "deployments")}>
                 Restore…
               </a>
             )}

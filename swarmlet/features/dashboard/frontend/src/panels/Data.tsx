@@ -1,16 +1,14 @@
-/** How a stack's data is protected, and the backups and points in time that it can be restored from. */
-import { useState } from "preact/hooks";
+/** How a stack's data is protected, and its backups. The timeline restores them. */
 import { ActionButton } from "../actions/ActionDialog";
 import { backUp } from "../actions/catalog";
-import { cloneStack, restoreInPlace } from "../actions/stacks";
 import type { VolumeView } from "../api/schema";
-import { Input } from "../components/Input";
-import { Card, Empty, Loaded, Notice } from "../components/layout";
+import { Card, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table } from "../components/Table";
 import { Badge, Time } from "../components/values";
 import { groupBackups, type BackupSet } from "../logic/backups";
-import { formatBytes, formatCount, formatDate } from "../logic/format";
+import { formatBytes, formatDate } from "../logic/format";
 import { describeReplicas, volumeHealth } from "../logic/health";
+import { pageUrl } from "../logic/urls";
 import { useApi } from "../state/resource";
 
 const belongsTo = (stack: string) => (volume: VolumeView) =>
@@ -81,13 +79,19 @@ export const Data = ({ stack }: { stack: string }) => (
   <>
     <Protection stack={stack} hasActions />
     <Backups stack={stack} />
-    <PointsInTime stack={stack} />
   </>
 );
 
 function Backups({ stack }: { stack: string }) {
   return (
-    <Card title="Backups">
+    <Card
+      title="Backups"
+      actions={
+        <a class="button" href={pageUrl("stacks", stack, "deployments")}>
+          Restore…
+        </a>
+      }
+    >
       <Loaded from={useApi("/v1/volume-backups")}>
         {({ items }) => (
           <Table<BackupSet>
@@ -104,46 +108,9 @@ function Backups({ stack }: { stack: string }) {
               { title: "Size", value: (set) => set.sizeBytes, cell: (set) => formatBytes(set.sizeBytes) },
               badgeColumn("Test restore", (set) => set.test),
               { title: "Repository", value: (set) => set.repository },
-              {
-                title: "Actions",
-                cell: ({ at }) => <ActionButton action={cloneStack(stack, { at, isBackup: true })} />,
-              },
             ]}
           />
         )}
-      </Loaded>
-    </Card>
-  );
-}
-
-function PointsInTime({ stack }: { stack: string }) {
-  const [chosen, setChosen] = useState("");
-  return (
-    <Card title="Points in time">
-      <Loaded from={useApi("/v1/volumes")}>
-        {({ items }) => {
-          const all = items.filter((volume) => volume.stack === stack).flatMap((volume) => volume.points_in_time);
-          const times = [...new Set(all)].sort((a, b) => b - a);
-          const at = times.find((time) => String(time) === chosen) ?? times[0];
-          if (at === undefined)
-            return (
-              <Empty>
-                There are none. A volume with <code>{"x-swarmlet: {btrfs: true}"}</code> keeps a day of snapshots.
-              </Empty>
-            );
-          const options = times.map((time): [string, string] => [String(time), formatDate(time)]);
-          return (
-            <div class="entry row bottom">
-              <Input
-                field={{ label: formatCount(times.length, "snapshot"), options }}
-                value={String(at)}
-                onInput={setChosen}
-              />
-              <ActionButton action={cloneStack(stack, { at, isBackup: false })} />
-              <ActionButton action={restoreInPlace(stack, at)} />
-            </div>
-          );
-        }}
       </Loaded>
     </Card>
   );

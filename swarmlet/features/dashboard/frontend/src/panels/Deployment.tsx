@@ -4,7 +4,7 @@ import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
 import { approveDeployment, cancelDeployment } from "../actions/deployments";
 import { Diff, Risks } from "../actions/Plan";
-import { rollBackStack } from "../actions/stacks";
+import { rollBackStack } from "../actions/undo";
 import type { DeploymentView, LogLine, RehearsalReport } from "../api/schema";
 import { Card, Facts, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, now, Time } from "../components/values";

@@ -1,16 +1,18 @@
-/** A stack's main tab: every attempt to deploy it or to roll it back, or the one that the URL names. */
+/** A stack's main tab: its timeline of deployments and saved data, or the deployment that the URL names. */
 import type { ComponentChildren as Children } from "preact";
 import { ActionButton } from "../actions/ActionDialog";
 import { redeploy, redeployBranch } from "../actions/deployments";
 import type { DeploymentView, FollowView, StackView } from "../api/schema";
-import { Card, Empty, Loaded } from "../components/layout";
+import { Card, Empty, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, Time } from "../components/values";
 import { deploymentUrl, describeDeployment, describeRequester } from "../logic/deployments";
 import { toneOf } from "../logic/health";
+import { buildTimeline } from "../logic/timeline";
 import { useApi, type Resource } from "../state/resource";
 import { route } from "../state/route";
 import { Deployment, DeploymentActions } from "./Deployment";
 import { Commit } from "./Git";
+import { SavedData } from "./SavedData";
 import { Endpoints } from "./Services";
 
 interface Props {
@@ -41,19 +43,38 @@ export function Deployments({ name, stack, follow, deployments, children }: Prop
   return (
     <>
       {children}
-      <Card title="Deployments" actions={actions}>
+      <Card title="Timeline" actions={actions}>
         <Loaded from={deployments}>
-          {({ items }) =>
-            items.length ? (
-              items.map((deployment) => (
-                <Row key={deployment.number} deployment={deployment} repository={follow?.repository} />
-              ))
-            ) : (
-              <Empty>Nothing has been deployed yet.</Empty>
-            )
-          }
+          {({ items }) => <Timeline name={name} exists={!!stack} deployments={items} repository={follow?.repository} />}
         </Loaded>
       </Card>
+    </>
+  );
+}
+
+interface TimelineProps {
+  name: string;
+  exists: boolean;
+  deployments: DeploymentView[];
+  repository?: string;
+}
+
+function Timeline({ name, exists, deployments, repository }: TimelineProps) {
+  const saved = useApi(exists && "/v1/stacks/{stack}/timeline", { stack: name });
+  const entries = buildTimeline(deployments, saved.data?.items ?? []);
+  const isRestored = deployments.some(({ is_current, data_at }) => is_current && data_at > 0);
+  return (
+    <>
+      <Notice text={saved.error && `The saved data cannot be listed: ${saved.error}`} />
+      {!entries.length && <Empty>Nothing has been deployed yet.</Empty>}
+      {entries.map((entry) =>
+        "deployment" in entry ? (
+          <Row key={entry.deployment.number} deployment={entry.deployment} repository={repository} />
+        ) : (
+          // New points in time are added at the top, so the oldest identifies the row.
+          <SavedData key={entry.points.at(-1)!.id} stack={name} points={entry.points} isRestored={isRestored} />
+        ),
+      )}
     </>
   );
 }

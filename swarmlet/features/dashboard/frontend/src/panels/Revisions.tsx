@@ -1,6 +1,6 @@
 /** A service's rollout in progress, and its revisions with their differences. */
 import { ActionButton } from "../actions/ActionDialog";
-import { controlRollout, rollBack } from "../actions/catalog";
+import { controlRollout } from "../actions/catalog";
 import { Diff } from "../actions/Plan";
 import type { ServiceView } from "../api/schema";
 import { Card, Empty, Loaded } from "../components/layout";
@@ -10,12 +10,7 @@ import { useApi } from "../state/resource";
 export function Rollout({ service: { id, rollout, updated, outdated, desired } }: { service: ServiceView }) {
   if (!rollout || rollout.state === "done") return null;
   const next = rollout.state === "paused" ? "Resume" : rollout.awaits_resume ? "Promote" : "Pause";
-  const actions = (
-    <>
-      <ActionButton action={controlRollout(id, rollout, next)} primary={rollout.awaits_resume} />
-      {rollout.number > 1 && !rollout.rollback && <ActionButton action={controlRollout(id, rollout, "Abort")} />}
-    </>
-  );
+  const actions = <ActionButton action={controlRollout(id, rollout, next)} primary={rollout.awaits_resume} />;
   const notes = [
     `${updated} of ${desired} updated`,
     outdated > 0 && `${outdated} on an earlier revision`,
@@ -49,13 +44,7 @@ export function Revisions({ service }: { service: string }) {
                     <code>{revision.revision.slice(0, 7)}</code> · <ImageName image={revision.image} /> ·{" "}
                     <Time at={revision.started_at} />
                   </span>
-                  <div class="row end">
-                    {revision.current ? (
-                      <Badge state="current" />
-                    ) : (
-                      <ActionButton action={rollBack(service, revision.number)} />
-                    )}
-                  </div>
+                  <div class="row end">{revision.current && <Badge state="current" />}</div>
                 </div>
                 {revision.reason && <p>{revision.reason}</p>}
                 <Diff changes={revision.changes} />

@@ -1,0 +1,107 @@
+/** The two ways back: a rollback changes the code, and a restore the data with its code. */
+import { request } from "../api/http";
+import type * as api from "../api/schema";
+import { Facts, Notice } from "../components/layout";
+import { deploymentUrl } from "../logic/deployments";
+import { formatDate, quote } from "../logic/format";
+import { isSamePlan } from "../logic/plans";
+import { formatChoice } from "../logic/timeline";
+import { pageUrl } from "../logic/urls";
+import type { Action, Call, Preview } from "./action";
+import { Plan } from "./Plan";
+import { onStack, pathOf, STACK_NAME } from "./stacks";
+
+const dryRun = <T,>({ path, body }: Call) => request<T>("POST", path.replace("/v1/", "/v1/dry-run/"), body);
+const showDeployment = (reply: { stack: string; number: number }) => void (location.hash = deploymentUrl(reply));
+
+const ROLLBACK: Preview<api.StackRollbackReply> = {
+  fetch: dryRun,
+  isSame: (a, b) => a.to === b.to && (a.plan && b.plan ? isSamePlan(a.plan, b.plan) : a.plan === b.plan),
+  show: ({ summary, notes, plan }) => (
+    <>
+      <p>{summary}</p>
+      <Notice text={notes} />
+      {plan && <Plan plan={plan} />}
+    </>
+  ),
+};
+
+const RESTORE: Preview<api.RestoreReply> = {
+  fetch: dryRun,
+  isSame: (a, b) => a.to === b.to && a.is_repeat === b.is_repeat && a.losses.join() === b.losses.join(),
+  show: ({ summary, is_repeat, point, to, losses, notes }) => (
+    <>
+      <p>{summary}</p>
+      {!is_repeat && (
+        <Facts facts={{ "Data as of": formatDate(point.taken_at), Code: to ? `Deployment ${to}` : "As saved then" }} />
+      )}
+      <Notice tone="bad" text={losses} />
+      <Notice text={notes} />
+    </>
+  ),
+};
+
+export const rollBackStack = (stack: string, to: number): Action => ({
+  ...onStack(stack),
+  label: `Roll back to ${to}`,
+  target: `in ${stack}`,
+  description: "Return all services to this deployment's code. The data stays as it is.",
+  isDestructive: true,
+  preview: ROLLBACK,
+  build: () => ({
+    method: "POST",
+    path: pathOf(stack, "/rollback"),
+    body: { to } satisfies Partial<api.StackRollbackRequest>,
+    command: `swarmlet rollback ${stack} --to ${to}`,
+  }),
+  onDone: showDeployment,
+});
+
+export const rollBackService = ({ id, stack, name }: api.ServiceView): Action => ({
+  ...onStack(stack),
+  label: "Roll back",
+  target: id,
+  description: "Return this service to its last healthy code, and abandon any rollout. The data stays as it is.",
+  isDestructive: true,
+  preview: ROLLBACK,
+  build: () => ({
+    method: "POST",
+    path: pathOf(stack, "/rollback"),
+    body: { service: name } satisfies Partial<api.StackRollbackRequest>,
+    command: `swarmlet rollback ${id}`,
+  }),
+});
+
+/** Restore in place. `mayBeRepeat` offers to do it again, since the cluster ignores a mere repeat. */
+export const restore = (stack: string, point: api.RestorePointView, mayBeRepeat: boolean): Action => ({
+  ...onStack(stack),
+  label: "Restore",
+  description: "Replace the data, and run the code of that time. All services restart, and the replaced data is kept.",
+  isDestructive: true,
+  fields: mayBeRepeat ? [{ label: "Restore again, if the last restore was to this data", kind: "checkbox" }] : [],
+  preview: RESTORE,
+  build: (again) => ({
+    method: "POST",
+    path: pathOf(stack, "/restore"),
+    body: { id: point.id, again: !!again } satisfies Partial<api.RestoreRequest>,
+    command: `swarmlet restore ${stack} ${formatChoice(point)}${again ? " --again" : ""}`,
+  }),
+  onDone: showDeployment,
+});
+
+export const restoreBeside = (stack: string, point: api.RestorePointView): Action => ({
+  ...onStack(stack),
+  permission: "exec",
+  label: "Restore beside",
+  description: `Start an isolated copy with this data and the code of that time. ${stack} does not change.`,
+  fields: [{ ...STACK_NAME, initial: `${stack}-restored` }],
+  preview: RESTORE,
+  build: (name) => ({
+    method: "POST",
+    path: pathOf(stack, "/restore"),
+    // An empty name would mean a restore in place, so it is replaced by an invalid one.
+    body: { id: point.id, name: name || "-" } satisfies Partial<api.RestoreRequest>,
+    command: `swarmlet restore ${stack} ${formatChoice(point)} --as ${quote(name || "NAME")}`,
+  }),
+  onDone: (reply: api.RestoreReply) => void (location.hash = pageUrl("stacks", reply.stack)),
+});

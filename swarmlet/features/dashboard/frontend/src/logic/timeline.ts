@@ -1,0 +1,35 @@
+/** Merges a stack's deployments and its saved data into one list. */
+import type { DeploymentView, RestorePointView } from "../api/schema";
+import { quote } from "./format";
+
+/** A deployment, one snapshot or backup, or the consecutive points in time between two of these. */
+export type TimelineEntry = { deployment: DeploymentView } | { points: RestorePointView[] };
+
+/** Return the entries, newest first. */
+export function buildTimeline(deployments: DeploymentView[], points: RestorePointView[]): TimelineEntry[] {
+  // A deployment exists before its snapshot is taken, but belongs above the data that it has not yet changed.
+  const timeOf = ({ number, created_at }: DeploymentView) =>
+    points.find((point) => point.before_deployment === number)?.taken_at ?? created_at;
+  const remaining = [...points].sort((a, b) => b.taken_at - a.taken_at);
+  const entries: TimelineEntry[] = [];
+
+  function addPointsAfter(at: number) {
+    while (remaining[0] && remaining[0].taken_at > at) {
+      const point = remaining.shift()!;
+      const last = entries.at(-1);
+      if (point.kind === "point" && last && "points" in last && last.points[0]!.kind === "point")
+        last.points.push(point);
+      else entries.push({ points: [point] });
+    }
+  }
+  for (const deployment of deployments) {
+    addPointsAfter(timeOf(deployment));
+    entries.push({ deployment });
+  }
+  addPointsAfter(-Infinity);
+  return entries;
+}
+
+/** Format the option of `swarmlet restore` that chooses this data. */
+export const formatChoice = ({ id, before_deployment }: RestorePointView) =>
+  before_deployment ? `--before ${before_deployment}` : `--from ${quote(id)}`;
