@@ -13,6 +13,7 @@ from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_REPLICA, VolumeCal
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
 from swarmlet.features.volumes.core.operations import class_after
+from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.copies import Copy
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
@@ -50,9 +51,10 @@ async def _refuse_backup(_operation: VolumeOperation, _ref: VolumeRef, _progress
 class ActionRunner:
     """Runs actions on this node's copies. Every action can be cancelled and repeated."""
 
-    def __init__(self, store: VolumeStore, calls: VolumeCalls, writers: Writers) -> None:
+    def __init__(self, store: VolumeStore, calls: VolumeCalls, writers: Writers, sets: SnapshotSets) -> None:
         self._store = store
         self._calls = calls
+        self._sets = sets
         self._bulk_transfers = asyncio.Semaphore(BULK_TRANSFERS_MAX)
         """Limits the concurrent full copies of the whole node."""
         self._stack_transfers: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
@@ -125,18 +127,12 @@ class ActionRunner:
                 )
                 await _repeat_until_quick(copy, action)
             case ActionKind.SNAPSHOT if operation and action.is_final:
-                await self._take_snapshots(operation.volumes, operation.snapshot, operation.set_id, progress)
+                await self._sets.capture_operation(operation, progress)
             case ActionKind.SNAPSHOT if operation:
                 request = SnapshotRequest(operation.snapshot, operation.set_id, is_preparation=True)
                 await self._store.take_snapshots(operation.volumes, request, progress=progress)
             case _:
                 raise AssertionError(f"{action} does not fit its assignment")
-
-    async def _take_snapshots(self, refs: Sequence[VolumeRef], name: str, set_id: str, progress: Progress) -> None:
-        """Flush the databases that write to the volumes, and then snapshot all the volumes at one instant."""
-        ids = [ref.id for ref in refs]
-        request = SnapshotRequest(name, set_id, await self.writers.flush(ids))
-        await self._store.take_snapshots(refs, request, partial(self.writers.freeze, ids), progress)
 
     async def _snapshot_origins(self, refs: Sequence[VolumeRef], name: str, progress: Progress) -> None:
         """Snapshot the volumes that a clone copies, unless the worker of another volume of the clone has done so."""
@@ -144,7 +140,8 @@ class ActionRunner:
             copy = await self._store.find_copy(refs[0].id)
             is_taken = copy is not None and any(info.name == name for info in copy.snapshots)
             if not is_taken:
-                await self._take_snapshots(refs, name, set_id=name, progress=progress)
+                warning = await self.writers.flush([ref.id for ref in refs])
+                await self._sets.take_part(refs, SnapshotRequest(name, name, warning), progress)
 
     async def _replicate(self, assignment: Assignment, progress: Progress) -> None:
         """Fetch the snapshots that the primary takes of a whole group at one instant."""

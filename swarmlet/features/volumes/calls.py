@@ -39,6 +39,15 @@ class VolumeRequest(FrozenModel):
     """The other volumes of a snapshot: one to estimate, or a new one that a replica asks for (`name` is empty)."""
 
 
+class SetRequest(FrozenModel):
+    """A coordinator's call to another node of a set of snapshots."""
+
+    name: str
+    """The id of the set, or the stack of a point in time."""
+    volumes: tuple[VolumeRef, ...] = ()
+    """For a point in time: its volumes on all nodes."""
+
+
 class SnapshotCost(FrozenModel):
     """A node's answer to `ESTIMATE_SNAPSHOT`. `SnapshotEstimate` describes the fields."""
 
@@ -53,6 +62,9 @@ class SnapshotCost(FrozenModel):
 FETCH_DATA = DuplexRpc("volume.fetch-data", VolumeRequest, TrustLevel.MEMBER)
 FETCH_REPLICA = DuplexRpc("volume.fetch-replica", VolumeRequest, TrustLevel.MEMBER)
 FETCH_SNAPSHOT = StreamRpc("volume.fetch-snapshot", VolumeRequest, bytes, TrustLevel.MEMBER, STALL_TIMEOUT_S)
+# A node follows these only if its committed state makes the caller the coordinator of that set.
+CAPTURE_SET = DuplexRpc("volume.capture-set", SetRequest, TrustLevel.MEMBER)
+TAKE_POINT = DuplexRpc("volume.take-point", SetRequest, TrustLevel.MEMBER)
 # Voters call these for API users.
 UPLOAD = DuplexRpc("volume.upload", VolumeRequest, TrustLevel.VOTER)
 EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)

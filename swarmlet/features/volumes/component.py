@@ -19,8 +19,10 @@ from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
+from swarmlet.features.volumes.points import PointTaker
 from swarmlet.features.volumes.server import VolumeServer
 from swarmlet.features.volumes.snapshot_keeper import SnapshotKeeper
+from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.task_writers import VolumeWriters
 from swarmlet.model.ids import TaskId
@@ -49,11 +51,13 @@ class VolumesComponent(AgentComponent):
         self._stager = agent.provide(HostPathStager(lambda: cluster.state, self.store, has_containers=has_containers))
 
         writers = VolumeWriters(self._tasks, self._runtime, self.store.freezer)
-        self.runner = ActionRunner(self.store, self.calls, writers)
+        sets = SnapshotSets(cluster.consensus, cluster.network, self.store, writers)
+        self.runner = ActionRunner(self.store, self.calls, writers, sets)
         self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, self.runner, self._tasks)
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
-        self._keeper = SnapshotKeeper(cluster.consensus, self.copies)
+        self._points = PointTaker(cluster.consensus, cluster.network, self.copies, sets)
+        self._keeper = SnapshotKeeper(cluster.consensus, self.copies, self._points)
         VolumeServer(cluster.consensus, cluster.network, self.copies)  # registers its RPC handlers with the network
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
@@ -76,11 +80,11 @@ class VolumesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.copies.run, self._keeper.run, self.store.freezer.thaw_leftovers]
+        return [self.copies.run, self._keeper.run, self._points.run, self.store.freezer.thaw_leftovers]
 
     @override
     def problems(self) -> list[str]:
-        return self.copies.problems() + self._keeper.problems()
+        return self.copies.problems() + self._keeper.problems() + self._points.problems()
 
     @override
     def counters(self) -> CounterGroups:

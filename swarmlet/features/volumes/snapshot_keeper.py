@@ -1,12 +1,11 @@
-"""A node's upkeep of its volumes: periodic snapshots ("points in time"), the expiry of snapshots, and size limits.
+"""A node's upkeep of its volumes: the expiry of snapshots, and size limits.
 
-None of it is recorded in the cluster state, so it goes on without a leader, and adds nothing to the Raft log. A point
-is only crash-consistent: flushing the databases every minute would cost too much.
+None of it is recorded in the cluster state, so it goes on without a leader, and adds nothing to the Raft log.
 """
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from math import inf
 
@@ -16,17 +15,14 @@ from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.copy_worker import CopyWorker
-from swarmlet.features.volumes.core.requests import find_group_volumes
-from swarmlet.features.volumes.core.retention import list_points, select_expired, select_for_space
+from swarmlet.features.volumes.core.retention import select_expired, select_for_space
 from swarmlet.features.volumes.local_copies import LocalCopies
-from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
+from swarmlet.features.volumes.points import PointTaker
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,
     POINT_SNAPSHOT_PREFIX,
     CopyRole,
-    SnapshotInfo,
     Volume,
     VolumeClass,
     VolumeRef,
@@ -44,11 +40,12 @@ log = structlog.get_logger()
 
 
 class SnapshotKeeper:
-    """Takes and expires the automatic snapshots of this node's copies."""
+    """Expires the automatic snapshots of this node's copies."""
 
-    def __init__(self, consensus: Consensus, copies: LocalCopies) -> None:
+    def __init__(self, consensus: Consensus, copies: LocalCopies, points: PointTaker) -> None:
         self._consensus = consensus
         self._copies = copies
+        self._points = points
         self._store = copies.context.store
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
@@ -56,12 +53,6 @@ class SnapshotKeeper:
         """The monotonic time at which each volume last lost snapshots for lack of space."""
         self._limits: dict[VolumeId, tuple[VolumeRef, int, float]] = {}
         """The last quota set on each volume: the volume and its epoch, the size in bytes, and the monotonic time."""
-        self._incomplete_groups: dict[str, str] = {}
-        """For each volume that gets no points in time: the volume of its group that is not on btrfs."""
-        self._usage: VolumeUsage | None = None
-        """The cached index of volume users."""
-        self._usage_revision = 0
-        """The revision of the cluster state from which `_usage` was built."""
 
     async def run(self) -> None:
         """Maintain all copies in rounds, until cancelled.
@@ -78,7 +69,7 @@ class SnapshotKeeper:
             await asyncio.sleep(ROUND_S)
 
     def problems(self) -> list[str]:
-        """Return the reasons for which volumes lack their points in time or their size limit."""
+        """Return the reasons for which volumes lose snapshots or lack their size limit."""
         workers = self._copies.workers
         problems = []
         for (id_, _purpose), (_failed_at, message) in self._errors.items():
@@ -89,9 +80,6 @@ class SnapshotKeeper:
             volume = worker.assignment.volume
             if volume and time.monotonic() - self._dropped_at.get(id_, -inf) < DROP_SHOWN_S:
                 problems.append(f"volume {volume.name} has lost old snapshots to free space: raise volumes.pool_size")
-            if volume and (other := self._incomplete_groups.get(volume.name)):
-                cause = f"its services also write to {other}: give that 'btrfs: true' too"
-                problems.append(f"volume {volume.name} has no points in time, because {cause}")
         return problems
 
     async def _maintain_volume(self, worker: CopyWorker, volume: Volume) -> None:
@@ -99,7 +87,7 @@ class SnapshotKeeper:
         steps: dict[str, Callable[[Volume], Awaitable[None]]] = {"expire its snapshots": partial(self._expire, worker)}
         is_primary = worker.report is not None and worker.report.role is CopyRole.PRIMARY
         if is_primary and volume.volume_class is VolumeClass.BTRFS and not volume.operation:
-            steps |= {"limit its size": self._limit_size, "take a point in time": self._take_point}
+            steps["limit its size"] = self._limit_size
         for purpose, step in steps.items():
             failed_at, _message = self._errors.get((volume.id, purpose), (-inf, ""))
             if time.monotonic() - failed_at >= RETRY_S:
@@ -108,7 +96,7 @@ class SnapshotKeeper:
     async def _attempt(self, volume: Volume, purpose: str, work: Awaitable[None]) -> None:
         """Run one upkeep step, and record its failure.
 
-        The first failure in a row is not shown as a problem, because a task that is just starting can cause one.
+        The first failure in a row is not shown as a problem, because it may pass by itself.
         """
         key = volume.id, purpose
         try:
@@ -129,7 +117,7 @@ class SnapshotKeeper:
             return
 
         # Host clock: this node's disk records the times of its snapshots.
-        names_to_delete = select_expired(copy.snapshots, volume.options, time.time())
+        names_to_delete = select_expired(copy.snapshots, self._points.find_retention(volume), time.time())
         # Also delete leftovers: the temporary snapshots for clones, and an interrupted point in time, whose name is
         # still the bare prefix.
         for name in copy.partial_snapshots:
@@ -156,7 +144,9 @@ class SnapshotKeeper:
             worker.refresh()
 
     def _list_snapshots_in_use(self) -> Iterator[str]:
-        """Yield the names of the snapshots that unfinished restores are reading."""
+        """Yield the names of the snapshots that unfinished restores are reading, or that are being taken."""
+        if self._points.stacks_in_progress:
+            yield POINT_SNAPSHOT_PREFIX
         for stored in self._consensus.replica.state.volume_operations.values():
             if stored.value.restore_from and not stored.value.is_finished:
                 yield from stored.value.restore_from.names.values()
@@ -169,55 +159,3 @@ class SnapshotKeeper:
         if (ref, size_bytes) != (volume.ref, volume.options.size_bytes) or needs_renewal:
             await self._store.limit_size(volume.ref, volume.options.size_bytes)
             self._limits[volume.id] = volume.ref, volume.options.size_bytes, time.monotonic()
-
-    async def _take_point(self, volume: Volume) -> None:
-        """Take a point in time of the volume's group, if the volume has none that is recent."""
-        options = volume.options
-        worker = self._copies.workers.get(volume.id)
-        self._incomplete_groups.pop(volume.name, None)
-        keeps_points = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
-        if not keeps_points or not worker or not worker.copy:
-            return
-        if worker.assignment.is_initializing:  # a service is starting on the volume for the first time
-            return
-        if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
-            return
-
-        # A point covers the whole group at one instant, so all its volumes must be on btrfs.
-        group = self._find_group(volume)
-        for member in group:
-            if member.options.volume_class is not VolumeClass.BTRFS:  # not configured for btrfs
-                if options.replicas == 1:  # for a replicated volume, another check reports this
-                    self._incomplete_groups[volume.name] = member.name
-                return
-
-        # Read the disk again, because the worker may not have seen a point that was just taken for another member.
-        copy = await self._store.find_copy(volume.id)
-        # `options.volume_class` is the configured class, and `volume_class` is the actual one. A member that is not on
-        # btrfs yet is waiting for its conversion.
-        is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
-        if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
-            return
-
-        freeze = partial(self._copies.context.runner.writers.freeze, [member.id for member in group])
-        try:
-            request = SnapshotRequest(POINT_SNAPSHOT_PREFIX)
-            await self._store.take_snapshots([member.ref for member in group], request, freeze)
-        finally:
-            for member in group:
-                self._copies.refresh(member.id)
-        self._copies.context.counters["points_taken"] += 1
-
-    def _find_group(self, volume: Volume) -> list[Volume]:
-        state = self._consensus.replica.state
-        if self._usage is None or self._usage_revision != state.revision:
-            self._usage = VolumeUsage(state)
-            self._usage_revision = state.revision
-        return find_group_volumes(state, volume, self._usage)
-
-
-def _is_due(points: Sequence[SnapshotInfo], interval_s: float) -> bool:
-    """Return whether no point in time was taken within the interval."""
-    # A point that lies in the future, after the clock was set back, must not prevent new ones.
-    # Host clock: this node's disk records the times of its snapshots.
-    return all(abs(time.time() - info.created_at) >= interval_s for info in points)

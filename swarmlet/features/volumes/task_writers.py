@@ -58,8 +58,13 @@ class VolumeWriters:
                 warnings.append(f"it may lack data of {task.service} ({escape_unprintable(cause)})")
         return "; ".join(warnings)
 
-    async def freeze(self, volumes: Collection[VolumeId], work: Work, limit_s: float) -> None:
-        """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written."""
+    async def freeze(
+        self, volumes: Collection[VolumeId], work: Work, limit_s: float, *, when_ready: Work | None = None
+    ) -> None:
+        """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written.
+
+        `when_ready` is awaited just before the freeze, once nothing on this node can delay that any more.
+        """
         async with AsyncExitStack() as cleanup:
             # A runner supervises one task's container. "Settled" means that the container is known to be either running
             # or inactive, and is not just being created or started.
@@ -82,6 +87,8 @@ class VolumeWriters:
                 task = runner.task_state.task
                 if task and task.template.needs_lease:
                     leased_task_ids.append(task.id)
+            if when_ready:
+                await when_ready()
             deadline = time.monotonic() + limit_s
             # Let each task's runner measure for how long its container is frozen.
             for runner in runners_to_freeze:

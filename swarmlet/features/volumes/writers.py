@@ -13,8 +13,13 @@ class Writers(Protocol):
     async def flush(self, volumes: Collection[VolumeId]) -> str:
         """Have known databases write their memory to disk. Return a warning if the volumes may still lack data."""
 
-    async def freeze(self, volumes: Collection[VolumeId], work: Work, limit_s: float) -> None:
-        """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written."""
+    async def freeze(
+        self, volumes: Collection[VolumeId], work: Work, limit_s: float, *, when_ready: Work | None = None
+    ) -> None:
+        """Run work while the volumes' writers are frozen. Raises `StorageError` if a container may have written.
+
+        `when_ready` is awaited just before the freeze, once nothing on this node can delay that any more.
+        """
 
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""

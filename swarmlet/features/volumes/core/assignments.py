@@ -42,7 +42,7 @@ class Assignment(Struct, frozen=True):
     is_primary_active: bool = False
     """The primary is alive and reports intact data at the current epoch."""
     is_peer_alive: bool = True
-    """The node from which this one would fetch data is alive."""
+    """The node from which this one would fetch data is alive, and so are all nodes of its set of snapshots."""
     failed_sets: frozenset[str] = frozenset()
     """The ids of the volume's sets of snapshots that have failed. Their snapshots may be complete, but are useless."""
 
@@ -128,6 +128,8 @@ class Assignments:
         group = self._groups.get(id_, ())
         primary_report = observed.copy_report(volume.node, id_)
         data_source = operation.restore_from.node if operation and operation.restore_from else volume.node
+        # A restore from an upload or a backup names no source node.
+        peers = filter(None, (data_source, *(operation.set_nodes if operation else ())))
         is_intact = (
             primary_report is not None
             and primary_report.role is CopyRole.PRIMARY
@@ -141,8 +143,7 @@ class Assignments:
             group=group,
             is_initializing=any(member.id in self._initializing for member in (volume, *group)),
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
-            # A restore from an upload or a backup names no source node.
-            is_peer_alive=not data_source or observed.liveness(data_source) is Liveness.ALIVE,
+            is_peer_alive=all(observed.liveness(peer) is Liveness.ALIVE for peer in peers),
             failed_sets=frozenset(self._failed_sets.get(id_, ())),
         )
 

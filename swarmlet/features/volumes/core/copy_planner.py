@@ -182,9 +182,9 @@ class CopyPlanner:
     ) -> None:
         """Record that an action has failed, and give up the operation if it keeps failing."""
         self._failure_count = self._failure_count + 1 if action == self._failed_action else 1
-        # Never give up while the source node is unreachable: the leader decides when a node is lost. The count stops at
+        # Never give up while another node is unreachable: the leader decides when a node is lost. The count stops at
         # half the limit, which leaves some attempts for when the node returns.
-        if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
+        if action.kind in (ActionKind.COPY, ActionKind.FILL, ActionKind.SNAPSHOT) and not assignment.is_peer_alive:
             self._failure_count = min(self._failure_count, ATTEMPTS_MAX // 2)
         self._failed_action = action
         self._error = error

@@ -14,9 +14,10 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet._util.channel import Channel, run_all, run_with_background
+from swarmlet.features.volumes.storage.barrier import Barrier, Stage
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
 from swarmlet.features.volumes.storage.errors import TransferFailed
-from swarmlet.features.volumes.storage.freezing import Freeze
+from swarmlet.features.volumes.storage.freezing import Freeze, Work
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.link import connect, open_link
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
@@ -29,6 +30,8 @@ from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 FREEZE_LIMIT_MIN_S = 30.0
 FREEZE_LIMIT_MAX_S = 600.0
 FREEZE_LIMIT_FACTOR = 3
+CAPTURES_MAX = 3
+"""The limit for a set of several nodes, which may need their thorough captures one after another."""
 
 
 class SnapshotRequest(NamedTuple):
@@ -40,6 +43,8 @@ class SnapshotRequest(NamedTuple):
     warning: str = ""
     is_preparation: bool = False
     """Only copy the data while its writers run, and leave the snapshots incomplete for a later request to resume."""
+    barrier: Barrier | None = None
+    """Joins this node's snapshots to those that other nodes take at the same instant."""
 
 
 class _VolumeSnapshot(NamedTuple):
@@ -77,19 +82,29 @@ class Snapshotter:
                 await run_with_background(copy, *space_watchers)
                 return
             pause_s = await run_with_background(
-                self._fill_snapshots(parts, freeze, count_copied_bytes), *space_watchers
+                self._fill_snapshots(parts, freeze, request.barrier, count_copied_bytes), *space_watchers
             )
 
             # Host clock: snapshots expire by it, also on a node that is cut off.
-            created_at = time.time()
+            created_at = request.barrier.frozen_at if request.barrier else time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
             is_periodic = request.name == POINT_SNAPSHOT_PREFIX
             if is_periodic:
-                # Complete the name with the present time, rounded up, so that the snapshot has no later write.
-                fields["name"] = f"{request.name}{math.ceil(created_at)}"
+                # Complete the name with its time, rounded up, so that the snapshot has no later write.
+                name = f"{request.name}{math.ceil(created_at)}"
+                await self._require_unused_name(refs, name)
+                fields["name"] = name
+            if request.barrier:
+                await request.barrier.wait(Stage.COMPLETE)
             # The first volume comes last, because its snapshot shows that the whole group is complete.
             for part in reversed(parts):
                 await self._disk.update(part.ref.id, partial(_complete, part.tree, fields))
+
+    async def _require_unused_name(self, refs: Sequence[VolumeRef], name: str) -> None:
+        """Refuse the name of an earlier point, as after a step of the clock. A point has no other identity."""
+        for ref in refs:
+            if (await self._disk.read(ref.id)).find(TreeKind.SNAPSHOT, name):
+                raise TransferFailed(f"volume {ref.name} already has a snapshot {name!r}")
 
     async def _begin_snapshot(self, ref: VolumeRef, request: SnapshotRequest, in_use: ExitStack) -> _VolumeSnapshot:
         """Record an incomplete snapshot in a volume's marker, or resume one that an earlier attempt has begun.
@@ -139,16 +154,16 @@ class Snapshotter:
         return count
 
     async def _fill_snapshots(
-        self, parts: Sequence[_VolumeSnapshot], freeze: Freeze, count: Callable[[int], None]
+        self, parts: Sequence[_VolumeSnapshot], freeze: Freeze, barrier: Barrier | None, count: Callable[[int], None]
     ) -> float:
         """Copy the data into the snapshots, and return for how many seconds the writers were frozen."""
-        # A single btrfs snapshot is atomic, so it needs no freeze.
-        if len(parts) == 1 and parts[0].data.is_btrfs:
+        # A single btrfs snapshot is atomic, so it needs no freeze, unless it must agree with other nodes.
+        if len(parts) == 1 and parts[0].data.is_btrfs and barrier is None:
             await self._disk.clone(parts[0].ref.id, parts[0].data, parts[0].tree)
             return 0.0
         pass_s = await self._copy_while_running([part for part in parts if not part.data.is_btrfs], count)
         limit_s = min(max(FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_FACTOR * pass_s), FREEZE_LIMIT_MAX_S)
-        return await self._copy_while_frozen(parts, freeze, limit_s, count)
+        return await self._copy_while_frozen(parts, freeze, barrier, limit_s, count)
 
     async def _copy_while_running(self, parts: Sequence[_VolumeSnapshot], count: Callable[[int], None]) -> float:
         """Copy until little is left, and return how long the last pass took."""
@@ -168,7 +183,12 @@ class Snapshotter:
         return pass_s
 
     async def _copy_while_frozen(
-        self, parts: Sequence[_VolumeSnapshot], freeze: Freeze, limit_s: float, count: Callable[[int], None]
+        self,
+        parts: Sequence[_VolumeSnapshot],
+        freeze: Freeze,
+        barrier: Barrier | None,
+        limit_s: float,
+        count: Callable[[int], None],
     ) -> float:
         """Freeze the writers, bring all snapshots to the same instant, and return the seconds spent frozen."""
         helper = self._disk.helper
@@ -191,11 +211,16 @@ class Snapshotter:
         pause_s = 0.0
         # A quick rsync run misses writes that change neither a file's size nor its time. If the digests then differ, a
         # thorough run follows, which copies every file.
-        for is_thorough in (False, True):
+        is_thorough = False
+        for _ in range(CAPTURES_MAX if barrier else 2):
             for part in parts:  # leaves little to write during the freeze
                 await helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=locate(part.ref.id, part.data))
+            work: Work = partial(capture_all, is_thorough)
+            if barrier:
+                await barrier.wait(Stage.COPIED)
+                work = partial(barrier.run_frozen, work)
             began = time.monotonic()
-            await freeze(partial(capture_all, is_thorough), FREEZE_LIMIT_MAX_S if is_thorough else limit_s)
+            await freeze(work, FREEZE_LIMIT_MAX_S if is_thorough else limit_s)
             pause_s += time.monotonic() - began
 
             # The copies no longer change, so they are verified after the writers have been thawed.
@@ -204,7 +229,12 @@ class Snapshotter:
                 copy_digests.append(
                     await read_digest(helper, locate(part.ref.id, part.tree), is_final=True, syncs=True)
                 )
-            if copy_digests == list(source_digests.values()):
+            is_verified = copy_digests == list(source_digests.values())
+            is_thorough = is_thorough or not is_verified
+            # If any node has to capture its data again, all do, since they need a new common instant.
+            if barrier:
+                is_verified = await barrier.wait(Stage.VERIFIED, is_ok=is_verified)
+            if is_verified:
                 return pause_s
         raise TransferFailed("the copy differs from its source: check that no program of the host writes to the volume")
 
