@@ -20,7 +20,6 @@ from swarmlet.api.queries import Consistency, ReadQuery
 from swarmlet.api.schema import DRY_RUN_PREFIX, WriteReply
 from swarmlet.api.schema.stacks import PlanView, RiskView, SentPathView
 from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.store import check_transaction
 from swarmlet.model.access import Principal
 from swarmlet.model.references import deduplicate_templates
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
 
 VIEW_LOCK = web.AppKey("one view at a time", asyncio.Lock)
-Planner = Callable[[ClusterSnapshot, Vault, Transaction, "ParsedStack | None", bool], PlanView]
+Planner = Callable[["Call", Transaction, "ParsedStack | None", bool], Awaitable[PlanView]]
 PLANNER = web.AppKey[Planner]("planner")
 """Simulates the effects of a transaction for dry runs. The stacks feature sets it."""
 COMMIT_REASON = web.RequestKey("reason of the transaction", str)
@@ -172,9 +171,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
             raise EndpointMisuse(f"the dry run of {self.endpoint.route} tried to commit")
         # Fail like a real commit would if the transaction exceeds the store's limits.
         check_transaction(await asyncio.to_thread(deduplicate_templates, transaction, self.state.copy()))
-        plan_change = self.request.app[PLANNER]
-        vault = self.agent.vault
-        _, plan = await self.compute_in_thread(lambda view: plan_change(view, vault, transaction, parsed, reveals))
+        plan = await self.request.app[PLANNER](self, transaction, parsed, reveals)
         plan.warnings += warnings
         plan.sent_paths += sent_paths
         plan.risks += risks

@@ -122,6 +122,8 @@ class Risk(FrozenModel):
     subject: PublicName
     """The volume or the stack whose data is at risk."""
     text: EncryptedText
+    measurement: EncryptedText = ""
+    """Figures that differ from one plan to the next. Unlike a change of `text`, that does not void an approval."""
 
     @property
     def id(self) -> str:
@@ -250,12 +252,18 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """The services in `changed` whose rollout an earlier deployment began but did not complete."""
     adjusted: tuple[PublicName, ...] = ()
     """The other services that must become healthy: those that it scales, starts, reconfigures or retries."""
-    data_writers: tuple[PublicName, ...] = ()
-    """The changed services that may migrate data: services that run once, and new images that write to a volume."""
+    database_servers: tuple[PublicName, ...] = ()
+    """The services that run a known database server, whose data changes only when a client asks for that."""
     completed: tuple[PublicName, ...] = ()
     """The services that have run to completion, which a rollback to this deployment does not run again."""
     snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
     """The data as it was just before this deployment, by volume."""
+    stops_requested_at: float = 0.0
+    """When tasks were last asked to stop, for its snapshot or for the restore of that; 0 if none were."""
+    is_quiescent: bool = False
+    """Whether nothing could change the data from its snapshot on, except for this deployment's own tasks."""
+    next_generations: dict[PublicName, int] = Field(default_factory=dict)
+    """If it is quiescent: the `Task.generation` of the first new task in each slot, by `STACK.SERVICE.SLOT`."""
     operations: tuple[PublicName, ...] = ()
     """The volume operations of its snapshot or restore, while they run."""
     rolled_back_by: int = 0

@@ -57,6 +57,8 @@ class Service(StoredModel, key=SERVICES + "{id}"):
     """A counter of the service's stops and restarts. Tasks with a lower value must stop, unless they have completed."""
     hold: PublicPhrase = ""
     """Why no task of the current revision may start yet; empty if they may. Tasks of earlier revisions keep running."""
+    stops_on_hold: bool = False
+    """During the hold, its stop-first rollout may already stop the old tasks, and no task of any revision starts."""
     is_skipped: bool = False
     """The service runs to completion, like a migration, and this revision has already run on the current data.
 

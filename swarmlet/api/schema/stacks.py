@@ -99,7 +99,7 @@ class DeployRequest(DeploymentIntent):
     starts: bool = True
     """False creates new services in the stopped state, and leaves stopped ones stopped."""
     snapshot: bool | None = None
-    """Whether all volumes get a snapshot first. By default btrfs and small databases do, before a migration."""
+    """True waits for the snapshot of the volumes however long it takes, and false takes none."""
     pulls: bool = False
     """Look up upstream tags again, except with `pull_policy: never`. By default each keeps its digest."""
     digests: dict[str, Digest] = Field(default_factory=dict, max_length=1_000)

@@ -42,7 +42,11 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
 def build_risk_views(deployment: Deployment) -> list[RiskView]:
     """Build the API representations of a deployment's risks."""
     approvers = {approval.risk: approval.author for approval in deployment.approvals}
-    return [RiskView.from_sources(risk, approved_by=approvers.get(risk.id, "")) for risk in deployment.risks]
+    views = []
+    for risk in deployment.risks:
+        text = f"{risk.measurement} {risk.text}".lstrip()
+        views.append(RiskView.from_sources(risk, text=text, approved_by=approvers.get(risk.id, "")))
+    return views
 
 
 def _describe_pause(state: ClusterState, deployment: Deployment) -> str:

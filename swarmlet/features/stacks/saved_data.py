@@ -52,7 +52,7 @@ def find_data_of(inputs: ReconcileInput, deployment: Deployment) -> list[SavedVo
 
     points = _find_points(inputs, stack, successor.applied_at)
     # A point from before the end of a migration does not have the deployment's data.
-    settled_at = deployment.ended_at if deployment.data_writers else deployment.applied_at
+    settled_at = deployment.ended_at if deployment.changed else deployment.applied_at
     if min(point.taken_at for point in points) < settled_at:
         raise refuse(stack, f"has no snapshot of the data of deployment {number}: pass --at to choose a time")
     return points
@@ -67,7 +67,7 @@ def find_data_at(inputs: ReconcileInput, stack: StackName, at: float) -> tuple[D
 
     # A point from the middle of a migration fits neither release, so go back to the data of the preceding deployment.
     converted_at = min(deployment.ended_at or inf, deployment.applied_at + CONVERSION_S_MAX)
-    may_be_half_converted = bool(deployment.data_writers) and taken_at < converted_at
+    may_be_half_converted = bool(deployment.changed) and taken_at < converted_at
     has_predecessor = deployment.position > 1
     if may_be_half_converted and has_predecessor:
         just_before_activation = deployment.activated_at - 1e-3

@@ -6,11 +6,12 @@ from dataclasses import dataclass
 
 from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import VolumeCalls
+from swarmlet.features.volumes.core.cluster import is_available
+from swarmlet.features.volumes.core.health import find_used_bytes
 from swarmlet.model.ids import NodeId
-from swarmlet.model.volumes import Volume
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 
 
 @dataclass(frozen=True)
@@ -32,18 +33,26 @@ class SnapshotEstimate:
     """Why the node could not measure the volumes. The other fields then have their defaults."""
 
 
-async def estimate_snapshot(
-    agent: AgentContext, network: PeerNetwork, volumes: Sequence[Volume]
-) -> list[SnapshotEstimate]:
+async def estimate_snapshot(agent: AgentContext, volumes: Sequence[Volume]) -> list[SnapshotEstimate]:
     """Measure a snapshot of provisioned, managed volumes, and return an estimate for each of their nodes.
 
     Only voters may call this. A node that fails or misses the call's deadline gets an estimate with an `error`.
     """
-    calls = VolumeCalls(agent.consensus, network)
+    calls = agent.get(VolumeCalls)
     volumes_by_node = defaultdict[NodeId, list[Volume]](list)
     for volume in volumes:
         volumes_by_node[volume.node].append(volume)
     return await run_all(*(_ask_node(calls, node, volumes_by_node[node]) for node in sorted(volumes_by_node)))
+
+
+async def measure_size(agent: AgentContext, volume: Volume) -> int | None:
+    """Return the size of a volume's data in bytes, or else its gossiped size if its node cannot measure it now."""
+    inputs = agent.take_snapshot().reconcile_input
+    if volume.volume_class in MANAGED_CLASSES and volume.is_provisioned and is_available(inputs, volume.node):
+        (estimate,) = await estimate_snapshot(agent, [volume])
+        if not estimate.error:
+            return estimate.size_bytes
+    return find_used_bytes(inputs, volume)
 
 
 async def _ask_node(calls: VolumeCalls, node: NodeId, volumes: Sequence[Volume]) -> SnapshotEstimate:

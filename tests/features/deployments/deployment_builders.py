@@ -14,6 +14,7 @@ from swarmlet.features.deployments.core.observation import Observer, list_observ
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
 from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.observed import Phase, ServiceProblem
@@ -22,10 +23,8 @@ from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (
-    SnapshotChoice,
     Verdict,
     create_deployment,
-    list_large_volumes,
 )
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
@@ -53,18 +52,18 @@ class Releases(FakeCluster):
     def activate(
         self,
         *services: ServiceSpec,
-        snapshots: SnapshotChoice = SnapshotChoice.NONE,
+        takes_snapshot: bool = False,
         number: int = 0,
         starts: bool = True,
     ) -> None:
         """Give the stack these services, as a new deployment or as the opened one with this number."""
-        large_volumes = list_large_volumes(self.state, self.observed, STACK)
+        servers = tuple(spec.name for spec in services if identify_server(spec.template))
         opened = self.stored(number).value if number else None
-        release = Release("ada", snapshots=snapshots, large_volumes=large_volumes, deployment=opened)
+        release = Release("ada", takes_snapshot=takes_snapshot, database_servers=servers, deployment=opened)
         assert self.commit(build_deploy(self.state, a_stack(*services), self.now, starts=starts, release=release))
 
-    def release(self, *services: ServiceSpec, snapshots: SnapshotChoice = SnapshotChoice.NONE) -> None:
-        self.activate(*services, snapshots=snapshots)
+    def release(self, *services: ServiceSpec, takes_snapshot: bool = False) -> None:
+        self.activate(*services, takes_snapshot=takes_snapshot)
         self.run()
 
     def open(self, status: DeploymentStatus = DeploymentStatus.BUILDING, **fields: object) -> int:

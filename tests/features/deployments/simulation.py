@@ -36,7 +36,6 @@ from swarmlet.workloads.admission import AdmissionContext, AdmissionError
 from swarmlet.workloads.controllers.services.revision_history import new_rollout
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (
-    SnapshotChoice,
     Verdict,
     build_end,
     build_supersession,
@@ -78,7 +77,7 @@ class ReleaseSimulation(Simulation):
 
     def _build_deploy(self, deployment: Deployment | None = None) -> Transaction:
         services = {"db": self._describe_service("db", self.names), FILES: self._describe_service(FILES, [FILES])}
-        release = Release("ada", snapshots=SnapshotChoice.ALL, deployment=deployment)
+        release = Release("ada", takes_snapshot=True, deployment=deployment)
         return build_deploy(self.state, StackSpec(name=STACK, services=services), self.inputs.now, release=release)
 
     def _list_deployments(self) -> list[Versioned[Deployment]]:

@@ -7,7 +7,7 @@ from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_r
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
 from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
-from swarmlet.features.stacks.deploy.risks import find_unsaved_databases
+from swarmlet.features.stacks.deploy.risks import find_unsaved_upgrades
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import (
     DeploymentStatus,
@@ -29,8 +29,6 @@ from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (
     ACTIVATED_KEPT_MAX,
     ATTEMPTS_KEPT_MAX,
-    SMALL_VOLUME_BYTES,
-    SnapshotChoice,
     list_deployment_problems,
 )
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
@@ -190,7 +188,7 @@ def test_repeated_deploy_still_rolls_the_stack_back_when_its_new_service_fails(r
     running.reconcile()
 
     # A repetition changes no service, so the planner names those that are not healthy yet.
-    release = Release("ada", snapshots=SnapshotChoice.NONE, unhealthy=("app", "extra"))
+    release = Release("ada", unhealthy=("app", "extra"))
     assert running.commit(build_deploy(running.state, a_stack(*services), running.now, release=release))
     running.run()
 
@@ -268,7 +266,7 @@ def test_cancelling_a_rollout_rolls_it_back_once(running: Releases, status: Depl
 def test_cancelling_a_snapshot_starts_nothing_and_offers_no_snapshot(cluster: Releases) -> None:
     cluster.release(*migrated("1"), service("redis:7", has_volume=True))
     report(cluster, "n1", role="primary", epoch=1)
-    cluster.release(*migrated("2"), service("redis:7", has_volume=True), snapshots=SnapshotChoice.ALL)
+    cluster.release(*migrated("2"), service("redis:7", has_volume=True), takes_snapshot=True)
     assert cluster.statuses() == ["healthy", "snapshotting"]
 
     cluster.cancel(2)
@@ -339,27 +337,6 @@ def test_attempts_to_create_a_stack_expire_unless_git_made_them(
     assert bool(cluster.state.deployments) == is_kept
 
 
-@pytest.mark.parametrize(
-    ("image", "used_bytes", "risk_ids"),
-    [
-        ("postgres:17", SMALL_VOLUME_BYTES + 1, ["cannot-be-undone:web_data"]),
-        ("postgres:17", SMALL_VOLUME_BYTES, []),
-        ("uploads:1", SMALL_VOLUME_BYTES + 1, []),
-    ],
-)
-def test_migration_of_a_database_without_a_snapshot_is_a_risk(
-    cluster: Releases, image: str, used_bytes: int, risk_ids: list[str]
-) -> None:
-    cluster.activate(*migrated("1"), service(image, has_volume=True))
-    cluster.run_until(1, DeploymentStatus.HEALTHY)
-    report(cluster, "n1", role="primary", epoch=1, used_bytes=used_bytes)
-    before = cluster.state
-
-    cluster.activate(*migrated("2"), service(image, has_volume=True), snapshots=SnapshotChoice.AUTO)
-
-    assert [risk.id for risk in find_unsaved_databases(before, cluster.stored(2).value)] == risk_ids
-
-
 @pytest.mark.parametrize(("image", "migration", "risk_count"), [("postgres:18", "1", 1), ("postgres:17", "2", 0)])
 def test_database_on_a_host_path_is_a_risk_with_a_new_image_but_not_with_a_migration(
     cluster: Releases, image: str, migration: str, risk_count: int
@@ -369,11 +346,10 @@ def test_database_on_a_host_path_is_a_risk_with_a_new_image_but_not_with_a_migra
     (volume_name,) = before.volumes
 
     database = service("postgres", template=TaskTemplate(image=image, mounts=(PATH,)))
-    cluster.activate(*migrated(migration), database, snapshots=SnapshotChoice.AUTO)
+    cluster.activate(*migrated(migration), database, takes_snapshot=True)
 
-    deployment = cluster.stored(2).value
-    risks = list(find_unsaved_databases(before, deployment))
-    assert deployment.data_writers and not deployment.snapshots
+    risks = list(find_unsaved_upgrades(before, cluster.state, STACK))
+    assert not cluster.stored(2).value.snapshots
     assert [risk.id for risk in risks] == [f"cannot-be-undone:{volume_name}"] * risk_count
     assert all(PATH.source in risk.text for risk in risks)
 

@@ -14,8 +14,6 @@ from swarmlet.workloads.controllers.services.revision_history import abort_rollo
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import (
     ACTIVATED_KEPT_MAX,
-    SMALL_VOLUME_BYTES,
-    SnapshotChoice,
 )
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback, record_service_rollback
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
@@ -91,13 +89,15 @@ def test_old_database_image_is_never_started_on_files_that_the_new_one_has_had(c
     assert cluster.outcomes()[-1] == ("failed", 1)
 
 
-@pytest.mark.parametrize("name", ["app", "postgres"])
-def test_writer_whose_files_cannot_have_been_upgraded_is_rolled_back(cluster: Releases, name: str) -> None:
+@pytest.mark.parametrize(("name", "images"), [("postgres", {"postgres:1"}), ("app", set())])
+def test_writer_without_a_snapshot_is_rolled_back_only_if_it_cannot_have_upgraded_its_files(
+    cluster: Releases, name: str, images: set[str]
+) -> None:
     cluster.release(service(f"{name}:1", has_volume=True))
 
     cluster.release(service(f"{name}:bad", has_volume=True))
 
-    assert cluster.images() == {f"{name}:1"}
+    assert cluster.images() == images
 
 
 def test_upgraded_database_stays_when_another_service_fails(cluster: Releases) -> None:
@@ -142,7 +142,7 @@ def test_deploy_starts_nothing_and_is_undone_if_its_snapshot_cannot_be_taken(clu
         cluster.release(*migrated("1"), service(image, has_volume=True))
     report(cluster, "n1", role="missing", epoch=0)
 
-    cluster.release(*migrated("2"), service("redis:8", has_volume=True), snapshots=SnapshotChoice.ALL)
+    cluster.release(*migrated("2"), service("redis:8", has_volume=True), takes_snapshot=True)
     with pytest.raises(AdmissionError, match="deployment 3 of web is snapshotting"):
         cluster.release(service("app:3"))
     cluster.now += SNAPSHOT_WAIT_S
@@ -154,28 +154,12 @@ def test_deploy_starts_nothing_and_is_undone_if_its_snapshot_cannot_be_taken(clu
     assert not any(stored.value.hold for stored in cluster.state.services.values())
 
 
-@pytest.mark.parametrize(
-    ("image", "used_bytes", "is_saved"),
-    [("postgres:17", 1000, True), ("postgres:17", SMALL_VOLUME_BYTES + 1, False), ("postgres:17", None, True),
-     ("uploads:1", 1000, False)],
-)  # fmt: skip
-def test_small_database_on_a_plain_volume_is_saved_before_a_migration(
-    cluster: Releases, image: str, used_bytes: int | None, is_saved: bool
-) -> None:
-    cluster.release(*migrated("1"), service(image, has_volume=True))
-    report(cluster, "n1", role="primary", epoch=1, used_bytes=used_bytes)
-
-    cluster.release(*migrated("2"), service(image, has_volume=True), snapshots=SnapshotChoice.AUTO)
-
-    assert (bool(cluster.history()[1].snapshots), not cluster.count_tasks("migrate:2")) == (is_saved, is_saved)
-
-
 def test_migration_waits_for_the_conversion_to_btrfs_and_then_for_the_snapshot(cluster: Releases) -> None:
     cluster.release(*migrated("1"), service("postgres:17", has_volume=True))
     report(cluster, "n1", role="primary", epoch=1)
     database = service("postgres:17", has_volume=True, volume_options={"web_data": VolumeOptions(btrfs=True)})
 
-    cluster.release(*migrated("2"), database, snapshots=SnapshotChoice.AUTO)
+    cluster.release(*migrated("2"), database, takes_snapshot=True)
     assert not cluster.state.volume_operations
     begin_move(cluster, step=OperationStep.PREPARING)
     cluster.now += 2 * SNAPSHOT_WAIT_S

@@ -87,7 +87,7 @@ def deploy(
         typer.Option(
             "--snapshot/--no-snapshot",
             show_default=False,
-            help="Snapshot all volumes first, or none. Default: btrfs and small databases, if data may change.",
+            help="Wait for the snapshot of the volumes even if it takes over two minutes, or take none.",
         ),
     ] = None,
     rehearse: Annotated[

@@ -46,7 +46,8 @@ def with_risks(
     """
     risks = [*planned_risks, *_list_rehearsal_risks(deployment)]
     # An approval counts for the risk as it was described. One that has grown meanwhile needs a new approval.
-    unchanged_ids = {risk.id for risk in risks if risk in deployment.risks}
+    earlier_texts = {risk.id: risk.text for risk in deployment.risks}
+    unchanged_ids = {risk.id for risk in risks if earlier_texts.get(risk.id) == risk.text}
     approvals = tuple(approval for approval in deployment.approvals if approval.risk in unchanged_ids)
     deployment = deployment.model_copy(update={"risks": tuple(risks), "approvals": approvals})
 

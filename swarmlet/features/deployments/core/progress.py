@@ -3,21 +3,23 @@
 Everything follows from committed state and from what the nodes report, so a new leader continues where the last one
 stopped. Invariants:
 - No task of a deployment starts before its snapshot is complete. If that fails, the deployment is rolled back.
+- The cluster restores a snapshot by itself only if that loses nothing (`quiescence`).
 - A rollback with data changes all its volumes and all its services in one transaction, or nothing.
 - A deployment is `rolled back` only once its rollback has become healthy.
 """
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
+from swarmlet.features.deployments.core import quiescence
+from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures
-from swarmlet.features.volumes.core.progress import Decisions, advance_jointly
-from swarmlet.features.volumes.core.requests import build_snapshot
+from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
+from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef
-from swarmlet.model.ids import NodeId, StackName, is_rehearsal, stack_of
-from swarmlet.model.objects import Task
+from swarmlet.model.ids import StackName, is_rehearsal, stack_of
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
@@ -35,6 +37,9 @@ POLL_S = 0.1
 SNAPSHOT_WAIT_S = 120.0
 """How long a deploy waits for volumes that are busy, or whose node is away."""
 STOP_WAIT_S = 600.0
+STOP_ORDER_WAIT_S = 5.0
+"""How long a snapshot waits for the reconciler to stop the old tasks. It does not if the new ones could not start."""
+AUTOMATIC_RESTORE_HOLD = "has failed, and waits until the data from before its deployment is restored"
 ORPHANS_KEPT_S = 7 * 86_400.0
 """How long the history of a stack is kept if none of its deployments has created it."""
 
@@ -58,11 +63,11 @@ def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName,
             steps = _advance_stack(inputs, stack, observations.get(stack))
             decisions.transactions += filter(None, steps)
 
-    # The operations of a restore commit together, so those that have lost their deployment must not go on.
+    # The operations of a snapshot or a restore commit together, and must not go on without their deployment.
     for stored_operation in state.volume_operations.values():
         operation = stored_operation.value
         if operation.is_joint and not operation.is_finished and operation.id not in owned_operations:
-            failure = build_failure(state, operation, "its rollback has ended", inputs.now, is_cancelled=True)
+            failure = build_failure(state, operation, "its deployment has ended", inputs.now, is_cancelled=True)
             decisions.transactions.append(failure)
     return decisions
 
@@ -76,10 +81,12 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
     if not deployment.operations:
         try:
             # The result is discarded: only an error is of interest, which says why no snapshot can begin.
-            list(_build_snapshots(inputs, deployment))
+            _build_snapshots(inputs, deployment)
         except AdmissionError as error:
             return f"waiting to take a snapshot: {error}"
         return "taking a snapshot"
+    if deployment.status is DeploymentStatus.SNAPSHOTTING and quiescence.is_any_client_stopping(inputs, deployment):
+        return "waiting for the old tasks to stop"
     running = [operation for operation in _find_operations(inputs.state, deployment) if not operation.is_finished]
     return "; ".join(describe_progress(inputs, operation) for operation in running) or "finishing"
 
@@ -107,7 +114,7 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
     elif current is None:
         yield _expire_orphans(inputs, stack)
     elif current.value.status is DeploymentStatus.ROLLING_BACK:
-        yield _roll_back(inputs, current)
+        yield _undo(inputs, current)
     elif current.value.applied_at:  # its services have been allowed to start
         yield _judge(inputs, current, observed)
 
@@ -154,7 +161,81 @@ def _judge(inputs: ReconcileInput, stored: Versioned[Deployment], observed: Verd
     # A rehearsal's clone keeps its failed tasks, so that they can be examined.
     can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal(deployment.stack)
     status = DeploymentStatus.ROLLING_BACK if verdict.needs_rollback and can_roll_back else verdict.status
-    return _build_status(stored, deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled))
+    judged = deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled)
+    if not deployment.is_rollback:
+        notes = _describe_data_changes(inputs, deployment) if status is DeploymentStatus.FAILED else ()
+        judged = judged.model_copy(update={"notes": notes})
+    return _build_status(stored, judged)
+
+
+def _describe_data_changes(inputs: ReconcileInput, deployment: Deployment) -> tuple[str, ...]:
+    """Return the note that offers a failed deployment's snapshot, if it has one and a new task may have run."""
+    started_names = set(rollback.list_started_services(inputs.state, inputs.observed, [deployment]))
+    if not deployment.snapshots or not started_names or inputs.state.last_healthy_deployment(deployment) is None:
+        return ()
+    return (rollback.describe_changed_data(deployment, started_names),)
+
+
+def _undo(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
+    """Return the next step in undoing a stack's current deployment, with its data if that loses nothing.
+
+    Returns None while its tasks stop.
+    """
+    deployment = stored.value
+    if not _may_restore(inputs, deployment):
+        return _roll_back(inputs, stored)
+    try:
+        plan = plan_restore(inputs, deployment.stack, before=deployment.number)
+        restore_start = build_restore_start(inputs, plan)
+    except AdmissionError:
+        return _roll_back(inputs, stored)  # its notes offer the restore, which then explains what is missing
+
+    # A new task could still become ready while the snapshot is copied, so all are stopped first, and judged again.
+    running_services = []
+    for service in list_services(inputs.state, deployment.stack):
+        if service.spec.name in deployment.changed and not service.hold:
+            running_services.append(service)
+    if running_services:
+        return _stop_for_restore(inputs, stored, running_services)
+    if not quiescence.is_quiescent(inputs, deployment):
+        is_overdue = inputs.now - deployment.stops_requested_at > STOP_WAIT_S
+        return _roll_back(inputs, stored) if is_overdue else None
+    return restore_start.with_preconditions(stored.unchanged_precondition)
+
+
+def _may_restore(inputs: ReconcileInput, deployment: Deployment) -> bool:
+    """Return whether the cluster should return a stack to the snapshot before its failed deployment."""
+    state = inputs.state
+    # Without a task that has run, the data is unchanged, and returning the code is enough.
+    has_started = any(rollback.list_started_services(state, inputs.observed, [deployment]))
+    if not deployment.applied_at or not has_started:
+        return False
+    # The snapshot belongs to the deployment that ran just before, which must be one that works.
+    last_healthy = state.last_healthy_deployment(deployment)
+    if last_healthy is None or rollback.list_later_deployments(state, last_healthy) != [deployment]:
+        return False
+    return not _find_failed_restore(state, deployment) and quiescence.loses_nothing(inputs, deployment)
+
+
+def _find_failed_restore(state: ClusterState, deployment: Deployment) -> Deployment | None:
+    """Return the restore by which the cluster has already tried to undo a stack's current deployment."""
+    for stored in state.deployments[deployment.stack].values():
+        attempt = stored.value
+        is_automatic_restore = attempt.origin is Origin.CLUSTER and bool(attempt.data_at)
+        if is_automatic_restore and not attempt.position and attempt.created_at >= deployment.applied_at:
+            return attempt
+    return None
+
+
+def _stop_for_restore(
+    inputs: ReconcileInput, stored: Versioned[Deployment], services: Sequence[Service]
+) -> Transaction:
+    """Stop the tasks of a failed deployment's services, and keep them from getting new ones."""
+    steps = [stored.build_update(stops_requested_at=inputs.now)]
+    for service in services:
+        fields = {"hold": AUTOMATIC_RESTORE_HOLD, "stops_on_hold": True, "incarnation": service.incarnation + 1}
+        steps.append(inputs.state.services[service.id].build_update(**fields))
+    return merge_all(steps, f"deployment {stored.value.number} of {stored.value.stack}: stop its tasks for a restore")
 
 
 def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:
@@ -172,9 +253,9 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
 
     notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
     if target is not None:
-        planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now)
+        planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now, is_automatic=True)
         notes = planned.notes
-        # A rollback may be unable to change anything, as when a database must keep the image that converted its files.
+        # A rollback may be unable to change anything, as when a service must keep the image that converted its files.
         changes_nothing = planned.services == deployment.services and deployment.applied_at > 0
         try:
             if not changes_nothing:
@@ -184,7 +265,9 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     # There is no rollback, so the deployment fails with `notes` saying why. Its rollouts keep trying. Without
     # `has_stalled`, the next observation would replace this outcome and its reason.
     failed = deployment.with_status(DeploymentStatus.FAILED, inputs.now, notes=notes, has_stalled=True)
-    return _build_status(stored, failed)
+    failure = _build_status(stored, failed)
+    # Its services may have been stopped for a restore that has then failed. Those without a snapshot stay on hold.
+    return failure.merge(build_hold_release(state, deployment.stack, inputs.now)) if deployment.applied_at else failure
 
 
 def _follow_rollback(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
@@ -230,14 +313,43 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
         return _fail_snapshot(inputs, stored, error)
     if not operations:
         return _start_snapshots(inputs, stored)
-    return _build_start(inputs, stored) if all(operation.is_finished for operation in operations) else None
+    if all(operation.is_finished for operation in operations):
+        return _build_start(inputs, stored)
+    if operations[0].step is OperationStep.CAPTURING:
+        return advance_jointly(inputs, operations)
+    return _begin_capture(inputs, stored, operations) if is_prepared(inputs, operations) else None
+
+
+def _begin_capture(
+    inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
+) -> Transaction | None:
+    """Let prepared snapshots copy the last changes, once the tasks that stop first anyway have stopped."""
+    deployment = stored.value
+    if deployment.stops_requested_at:
+        waited_s = inputs.now - deployment.stops_requested_at
+        wait_s = STOP_WAIT_S if quiescence.is_any_client_stopping(inputs, deployment) else STOP_ORDER_WAIT_S
+        if waited_s < wait_s and not quiescence.is_quiescent(inputs, deployment):
+            return None
+    elif services := quiescence.select_early_stops(inputs, deployment):
+        if any(quiescence.is_pulling(inputs, service) for service in services):
+            return None
+        steps = [stored.build_update(stops_requested_at=inputs.now)]
+        steps += [inputs.state.services[service.id].build_update(stops_on_hold=True) for service in services]
+        return merge_all(steps, f"deployment {deployment.number} of {deployment.stack}: stop the old tasks")
+
+    step = advance_jointly(inputs, operations)
+    if step is None:
+        return None
+    is_quiescent = quiescence.is_quiescent(inputs, deployment)
+    generations = quiescence.list_next_generations(inputs.state, deployment) if is_quiescent else {}
+    return step.merge(stored.build_update(is_quiescent=is_quiescent, next_generations=generations))
 
 
 def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
     """Start a deployment's snapshots. If they cannot begin, return None to wait, or fail after `SNAPSHOT_WAIT_S`."""
     deployment = stored.value
     try:
-        snapshots = list(_build_snapshots(inputs, deployment))
+        snapshots = _build_snapshots(inputs, deployment)
     except AdmissionError as error:
         # A volume is busy, or its node is away. Both usually pass. The timeout starts again after a jump of the clock,
         # and after a move of a volume.
@@ -265,15 +377,11 @@ def _check_conversions(state: ClusterState, deployment: Deployment) -> None:
         raise rollback.refuse(deployment.stack, f"has the volume {name}, which is not converted to btrfs yet{cause}")
 
 
-def _build_snapshots(inputs: ReconcileInput, deployment: Deployment) -> Iterator[NewOperation]:
-    """Yield one operation for each node, so that a database and the files beside it are from the same instant."""
+def _build_snapshots(inputs: ReconcileInput, deployment: Deployment) -> list[NewOperation]:
+    """Return the operations that take a deployment's snapshots at one instant, one for each node."""
     _check_conversions(inputs.state, deployment)
-    by_node = defaultdict[NodeId | None, list[str]](list)
-    for name in deployment.snapshots:
-        stored = inputs.state.volumes.get(name)
-        by_node[stored.value.node if stored else None].append(name)
-    for names in by_node.values():
-        yield build_snapshot(inputs, names, deployment.snapshots[names[0]].name, is_temporary=True)
+    (snapshot_name,) = {ref.name for ref in deployment.snapshots.values()}
+    return build_snapshot_set(inputs, list(deployment.snapshots), snapshot_name, is_joint=True)
 
 
 def _fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:

@@ -32,6 +32,7 @@ from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks.deployments import build_end, create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import require_deployment
+from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 
 routes = Routes()
 
@@ -178,6 +179,8 @@ async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -
     transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))
     deployment = gate.with_risks(deployment, update.effects.risks, request.accepted_risks, call.now())
     warnings = [*update.effects.warnings, *update.bundles.warnings, *update.images.warnings]
+    if uncovered := await asyncio.to_thread(list_uncovered_data, update.effects.after, deployment.stack):
+        warnings.append(f"no snapshot covers {', '.join(uncovered)}, so a restore cannot undo changes there")
     await call.end_with_plan(
         transaction,
         update.parsed,

@@ -10,10 +10,10 @@ from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.features.stacks.deploy.edits import require_edited_deployment
 from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clones import CloneStep
+from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.objects import STACKS
-from swarmlet.model.observed import ObservedState
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
@@ -21,7 +21,6 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice, list_large_volumes
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source, describe_source, encrypt_source
 from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free
@@ -29,12 +28,9 @@ from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
 
-SNAPSHOT_CHOICES = {None: SnapshotChoice.AUTO, True: SnapshotChoice.ALL, False: SnapshotChoice.NONE}
-
 
 def describe_release(
     state: ClusterState,
-    observed: ObservedState,
     vault: Vault,
     key: StateKey | None,
     author: str,
@@ -70,9 +66,8 @@ def describe_release(
     return Release(
         author=author,
         source=encrypted_source,
-        snapshots=SNAPSHOT_CHOICES[request.snapshot],
         is_edit=bool(request.edits) and differs_from_project,
-        large_volumes=list_large_volumes(state, observed, stack),
+        database_servers=tuple(name for name, spec in parsed.services.items() if identify_server(spec.template)),
     )
 
 

@@ -3,27 +3,31 @@
 An everyday deploy must have none. docs/internals/design/deployments.md lists every warning, and why it is no risk.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from posixpath import normpath
 
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments
-from swarmlet.model.deployments import Deployment, Risk, RiskKind
+from swarmlet.features.volumes.core.cluster import is_available, is_missing, node_name
+from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
+from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments, looks_like_database
+from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
+from swarmlet.model.quantities import format_size
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
-from swarmlet.model.volumes import MANAGED_CLASSES
-from swarmlet.workloads.controllers.stacks.deployments import (
-    find_endangered_databases,
-    list_services,
-    list_volume_groups,
-)
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume
+from swarmlet.workloads.admission.refusals import format_name_list
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 TEXT_CHARACTERS_MAX = 2_000
+SNAPSHOT_S_MAX = 120.0
+"""The longest that a deploy waits for its snapshot unasked."""
 DEFAULT_DATA_DIRECTORIES = {DatabaseKind.POSTGRES: "/var/lib/postgresql/data", DatabaseKind.MYSQL: "/var/lib/mysql"}
 IMAGE_DEFAULT = "the image's default"
 """Stands for a data directory that is not known, and so differs from any that a file names."""
@@ -55,34 +59,73 @@ def find_file_deletions(sent_paths: Iterable[SentPathView]) -> Iterator[Risk]:
         yield Risk(kind=RiskKind.DELETES_FILES, subject=path.volume, text=text)
 
 
-def find_unsaved_databases(before: ClusterState, deployment: Deployment) -> Iterator[Risk]:
-    """Yield a risk for each database volume that a deployment may convert, and that gets no snapshot."""
-    # Only the volumes that the cluster manages can have a snapshot.
-    managed_names: set[str] = set()
-    for group in list_volume_groups(before, deployment.stack):
-        managed_names.update(volume.name for volume in group)
-    written_names: set[str] = set()
-    for service in list_services(before, deployment.stack):
-        written_names |= list_written_volumes(before, service)
+def judge_snapshot(
+    inputs: ReconcileInput,
+    stack: StackName,
+    volumes: Sequence[Volume],
+    estimates: Iterable[SnapshotEstimate],
+    *,
+    is_time_limited: bool,
+) -> Risk | None:
+    """Return the risk `cannot-be-undone` if the snapshot before a deployment cannot be taken, or None.
 
-    unsaved_names = managed_names - deployment.snapshots.keys()
-    for database in find_endangered_databases(before, deployment.stack, deployment.services, deployment.data_writers):
-        for name in sorted(database.volumes & unsaved_names):
-            text = (
-                f"{database.writer} may convert the data of {database.name}, whose volumes are too large for a quick "
-                "snapshot. Pass --snapshot to copy them, or write 'x-swarmlet: {btrfs: true}' under its volumes"
-            )
-            yield Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=name, text=text)
+    A node that is up but could not measure its volumes is no risk. The snapshot is then tried, and the deployment
+    starts nothing if that fails.
 
-        # A host path or a share can never have a snapshot. Asking before each migration would teach users to approve
-        # without reading, so only a new image of the database itself counts.
-        if database.name not in deployment.data_writers:
+    Args:
+        volumes: The volumes of the snapshot.
+        is_time_limited: False if the user has asked for the snapshot, however long it takes.
+    """
+    unavailable_names = []
+    for volume in volumes:
+        if not is_available(inputs, volume.node) or is_missing(inputs, volume):
+            unavailable_names.append(volume.name)
+    if unavailable_names:
+        cause = f"The data of {format_name_list(unavailable_names)} is not available."
+        return _build_snapshot_risk(stack, cause, "deploy again once its node is back")
+
+    smaller = "leave caches and bulk media out with 'x-swarmlet: {snapshot: false}' under their volumes"
+    for estimate in estimates:
+        if estimate.error:
             continue
-        for name in sorted(database.volumes - managed_names):
-            stored = before.volumes.get(name)
-            if stored is not None and stored.value.volume_class not in MANAGED_CLASSES and name in written_names:
+        names = format_name_list(estimate.volumes)
+        node = node_name(inputs.state, estimate.node)
+        amount = format_size(estimate.copy_bytes)
+        if not estimate.has_room:
+            cause = f"A snapshot of {names} needs {amount}, but {node} has {format_size(estimate.room_bytes)} to spare."
+            return _build_snapshot_risk(stack, cause, f"free some space, or {smaller}")
+        if is_time_limited and estimate.duration_s > SNAPSHOT_S_MAX:
+            minutes = round(estimate.duration_s / 60)
+            cause = f"A snapshot of {names} would copy {amount}, which takes about {minutes} minutes."
+            patience = "wait for it with 'swarmlet deploy --snapshot' (later ones copy only changed files)"
+            instant = "make it instant with 'x-swarmlet: {btrfs: true}'"
+            return _build_snapshot_risk(stack, cause, f"{patience}, {instant}, or {smaller}")
+    return None
+
+
+def _build_snapshot_risk(stack: StackName, cause: str, remedy: str) -> Risk:
+    text = f"If approved, it is deployed WITHOUT A SNAPSHOT, and its changes to the data are final. Otherwise {remedy}"
+    return Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=stack, text=text, measurement=cause)
+
+
+def find_unsaved_upgrades(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:
+    """Yield a risk for each host path or share that a new image of a database may convert.
+
+    These can never have a snapshot, which every plan says. Holding each deploy for them would teach users to approve
+    without reading, so only the best-known way to lose such data is held.
+    """
+    for old in list_services(before, stack):
+        stored = after.services.get(old.id)
+        if stored is None or stored.value.spec.template.image == old.spec.template.image:
+            continue
+        # An init service is not a database even if it has a database's image, which migrations often use as a client.
+        if not looks_like_database(stored.value.spec) or is_init_service(stored.value.spec):
+            continue
+        for name in sorted(list_written_volumes(before, old) & before.volumes.keys()):
+            volume = before.volumes[name].value
+            if volume.volume_class not in MANAGED_CLASSES:
                 text = (
-                    f"the new image of {database.name} may convert its data in {stored.value.path or name}, which "
+                    f"the new image of {old.spec.name} may convert its data in {volume.path or name}, which "
                     "cannot have a snapshot. Copy that data first"
                 )
                 yield Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=name, text=text)

@@ -1,13 +1,15 @@
 """Describes what a change does to volumes, for plans and for the response to a deploy."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from msgspec.structs import replace
 
-from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet._util.channel import run_all
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, find_drain_obstacle, find_faults, find_used_bytes
+from swarmlet.features.volumes.snapshot_estimates import measure_size
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES
 from swarmlet.model.state import ClusterState
@@ -16,6 +18,7 @@ from swarmlet.model.volume_claims import VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import MANAGED_CLASSES, VOLUMES, OperationKind, Volume, VolumeOperation
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
+SIZED_ACTIONS = ("release", "move", "convert", "restore", "remove", "lose")
 OPERATION_ACTIONS = {
     OperationKind.MOVE: "move",
     OperationKind.FAILOVER: "promote",
@@ -36,6 +39,17 @@ def describe_volume_changes(
     """
     comparison = _Comparison(snapshot, after, transaction, services)
     return sorted(comparison.describe(), key=lambda view: view.name)
+
+
+async def refresh_sizes(agent: AgentContext, views: Iterable[VolumePlanView]) -> None:
+    """Replace the gossiped sizes, which can be minutes old, of the volumes whose size a plan shows."""
+
+    async def refresh(view: VolumePlanView) -> None:
+        stored = agent.consensus.replica.state.volumes.get(view.name)
+        if stored is not None:
+            view.used_bytes = await measure_size(agent, stored.value)
+
+    await run_all(*(refresh(view) for view in views if view.action in SIZED_ACTIONS))
 
 
 class _Comparison:

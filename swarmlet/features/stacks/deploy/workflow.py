@@ -46,11 +46,13 @@ from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_
 from swarmlet.features.stacks.deploy.risks import (
     find_file_deletions,
     find_moved_databases,
-    find_unsaved_databases,
+    find_unsaved_upgrades,
+    judge_snapshot,
     merge_risks,
 )
-from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
+from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes, refresh_sizes
 from swarmlet.features.volumes.protection.records import build_restore_release
+from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
 from swarmlet.model.access import Principal
 from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
@@ -70,8 +72,9 @@ from swarmlet.workloads.admission.ports import find_http_port_owner
 from swarmlet.workloads.admission.tenancy import check_certificate_hosts, check_tenant_isolation
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice, find_blocking_deployment, list_services
+from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment, list_services
 from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
+from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.encryption.state_keys import current_state_key
 from swarmlet.workloads.encryption.templates import encrypt_templates, ensure_state_key
 from swarmlet.workloads.encryption.variables import decrypt_variables
@@ -131,6 +134,8 @@ class StackUpdate:
         self._salt = new_salt()
         self.images = ImagePinner(agent, principal, self._stack, pulls=request is not None and request.pulls)
         self._earlier_listings: EarlierListings = {}
+        self._snapshot_risk: Risk | None = None
+        """Why the volumes cannot have a snapshot, according to the last measurement."""
         self.saved_bundles: Mapping[str, SecretEnvelope] = {}
         """For a restore: the indexes of the stack's bundles, by name."""
         self.bundles: BundleWrites
@@ -187,6 +192,7 @@ class StackUpdate:
         """Describe the transaction that was built last. The reply's `revision` is left to the caller."""
         after = replace(self.effects.before, state=self.effects.after)
         volumes = await asyncio.wrap_future(_THREAD.submit(self._describe_volumes, transaction))
+        await refresh_sizes(self._agent, volumes)
         warnings = await asyncio.wrap_future(_THREAD.submit(self._collect_warnings, transaction, after))
         warnings += await forecast_distance_warnings(after, self._stack)
         keys = (operation.key for operation in transaction.operations)
@@ -228,12 +234,18 @@ class StackUpdate:
             self._earlier_listings = await load_earlier_listings(agent, self.parsed)
             context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
-            transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
-            if key is None and not is_dry_run:
-                # The cluster has no encryption key yet. Creating it is a commit, which neither a dry run nor a refused
-                # deploy may cause. So the first build above had no key, and is repeated now that it was admitted.
+            build = partial(self._build_deploy, deployment, spec, context)
+            self._snapshot_risk = None
+            transaction = await self._run_in_thread(partial(build, key))
+            # Only the built transaction shows which volumes get a snapshot. If they cannot, it is built without one.
+            self._snapshot_risk = await self._judge_snapshot()
+            # The cluster has no encryption key yet. Creating it is a commit, which neither a dry run nor a refused
+            # deploy may cause. So the first build above had no key, and is repeated now that it was admitted.
+            lacks_key = key is None and not is_dry_run
+            if lacks_key:
                 key = await ensure_state_key(agent.consensus, agent.vault)
-                transaction = await self._run_in_thread(partial(self._build_deploy, deployment, spec, key, context))
+            if lacks_key or self._snapshot_risk:
+                transaction = await self._run_in_thread(partial(build, key))
         except AdmissionError as refused:
             if self._files is None:
                 raise
@@ -242,12 +254,36 @@ class StackUpdate:
             return Transaction((), ())
         return transaction
 
+    async def _judge_snapshot(self) -> Risk | None:
+        """Measure the snapshot of the transaction that was built last, and return the risk if it cannot be taken."""
+        effects = self.effects
+        # A blocked deployment is planned again before it is activated.
+        if effects.activated is None or effects.is_blocked or not effects.activated.snapshots:
+            return None
+        volumes = [effects.before.state.volumes[name].value for name in effects.activated.snapshots]
+        # A volume that the deploy converts to btrfs gets its snapshot afterwards, and then nothing is copied.
+        converted_names = list_pending_conversions(effects.after, list_services(effects.after, self._stack))
+        inputs = effects.before.reconcile_input
+        copied_volumes = [volume for volume in volumes if volume.name not in converted_names]
+        estimates = await estimate_snapshot(self._agent, copied_volumes)
+        is_requested = self._request is not None and self._request.snapshot is True
+        return judge_snapshot(inputs, self._stack, volumes, estimates, is_time_limited=not is_requested)
+
+    def _takes_snapshot(self, state: ClusterState, deployment: Deployment | None) -> bool:
+        """Return whether the stack's volumes get a snapshot, if the deploy starts a task."""
+        # A restore keeps the data that it replaces, and a clone's data is a disposable copy.
+        if self._request is None or self._stack in state.clones or self._snapshot_risk is not None:
+            return False
+        # Going without one is like accepting a risk, which neither a commit nor a coding agent may do.
+        may_decline = deployment is None or deployment.origin is DeploymentOrigin.USER
+        return not (may_decline and self._request.snapshot is False)
+
     def _build_deploy(
         self,
         deployment: Deployment | None,
         spec: StackSpec,
-        key: StateKey | None,
         context: AdmissionContext,
+        key: StateKey | None,
         snapshot: ClusterSnapshot,
     ) -> Transaction:
         """Build the transaction from a spec with pinned images, and record its `effects`."""
@@ -258,17 +294,13 @@ class StackUpdate:
         rotated = load_mounted_values(state, vault, self._stack, self._kept)
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
 
-        release = describe_release(
-            state, snapshot.observed, vault, key, self._principal.name, self._request, self.parsed
-        )
+        release = describe_release(state, vault, key, self._principal.name, self._request, self.parsed)
+        release = replace(release, takes_snapshot=self._takes_snapshot(state, deployment))
         # While a snapshot or a restore is in progress, the transaction is built only as a plan.
         is_blocked = find_blocking_deployment(state, self._stack) is not None
         if deployment is not None:
             unhealthy = self._list_services_to_retry(snapshot, deployment)
             release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
-            # Nobody may have read a coding agent's change, so all volumes are saved in case it destroys data.
-            if deployment.origin is DeploymentOrigin.MCP and self._stack not in state.clones:
-                release = replace(release, snapshots=SnapshotChoice.ALL)
         transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
         transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
         restore_changes = self._build_restore_changes(state)
@@ -284,7 +316,7 @@ class StackUpdate:
         warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
         if self._request is not None and not self._request.edits:
             warnings += warn_about_replaced_edit(state, current.value)
-        risks = list(self._find_risks(state, after, activated, release, restore_changes))
+        risks = list(self._find_risks(state, after, restore_changes))
         self.effects = UpdateEffects(snapshot, after, activated, is_blocked, merge_risks(risks), warnings)
         return transaction
 
@@ -305,14 +337,7 @@ class StackUpdate:
                 names.append(service.spec.name)
         return names
 
-    def _find_risks(
-        self,
-        before: ClusterState,
-        after: ClusterState,
-        activated: Deployment | None,
-        release: stacks.Release,
-        restore_changes: Transaction,
-    ) -> Iterator[Risk]:
+    def _find_risks(self, before: ClusterState, after: ClusterState, restore_changes: Transaction) -> Iterator[Risk]:
         """Yield the ways in which the deploy could lose data. Each needs an approval."""
         if self._stack in before.clones:
             return  # a clone's data is a disposable copy
@@ -322,9 +347,11 @@ class StackUpdate:
         yield from find_file_deletions(self.bundles.sent)
         yield from find_detached_data(before, after, self._stack)
         yield from find_moved_databases(before, after, self._agent.vault, self._stack)
+        if self._snapshot_risk is not None:
+            yield self._snapshot_risk
         # With --no-snapshot, the user has already chosen to go without one.
-        if activated is not None and release.snapshots is not SnapshotChoice.NONE:
-            yield from find_unsaved_databases(before, activated)
+        if self._request is None or self._request.snapshot is not False:
+            yield from find_unsaved_upgrades(before, after, self._stack)
 
     def _find_protection_warnings(self, snapshot: ClusterSnapshot, after: ClusterState) -> list[str]:
         services = self.parsed.services

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from secrets import token_hex
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -13,6 +14,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.api.schema.stacks import (
     DeliveryView,
+    PlanView,
     SelectionReply,
     ServiceSelection,
     StackRemovalReply,
@@ -24,6 +26,7 @@ from swarmlet.api.schema.stacks import (
 from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.deploy.plan import plan_change
+from swarmlet.features.stacks.deploy.volume_changes import refresh_sizes
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
@@ -35,6 +38,9 @@ from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import stopping
 from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
 from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables, list_variable_names
+
+if TYPE_CHECKING:
+    from swarmlet.compose import ParsedStack
 
 routes = Routes()
 
@@ -171,6 +177,13 @@ def _summarize_states(services: Sequence[ServiceView]) -> ServiceState:
     return ServiceState.HEALTHY
 
 
+async def _plan(call: Call, transaction: Transaction, parsed: "ParsedStack | None", reveals: bool) -> PlanView:
+    vault = call.agent.vault
+    _, plan = await call.compute_in_thread(lambda view: plan_change(view, vault, transaction, parsed, reveals))
+    await refresh_sizes(call.agent, plan.volumes)
+    return plan
+
+
 @routes.setup
 def _set_planner(app: web.Application) -> None:
-    app[PLANNER] = plan_change
+    app[PLANNER] = _plan

@@ -159,7 +159,10 @@ def remove(
     if not DRY_RUN.get():
         # Try all removals as dry runs, so that any refusal comes before the question and before any deletion.
         for volume in volumes:
-            client.plan(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=force))
+            plan = client.plan(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=force))
+            # A plan's sizes are measured for it, while those of a volume's view can be minutes old.
+            sizes = {planned.name: planned.used_bytes for planned in plan.volumes}
+            volume.used_bytes = sizes.get(volume.name, volume.used_bytes)
 
     count = format_count(len(volumes), "volume")
     losses = []

@@ -96,7 +96,7 @@ def _plan_rollout_and_evictions(view: ClusterView, plan: ServicePlan) -> None:
 
     # `context` has the limits that now apply to the rollout. While a dependency is unmet, no replica is updated.
     context = progress.advance(plan.slots.values())
-    if dependency_wait is not None:
+    if dependency_wait is not None and not plan.service.stops_on_hold:
         context = replace(context, is_halted=True)
 
     # Decide the stops first, because which slots need a new task depends on the tasks that remain.
@@ -123,8 +123,9 @@ def _plan_vacancies(
         plan.vacancies = VacancyFinder(view, plan, context).find_vacancies()
 
     if dependency_wait is not None:
-        if dependency_wait.is_first_start:
-            plan.vacancies = []  # before its first start, the service starts no task of any revision
+        # No task of any revision starts before the service's first start, or while its data must not change.
+        if dependency_wait.is_first_start or plan.service.stops_on_hold:
+            plan.vacancies = []
         else:
             # Only the current revision waits for the dependencies, so lost tasks of earlier ones are still replaced.
             plan.vacancies = [vacancy for vacancy in plan.vacancies if _starts_earlier_revision(vacancy, plan)]

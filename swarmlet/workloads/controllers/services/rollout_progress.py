@@ -21,6 +21,7 @@ from collections.abc import Collection, Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.ids import NodeId, ServiceId, service_id
 from swarmlet.model.objects import Service
@@ -182,11 +183,19 @@ class RolloutProgress(Struct):
             # An init service is typically a migration, and running an older migration would not undo a newer one.
             return False
         target = self._rollback_target()
-        # An older image of a database must not run on files that the new image may have converted.
-        return target is None or not self._may_have_upgraded_files(target)
+        return target is None or not (self._may_have_upgraded_files(target) or self._may_be_restored())
+
+    def _may_be_restored(self) -> bool:
+        """Return whether the stack may return to its snapshot if this revision fails. Old code must then wait."""
+        service = self.service.value
+        stored = self.view.state.current_deployment(service.stack)
+        if stored is None or not stored.value.is_quiescent or stored.value.status is DeploymentStatus.HEALTHY:
+            return False
+        is_deployed_revision = stored.value.changed.get(service.spec.name) == service.revision
+        return is_deployed_revision and self.rollout.state is not RolloutState.DONE
 
     def _may_have_upgraded_files(self, target: Revision) -> bool:
-        """Return whether the service is a database whose files may now be in a format too new for `target`'s image."""
+        """Return whether the service's files may now be in a format that is too new for `target`'s image."""
         observed = ObservedState({id_: node.observed for id_, node in self.view.nodes.items() if node.observed})
         return may_have_upgraded_files(self.view.state, observed, self.service.value, target.spec.template)
 
@@ -436,6 +445,9 @@ class RolloutProgress(Struct):
 
     def _roll_back(self, target: Revision, reason: str) -> None:
         """Prepare the transaction that rolls the service back to `target`, or pause if that is unsafe or refused."""
+        if self._may_be_restored():
+            self._pause(reason)  # the deployment goes back as a whole, with its data if that loses nothing
+            return
         if self._may_have_upgraded_files(target):
             self._pause(
                 f"its old image is not started again, because the new one may have converted its files; {reason}"

@@ -1,7 +1,9 @@
 """Decide whether going back to a service's earlier image would start it on files that a later one has converted.
 
-Redis 7 cannot read what Redis 8 has saved, and other databases damage such files. So the cluster never does that by
-itself. Other services that write to volumes, such as an application with its uploads, are rolled back as usual.
+Redis 7 cannot read what Redis 8 has saved, an application refuses the SQLite schema of its next version, and other
+programs damage such files. Nothing tells these from a program that only stores uploads, so every service that writes
+to a volume keeps its new image. The exception is a release that has never served and has a snapshot: the old image is
+then the only way back to a working service, and the snapshot undoes whatever it does to the files.
 """
 
 from swarmlet.model.databases import DatabaseKind, identify_image, looks_like_database
@@ -16,11 +18,11 @@ from swarmlet.model.volume_claims import list_written_volumes
 def may_have_upgraded_files(
     state: ClusterState, observed: ObservedState, service: Service, old_template: TaskTemplate
 ) -> bool:
-    """Return whether the service is a database whose files may have been written by a later image than the old one."""
+    """Return whether the service has files that may have been written by a later image than the old one."""
     image = service.spec.template.image
     if image == old_template.image:
         return False
-    if not looks_like_database(service.spec) or not list_written_volumes(state, service):
+    if not list_written_volumes(state, service):
         return False
 
     # If the current revision has finished its rollout, its image has certainly run.
@@ -37,11 +39,28 @@ def may_have_upgraded_files(
     tasks = [stored.value for stored in state.tasks_of(service.id)]
     old_image_times = [task.created_at for task in tasks if task.template.image == old_template.image]
     last_old_image_at = max(old_image_times, default=0.0)
+    # An old database may seem to work on files that it is corrupting, so a snapshot is no reason to try it.
+    may_try_old_image = _has_snapshot(state, service) and not looks_like_database(service.spec)
     for task in tasks:
         is_later_image = task.template.image != old_template.image and task.created_at >= last_old_image_at
-        if is_later_image and may_have_started(observed, task):
+        if not is_later_image or not may_have_started(observed, task):
+            continue
+        status = observed.status(task.node, task.id)
+        was_never_ready = status is not None and status.never_ready
+        if not (may_try_old_image and was_never_ready):
             return True
     return False
+
+
+def _has_snapshot(state: ClusterState, service: Service) -> bool:
+    """Return whether the deployment that has begun a service's revision has saved all that the service writes to."""
+    stored = state.current_deployment(service.stack)
+    if stored is None:
+        return False
+    deployment = stored.value
+    name = service.spec.name
+    is_own_rollout = deployment.changed.get(name) == service.revision and name not in deployment.inherited
+    return is_own_rollout and list_written_volumes(state, service) <= deployment.snapshots.keys()
 
 
 def may_have_started(observed: ObservedState, task: Task) -> bool:

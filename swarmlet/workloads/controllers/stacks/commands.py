@@ -48,8 +48,8 @@ from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import deployments
-from swarmlet.workloads.controllers.stacks.deployments import SnapshotChoice
 from swarmlet.workloads.controllers.stacks.image_pins import remember_removed_images
+from swarmlet.workloads.controllers.stacks.snapshot_scope import select_snapshot_volumes
 from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
 from swarmlet.workloads.controllers.view import pods
 
@@ -60,15 +60,16 @@ class Release(Struct, frozen=True):
     author: str = ""
     source: str = ""
     """The encrypted Compose files and variables."""
-    snapshots: SnapshotChoice = SnapshotChoice.NONE
+    takes_snapshot: bool = False
+    """Whether the stack's volumes get a snapshot first, if the deploy starts a task."""
+    database_servers: tuple[str, ...] = ()
+    """See `Deployment.database_servers`."""
     skipped: Collection[str] = ()
     """The names of the services that do not run, because they have already run to completion on the stack's data."""
     holds: Mapping[str, str] = {}
     """For each service that may not start yet, by name, the reason to show."""
     is_edit: bool = False
     """Whether the files were edited in the cluster, rather than sent from a project directory."""
-    large_volumes: frozenset[str] = frozenset()
-    """The names of the volumes that are too large for a default snapshot to copy."""
     deployment: Deployment | None = None
     """The record to activate, if the request already has one. Otherwise a new one is made for `author`."""
     unhealthy: Collection[str] = ()
@@ -135,16 +136,21 @@ def build_deploy(
 def _with_hold(service: Service, deployment: Deployment, release: Release) -> Service:
     """Return the service with its `hold` set to the reason why its tasks may not start yet, or cleared if they may."""
     name = service.spec.name
+    is_snapshotting = deployment.status is DeploymentStatus.SNAPSHOTTING
     hold = ""
     if name in release.holds:
         hold = release.holds[name]
-    elif deployment.status is DeploymentStatus.SNAPSHOTTING and name in deployment.changed:
-        # Changed services wait until the volumes have a snapshot. A service that is already rolling out because of an
-        # earlier deploy is not interrupted, unless that deploy had not let it start either.
-        is_already_rolling_out = name in deployment.inherited and not service.hold
-        if not is_already_rolling_out:
-            hold = f"waits for the snapshot before deployment {deployment.number}"
+    elif is_snapshotting and _is_about_to_start(service, deployment.changed, deployment.inherited):
+        hold = f"waits for the snapshot before deployment {deployment.number}"
     return service.model_copy(update={"hold": hold})
+
+
+def _is_about_to_start(service: Service, changed: Collection[str], inherited: Collection[str]) -> bool:
+    """Return whether a deployment lets a service start the first task of its revision."""
+    name = service.spec.name
+    # An earlier deploy has begun an inherited rollout, unless it has never lifted the service's hold.
+    is_already_rolling_out = name in inherited and not service.hold
+    return name in changed and not is_already_rolling_out
 
 
 def _list_changed_services(
@@ -224,7 +230,7 @@ def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Tra
     deadline_restarts: list[Transaction] = []
     for stored in services_of_stack(state, stack).values():
         if stored.value.hold:
-            releases.append(stored.build_update(hold=""))
+            releases.append(stored.build_update(hold="", stops_on_hold=False))
             # The time on hold must not count against the rollout.
             deadline_restarts += restart_rollout_deadlines(state, stored.value.id, now)
     return merge_all(releases + deadline_restarts)
@@ -266,17 +272,12 @@ def _describe_deployment(
             inherited = [name for name in inherited if name in current.value.inherited]
     adjusted = tuple(sorted(differing_names - changed.keys()))
 
-    # Choose the volumes to snapshot first. Data writers are the services that may migrate or upgrade the data.
-    data_writers = tuple(deployments.find_data_writers(state, new_services))
+    # Choose the volumes to snapshot first. A rollout that is already running has had its snapshot, and is not held.
+    starts_task = any(_is_about_to_start(service, changed, inherited) for service in new_services.values())
     volumes: list[Volume] = []
-    is_redeploy = stack in state.stacks  # a first deploy has nothing to roll back to
-    if is_redeploy and release.snapshots is SnapshotChoice.ALL:
-        for group in deployments.list_volume_groups(state, stack):
-            volumes += group
-    elif is_redeploy and release.snapshots is SnapshotChoice.AUTO:
-        volumes = deployments.select_default_snapshots(
-            state, stack, new_services.values(), data_writers, release.large_volumes
-        )
+    if release.takes_snapshot and starts_task and state.volumes_of_stack(stack):
+        after = state.after(build_service_writes(state, stack, new_services))
+        volumes = select_snapshot_volumes(state, after, stack)
 
     # Deployment numbers restart when a stack is removed and redeployed, but its volumes keep their snapshots. The
     # store's revision counter keeps the snapshot name unique.
@@ -292,7 +293,7 @@ def _describe_deployment(
         changed=changed,
         inherited=tuple(inherited),
         adjusted=adjusted,
-        data_writers=data_writers,
+        database_servers=release.database_servers,
         snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot_name) for volume in volumes},
     )
 

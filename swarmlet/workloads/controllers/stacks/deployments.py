@@ -4,43 +4,28 @@ The history has the last `ACTIVATED_KEPT_MAX` deployments that the stack has run
 the last `ATTEMPTS_KEPT_MAX` attempts that have ended without an activation.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from enum import StrEnum
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, Origin
 from swarmlet.model.git import GIT_SOURCES
-from swarmlet.model.ids import ServiceId, StackName, service_id
+from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
-from swarmlet.model.observed import ObservedState
-from swarmlet.model.revision_links import init_dependencies, is_init_service
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
-from swarmlet.model.volume_claims import VolumeUsage, claims_of, list_written_volumes
-from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeClass
+from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
-from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 ACTIVATED_KEPT_MAX = 10
 ATTEMPTS_KEPT_MAX = 20
-SMALL_VOLUME_BYTES = 5 << 30
-"""The size up to which a volume counts as small: without btrfs, a slow disk copies it in about two minutes."""
-
-
-class SnapshotChoice(StrEnum):
-    """Which volumes get a snapshot before a deploy."""
-
-    AUTO = "auto"
-    """Only if the deploy may migrate data: volumes on btrfs, where a snapshot is instant, and small databases."""
-    ALL = "all"
-    NONE = "none"
 
 
 class Verdict(Struct, frozen=True):
@@ -50,15 +35,6 @@ class Verdict(Struct, frozen=True):
     reason: str = ""
     needs_rollback: bool = False
     """Whether the cluster should roll the whole stack back."""
-
-
-class EndangeredDatabase(Struct, frozen=True):
-    """A database service whose data a deploy may change in a way that the previous release cannot read."""
-
-    name: str
-    writer: str
-    """The service that may change the data: a migration, or the database itself with a new image."""
-    volumes: set[str]
 
 
 def create_deployment(state: ClusterState, stack: StackName, author: str, now: float) -> Deployment:
@@ -178,35 +154,6 @@ def check_volumes_are_idle(state: ClusterState, stack: StackName) -> None:
         raise AdmissionError(AdmissionRefusal("volumes-busy", blocking.key, message, RefusalKind.CONFLICT))
 
 
-def find_data_writers(state: ClusterState, new_services: Mapping[ServiceId, Service]) -> Iterator[str]:
-    """Yield the names of the "data writers" of a deploy: the services that may migrate or upgrade the stack's data.
-
-    `new_services` are the services as the deploy will store them.
-    """
-    init_names = _list_init_services(index_specs_by_name(new_services.values()))
-    for id_, service in new_services.items():
-        spec = service.spec
-        stored = state.services.get(id_)
-        old_service = stored.value if stored else None
-        # A service with a hold was deployed earlier but has not been allowed to start yet, so it counts as changed.
-        is_unchanged = old_service is not None and old_service.revision == service.revision and not old_service.hold
-        if service.is_skipped or is_unchanged:
-            continue
-
-        # Any service that runs once and exits may be a migration: an init service, an unscheduled job, or a service
-        # whose previous revision has exited successfully.
-        is_run_by_deploy = spec.name in init_names or (spec.job is not None and not spec.job.schedule)
-        if is_run_by_deploy or (old_service is not None and has_completed(state, old_service)):
-            yield spec.name
-            continue
-
-        # A new image may upgrade the format of the files in the volumes that it writes to. The image of a service that
-        # is still on hold has not run yet, so it counts as new.
-        old_image = old_service.spec.template.image if old_service and not old_service.hold else None
-        if spec.template.image != old_image and list_written_volumes(state, service):
-            yield spec.name
-
-
 def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volume]]:
     """Return the stack's provisioned, mounted volumes that the cluster manages, by placement group.
 
@@ -220,73 +167,6 @@ def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volum
             group_name = group.volumes[0]
             groups.setdefault(group_name, []).append(volume)
     return list(groups.values())
-
-
-def find_endangered_databases(
-    state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec], data_writers: Sequence[str]
-) -> Iterator[EndangeredDatabase]:
-    """Yield the deployed databases whose data a deploy may change incompatibly.
-
-    `data_writers` are the names of the services that may migrate or upgrade data, from `find_data_writers`.
-    """
-    if not data_writers:
-        return
-    init_names = _list_init_services(specs)
-    for name, spec in specs.items():
-        stored = state.services.get(service_id(stack, name))
-        # An init service is not a database even if it has a database's image, which migrations often use as a client.
-        is_database = looks_like_database(spec) and name not in init_names
-        if stored is None or not is_database:
-            continue
-        # The data may be changed by the database's own new image, or by an init service, which may be a migration.
-        migrating_names = [writer for writer in data_writers if writer == name or writer in init_names]
-        if migrating_names:
-            first_replica_claims = claims_of(state, stored.value, slot=1)
-            volume_names = {claim.name for claim in first_replica_claims}
-            yield EndangeredDatabase(name, migrating_names[0], volume_names)
-
-
-def list_large_volumes(state: ClusterState, observed: ObservedState, stack: StackName) -> frozenset[str]:
-    """Return the names of a stack's volumes that are known not to be small. One that is not measured yet is new."""
-    names = set()
-    for volume in state.volumes_of_stack(stack):
-        report = observed.copy_report(volume.node, volume.id)
-        if report and report.used_bytes is not None and report.used_bytes > SMALL_VOLUME_BYTES:
-            names.add(volume.name)
-    return frozenset(names)
-
-
-def select_default_snapshots(
-    state: ClusterState,
-    stack: StackName,
-    new_services: Collection[Service],
-    data_writers: Sequence[str],
-    large_volumes: frozenset[str],
-) -> list[Volume]:
-    """Return the volumes that get a snapshot before a deploy under `SnapshotChoice.AUTO`.
-
-    Volumes that are used together (a placement group) are selected as a whole, since restoring only some of them would
-    leave the data inconsistent.
-    """
-    if not data_writers:
-        return []
-    endangered_names: set[str] = set()
-    for database in find_endangered_databases(state, stack, index_specs_by_name(new_services), data_writers):
-        endangered_names |= database.volumes
-    # A volume that is about to be converted to btrfs counts as btrfs, because its snapshot waits for the conversion.
-    becoming_btrfs_names = list_pending_conversions(state, new_services)
-
-    selected: list[Volume] = []
-    for group in list_volume_groups(state, stack):
-        names_to_copy = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS}
-        names_to_copy -= becoming_btrfs_names
-        # A snapshot on btrfs is instant, so it is always taken. Other volumes must be copied in full, which is done
-        # only if the group has an endangered database and all volumes to copy are small.
-        is_snapshot_instant = not names_to_copy
-        is_endangered = any(volume.name in endangered_names for volume in group)
-        if is_snapshot_instant or (is_endangered and names_to_copy.isdisjoint(large_volumes)):
-            selected += group
-    return selected
 
 
 def build_activation(state: ClusterState, deployment: Deployment, now: float) -> Transaction:
@@ -453,7 +333,10 @@ def describe_trouble(deployment: Deployment) -> str:
         return f"{name} is held for approval: {risk_ids}. Run 'swarmlet approve {arguments}'."
     outcomes = {DeploymentStatus.ROLLING_BACK: "is being rolled back", DeploymentStatus.ROLLED_BACK: "was rolled back"}
     outcome = outcomes.get(deployment.status, "has failed")
-    return f"{name} {outcome}: {deployment.reason.rstrip('.')}. See 'swarmlet history {arguments}'."
+    sentences = [f"{name} {outcome}: {deployment.reason.rstrip('.')}."]
+    # Nobody may have read the deployment's output, so what it has left behind is repeated here.
+    sentences += [f"Note: {note.rstrip('.')}." for note in deployment.notes]
+    return " ".join([*sentences, f"See 'swarmlet history {arguments}'."])
 
 
 def _list_named_services(state: ClusterState, stack: StackName, names: Iterable[str]) -> list[Service]:
@@ -464,14 +347,6 @@ def _list_named_services(state: ClusterState, stack: StackName, names: Iterable[
         if stored is not None:
             services.append(stored.value)
     return services
-
-
-def _list_init_services(specs: Mapping[str, ServiceSpec]) -> set[str]:
-    """Return the names of the services that others wait for with `service_completed_successfully`."""
-    names: set[str] = set()
-    for spec in specs.values():
-        names.update(init_dependencies(spec))
-    return names
 
 
 def _current_rollout(state: ClusterState, service: Service) -> Rollout | None:

@@ -3,7 +3,8 @@
 - A rollback is a new deployment. It removes the services that the earlier one lacks, and creates missing ones again.
 - A service that has already run to completion in that deployment does not run again. An old migration cannot undo a
   new one, and may fail on its schema.
-- A database keeps an image that may have converted its files, unless the rollback restores them.
+- An automatic rollback leaves each service the image that may have converted its files. A requested one returns all
+  code and says what it risks, except that a database keeps such an image: an older one can destroy those files.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -18,6 +19,7 @@ from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.secrets import SECRETS
 from swarmlet.model.spec import ServiceSpec, StackSpec
@@ -36,6 +38,7 @@ from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import may_have_started, may_have_upgraded_files
 from swarmlet.workloads.controllers.stacks import deployments
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
+from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 
 RESTORE_HOLD = "waits until the tasks from before the restore have stopped"
@@ -111,10 +114,14 @@ def plan_rollback(
     now: float,
     author: str = "",
     restored_volumes: Collection[str] = (),
+    *,
+    is_automatic: bool = False,
 ) -> Deployment:
     """Return the new deployment that rolls back to `target`, with notes on what it does not undo.
 
-    `restored_volumes` names the volumes whose data is restored to the target's state.
+    Args:
+        restored_volumes: The volumes whose data is restored to the target's state.
+        is_automatic: Whether nobody has chosen to run the old code on the present data.
     """
     current = require_activated(state, target.stack, None, now)
     later_deployments = list_later_deployments(state, target)
@@ -129,13 +136,15 @@ def plan_rollback(
         spec = _with_current_secrets(state, old_spec)
         if spec != old_spec:
             notes.append(f"{name} keeps the present values of its external secrets and configs")
-        database_spec = _find_upgraded_database(state, observed, target, old_spec, later_deployments, restored_volumes)
+        upgraded_spec = _find_upgraded_database(state, observed, target, old_spec, later_deployments, restored_volumes)
+        if is_automatic and upgraded_spec is None:
+            upgraded_spec = _find_converting_service(state, observed, target.stack, old_spec, restored_volumes)
         running_spec = running_specs.get(name)
         deployed_spec = deployed_specs.get(name)
-        if database_spec is not None:
-            # The database may have upgraded its files. `_with_upgraded_image` decides its whole spec, replicas too.
-            spec = _with_upgraded_image(spec, database_spec, target.services)
-            image, _, _digest = database_spec.template.image.partition("@")
+        if upgraded_spec is not None:
+            # The service may have upgraded its files. `_with_upgraded_image` decides its whole spec, replicas too.
+            spec = _with_upgraded_image(spec, upgraded_spec, target.services)
+            image, _, _digest = upgraded_spec.template.image.partition("@")
             notes.append(f"{name} keeps its new image {image}, since the old one may not read the files that it wrote")
         elif running_spec is not None and deployed_spec is not None and running_spec.replicas != deployed_spec.replicas:
             # The service was scaled since the last deploy, so it keeps its count. An exclusive one has at most 1 task.
@@ -148,8 +157,8 @@ def plan_rollback(
     completed = target.completed
     if not restored_volumes:
         data_changes = _assess_data_changes(state, observed, target, later_deployments)
-        if data_changes.writers:
-            notes.append(_describe_changed_data(target, later_deployments[0], data_changes.writers))
+        if data_changes.writers and _may_have_data(state, target.stack):
+            notes.append(describe_changed_data(later_deployments[0], data_changes.writers))
         if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
 
@@ -302,8 +311,11 @@ def _assess_data_changes(
     state: ClusterState, observed: ObservedState, target: Deployment, later_deployments: Sequence[Deployment]
 ) -> _DataChanges:
     """Work out how the deployments after `target` may have changed the stack's data, by migrations or by restores."""
-    writers = set(_list_past_writers(state, observed, later_deployments))
     restores = [deployment for deployment in later_deployments if deployment.data_at]
+    # A restore has discarded the changes before it, and a rollback runs only code that has run before.
+    first_position = restores[-1].position if restores else 0
+    deploys = [later for later in later_deployments if later.position > first_position and not later.is_rollback]
+    writers = set(list_started_services(state, observed, deploys))
     if not restores:
         return _DataChanges(writers)
 
@@ -312,13 +324,20 @@ def _assess_data_changes(
     data_origin = _find_original_deploy(state, last_restore)
     target_origin = _find_original_deploy(state, target)
     if data_origin.position > target_origin.position:
-        writers.update(data_origin.data_writers)  # the data includes the migrations of a newer deploy
+        writers.update(data_origin.changed)  # the data includes the migrations of a newer deploy
         predates_target = False
     elif data_origin.number == target_origin.number:
         predates_target = last_restore.data_at < target_origin.ended_at  # saved while that deploy was still running
     else:
         predates_target = True
     return _DataChanges(writers, predates_target)
+
+
+def _may_have_data(state: ClusterState, stack: StackName) -> bool:
+    """Return whether a stack has data, can reach another stack's, or runs something once, as if to migrate it."""
+    services = deployments.list_services(state, stack)
+    runs_once = any(service.spec.job is not None or is_init_service(service.spec) for service in services)
+    return runs_once or bool(state.volumes_of_stack(stack) or list_uncovered_data(state, stack))
 
 
 def _find_original_deploy(state: ClusterState, deployment: Deployment) -> Deployment:
@@ -392,6 +411,25 @@ def _find_upgraded_database(
     return None
 
 
+def _find_converting_service(
+    state: ClusterState,
+    observed: ObservedState,
+    stack: StackName,
+    old_spec: ServiceSpec,
+    restored_volumes: Collection[str],
+) -> ServiceSpec | None:
+    """Return a service's present spec if its newer image may have converted files that `old_spec` writes to."""
+    stored = state.services.get(service_id(stack, old_spec.name))
+    if stored is None:
+        return None
+    service = stored.value
+    shared_names = _list_written_volumes(state, stack, old_spec) & list_written_volumes(state, service)
+    has_unrestored_files = bool(shared_names.difference(restored_volumes))
+    if has_unrestored_files and may_have_upgraded_files(state, observed, service, old_spec.template):
+        return service.spec
+    return None
+
+
 def _list_written_volumes(state: ClusterState, stack: StackName, spec: ServiceSpec) -> set[str]:
     """Return the names of the volumes that a spec writes to. Its service need not exist."""
     service = Service(id=service_id(stack, spec.name), stack=stack, spec=spec, revision=NO_REVISION)
@@ -399,28 +437,28 @@ def _list_written_volumes(state: ClusterState, stack: StackName, spec: ServiceSp
 
 
 def _with_upgraded_image(
-    old_spec: ServiceSpec, database_spec: ServiceSpec, remaining_names: Collection[str]
+    old_spec: ServiceSpec, upgraded_spec: ServiceSpec, remaining_names: Collection[str]
 ) -> ServiceSpec:
-    """Return the spec to roll back to, but with the newer image of the database that has upgraded its files.
+    """Return the spec to roll back to, but with the newer image of the service that has upgraded its files.
 
     `remaining_names` are the services that exist after the rollback.
     """
-    # The database was renamed: go back to the old name and settings, and take only the new image.
-    if database_spec.name != old_spec.name:
-        image_fields = {"image": database_spec.template.image, "signed_by": database_spec.template.signed_by}
+    # The service was renamed: go back to the old name and settings, and take only the new image.
+    if upgraded_spec.name != old_spec.name:
+        image_fields = {"image": upgraded_spec.template.image, "signed_by": upgraded_spec.template.signed_by}
         template = old_spec.template.model_copy(update=image_fields)
-        return old_spec.model_copy(update={"template": template, "written_image": database_spec.written_image})
+        return old_spec.model_copy(update={"template": template, "written_image": upgraded_spec.written_image})
 
-    # Keep the database's whole new spec, because its other settings may suit only the new image. Only drop its
+    # Keep the service's whole new spec, because its other settings may suit only the new image. Only drop its
     # dependencies on services that the rollback removes.
     relations = {
         "depends_on": {
-            name: condition for name, condition in database_spec.depends_on.items() if name in remaining_names
+            name: condition for name, condition in upgraded_spec.depends_on.items() if name in remaining_names
         },
-        "optional_dependencies": tuple(name for name in database_spec.optional_dependencies if name in remaining_names),
-        "restarts_with": tuple(name for name in database_spec.restarts_with if name in remaining_names),
+        "optional_dependencies": tuple(name for name in upgraded_spec.optional_dependencies if name in remaining_names),
+        "restarts_with": tuple(name for name in upgraded_spec.restarts_with if name in remaining_names),
     }
-    return database_spec.model_copy(update=relations)
+    return upgraded_spec.model_copy(update=relations)
 
 
 def _has_unfinished_rollout(state: ClusterState, service: Service) -> bool:
@@ -428,29 +466,28 @@ def _has_unfinished_rollout(state: ClusterState, service: Service) -> bool:
     return service.spec.job is None and not service.is_stopped and not deployments.is_rolled_out(state, service)
 
 
-def _list_past_writers(
-    state: ClusterState, observed: ObservedState, later_deployments: Collection[Deployment]
+def list_started_services(
+    state: ClusterState, observed: ObservedState, deploys: Collection[Deployment]
 ) -> Iterator[str]:
-    """Yield the names of the services that may have migrated or upgraded data in the given deployments."""
-    for deployment in later_deployments:
-        # Assume that all writers have run if the deployment is healthy, or so old that its tasks may have been deleted.
+    """Yield the names of the services that may have run a new task in the given deployments, and so migrated data."""
+    for deployment in deploys:
+        # Assume that all have run if the deployment is healthy, or so old that its tasks may have been deleted.
         is_latest = deployment.number == state.stacks[deployment.stack].value.deployment
         if not is_latest or deployment.status is DeploymentStatus.HEALTHY:
-            yield from deployment.data_writers
+            yield from deployment.changed
             continue
-        # Otherwise the stored tasks show which writers may have started.
-        for name in deployment.data_writers:
-            new_revision = deployment.changed.get(name)  # None for a scheduled job that was only on hold
+        # Otherwise the stored tasks show which may have started.
+        for name, new_revision in deployment.changed.items():
             for stored in state.tasks_of(service_id(deployment.stack, name)):
                 if stored.value.revision == new_revision and may_have_started(observed, stored.value):
                     yield name
                     break
 
 
-def _describe_changed_data(target: Deployment, successor: Deployment, writers: Collection[str]) -> str:
-    """Return the warning that a rollback leaves changed data in place, with the command that can restore it."""
+def describe_changed_data(deployment: Deployment, writers: Collection[str]) -> str:
+    """Return the warning that the changes to the data since a deployment stay, with the command that undoes them."""
     changed = f"{format_name_list(sorted(writers))} may have changed the data, and that is NOT undone"
-    if successor.snapshots:
-        return f"{changed}: 'swarmlet stack rollback {target.stack} --to {target.number} --with-data' restores it"
-    remedy = "'swarmlet volume restore VOLUME --backup ID' restores a backup"
-    return f"{changed}: no snapshot was taken before deployment {successor.number}, but {remedy}"
+    if deployment.snapshots:
+        return f"{changed}: 'swarmlet restore {deployment.stack} --before {deployment.number}' restores it"
+    remedy = f"'swarmlet restore {deployment.stack}' lists the data that can be restored"
+    return f"{changed}: deployment {deployment.number} has no snapshot, but {remedy}"
