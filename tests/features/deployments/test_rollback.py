@@ -34,7 +34,7 @@ def test_failed_deploy_rolls_back_every_service_and_says_that_the_migration_stay
     assert cluster.images() == {"worker:1", "app:1"}
     assert cluster.outcomes() == [("healthy", 0), ("rolled back", 0), ("healthy", 1)]
     assert cluster.history()[1].reason.startswith("app: 1 new task of 1 failed")
-    assert "migrate may have changed the data, and that is NOT undone" in cluster.history()[2].notes[0]
+    assert "migrate, worker may have changed the data, and that is NOT undone" in cluster.history()[2].notes[0]
     assert cluster.count_tasks("migrate:1") == 1, "the old migration has not run again"
 
 

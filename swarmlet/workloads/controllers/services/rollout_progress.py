@@ -192,7 +192,9 @@ class RolloutProgress(Struct):
         if stored is None or not stored.value.is_quiescent or stored.value.status is DeploymentStatus.HEALTHY:
             return False
         is_deployed_revision = stored.value.changed.get(service.spec.name) == service.revision
-        return is_deployed_revision and self.rollout.state is not RolloutState.DONE
+        has_target = self.view.state.last_healthy_deployment(stored.value) is not None
+        is_undone_on_failure = has_target and self.policy.failure_action is FailureAction.ROLLBACK
+        return is_deployed_revision and is_undone_on_failure and self.rollout.state is not RolloutState.DONE
 
     def _may_have_upgraded_files(self, target: Revision) -> bool:
         """Return whether the service's files may now be in a format that is too new for `target`'s image."""
