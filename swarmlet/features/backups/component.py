@@ -23,7 +23,7 @@ from swarmlet.features.volumes.protection.records import records_of, repositorie
 from swarmlet.features.volumes.storage.rsync import Progress
 from swarmlet.model.backups import REPOSITORIES_DIR
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import VolumeOperation, VolumeRef
+from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef
 from swarmlet.node.loop import NodeReconciler
 
 if TYPE_CHECKING:
@@ -56,8 +56,7 @@ class BackupsComponent(AgentComponent):
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
-        # Set later: the volumes component is built before this one, and refuses to restore a backup until now.
-        volumes.runner.restore_backup = self._restore
+        volumes.restorers.register(RestoreSourceKind.BACKUP, self._restore)
 
     @override
     def loops(self) -> list[Loop]:

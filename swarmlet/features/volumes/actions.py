@@ -13,6 +13,7 @@ from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_REPLICA, VolumeCal
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
 from swarmlet.features.volumes.core.operations import class_after
+from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.copies import Copy
 from swarmlet.features.volumes.storage.errors import StorageError
@@ -31,27 +32,18 @@ from swarmlet.model.volumes import (
     VolumeRef,
 )
 
-BackupRestorer = Callable[[VolumeOperation, VolumeRef, Progress], Awaitable[None]]
-"""Fills the incoming copy of a restore from `operation.restore_from`, with `VolumeStore.run_restic`.
-
-It gets the volume at its next epoch. The incoming copy already exists, and is marked as complete afterwards. A
-`SwarmletError` is retried a few times and then fails the operation. It is cancelled if the operation ends.
-"""
-
 BULK_TRANSFERS_MAX = 3
 """The most full copies that a node makes at once. Final passes and replication are exempt, since tasks need them."""
 STACK_BULK_TRANSFERS_MAX = 2
 """The limit for one stack. It is lower, so that one stack's slow restore hooks cannot block all other stacks."""
 
 
-async def _refuse_backup(_operation: VolumeOperation, _ref: VolumeRef, _progress: Progress) -> None:
-    raise StorageError("this node cannot restore backups")
-
-
 class ActionRunner:
     """Runs actions on this node's copies. Every action can be cancelled and repeated."""
 
-    def __init__(self, store: VolumeStore, calls: VolumeCalls, writers: Writers, sets: SnapshotSets) -> None:
+    def __init__(
+        self, store: VolumeStore, calls: VolumeCalls, writers: Writers, sets: SnapshotSets, restorers: Restorers
+    ) -> None:
         self._store = store
         self._calls = calls
         self._sets = sets
@@ -61,8 +53,7 @@ class ActionRunner:
         """Limits the concurrent full copies of each stack."""
         self._origin_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By snapshot name: held while the volumes that a clone copies are snapshotted."""
-        self.restore_backup: BackupRestorer = _refuse_backup
-        """The backups feature, which is built on this one, registers its handler here."""
+        self._restorers = restorers
         self.writers = writers
 
     async def run(self, action: Action, assignment: Assignment, progress: Progress) -> None:
@@ -214,7 +205,8 @@ class ActionRunner:
         source = operation.restore_from
         assert source is not None
         if source.kind is RestoreSourceKind.BACKUP:
-            await self.restore_backup(operation, operation.next_ref(volume.ref), progress)
+            restore = self._restorers.get(source.kind)
+            await restore(operation, operation.next_ref(volume.ref), progress)
             await store.finish_incoming(volume.id, operation.id)
         elif source.node == operation.target:
             snapshot = source.names[volume.name]

@@ -20,6 +20,7 @@ from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.points import PointTaker
+from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.server import VolumeServer
 from swarmlet.features.volumes.snapshot_keeper import SnapshotKeeper
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
@@ -52,8 +53,9 @@ class VolumesComponent(AgentComponent):
 
         writers = VolumeWriters(self._tasks, self._runtime, self.store.freezer)
         sets = SnapshotSets(cluster.consensus, cluster.network, self.store, writers)
-        self.runner = ActionRunner(self.store, self.calls, writers, sets)
-        self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, self.runner, self._tasks)
+        self.restorers = Restorers()
+        runner = ActionRunner(self.store, self.calls, writers, sets, self.restorers)
+        self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, runner, self._tasks)
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
         self._points = PointTaker(cluster.consensus, cluster.network, self.copies, sets)

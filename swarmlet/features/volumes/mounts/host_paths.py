@@ -62,7 +62,7 @@ def _read_file_state(path: str) -> PathState:
 class HostPathProber:
     """Reads the state of host paths, with a deadline."""
 
-    def __init__(self, read: Callable[[str], PathState] = read_path_state, timeout_s: float = PROBE_TIMEOUT_S) -> None:
+    def __init__(self, read: Callable[[str], PathState], timeout_s: float = PROBE_TIMEOUT_S) -> None:
         self._read = read
         self._timeout_s = timeout_s
         self._pending: dict[str, asyncio.Future[PathState]] = {}

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.mounts import decisions
-from swarmlet.features.volumes.mounts.host_paths import HostPathProber, PathState
+from swarmlet.features.volumes.mounts.host_paths import HostPathProber, PathState, read_path_state
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
@@ -81,7 +81,7 @@ class VolumeMounter:
         self._last_merges: dict[VolumeId, tuple[int, Delivery]] = {}
         """By volume: its epoch and the result when this agent last merged a deploy's files into it."""
         self._stager = stager
-        self.host_paths = HostPathProber()
+        self.host_paths = HostPathProber(read_path_state)
         self._used_volume_names: set[str] = set()
         """The names of the volumes that have been in use since the last removal of disposable ones."""
         self._locks: WeakValueDictionary[VolumeId, asyncio.Lock] = WeakValueDictionary()

@@ -49,7 +49,7 @@ async def test_paths_are_reported_only_while_a_service_needs_them(tmp_path: Path
         consensus = (await cluster.led()).consensus
         changed: ChangeSignal = consensus.replica.changed
         running = asyncio.create_task(
-            HostPathProber().report_unassigned(lambda: consensus.replica.state, changed, reports.append)
+            HostPathProber(read_path_state).report_unassigned(lambda: consensus.replica.state, changed, reports.append)
         )
         await consensus.submit(Transaction((), (put(service.key, service),)))
         await until(lambda: reports == [HostPathReport(has_content=paths)])

@@ -1,0 +1,36 @@
+"""The registry through which later features offer the sources of a restore that this feature cannot read itself.
+
+They cannot be passed to a constructor: a backup's restore hooks need the task runner, which needs the volumes.
+"""
+
+from collections.abc import Awaitable, Callable
+
+from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.storage.rsync import Progress
+from swarmlet.model.volumes import RestoreSourceKind, VolumeOperation, VolumeRef
+
+Restorer = Callable[[VolumeOperation, VolumeRef, Progress], Awaitable[None]]
+"""Fills the incoming copy of a restore from `operation.restore_from`, as with `VolumeStore.run_restic`.
+
+It gets the volume at its next epoch. The incoming copy already exists, and is marked as complete afterwards. A
+`SwarmletError` is retried a few times and then fails the operation. It is cancelled if the operation ends.
+"""
+
+
+class Restorers:
+    """The one restorer for each kind of source."""
+
+    def __init__(self) -> None:
+        self._by_kind: dict[RestoreSourceKind, Restorer] = {}
+
+    def register(self, kind: RestoreSourceKind, restorer: Restorer) -> None:
+        """Offer a kind of source. Raises `ValueError` if it has a restorer already."""
+        if kind in self._by_kind:
+            raise ValueError(f"two restorers are registered for the source {kind}")
+        self._by_kind[kind] = restorer
+
+    def get(self, kind: RestoreSourceKind) -> Restorer:
+        """Return the restorer for a kind of source. Raises `StorageError` if there is none."""
+        if kind not in self._by_kind:
+            raise StorageError(f"this node cannot restore from a {kind}")
+        return self._by_kind[kind]
