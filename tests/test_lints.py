@@ -5,8 +5,10 @@ An exception needs a reason, in a comment on the line of the use or on the line 
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -64,6 +66,30 @@ STRICT_PATHS = "swarmlet._util.strict_paths."
 
 WIRING_PACKAGES = ("agent", "features", "main")
 LATE_ASSIGNMENT_REASON = re.compile(r"Set later: \w+ \w+")
+
+DEFAULT_REASON = re.compile(r"Optional: \w+ \w+")
+DECLARATIONS = {
+    "AgentParts",
+    "ComposeKey",
+    "Endpoint",
+    "LeaderDuty",
+    "NodeScorer",
+    "OwnerReference",
+    "SchedulerRules",
+    "StackField",
+    "TableColumn",
+    "VersionedFeature",
+}
+"""The functions in these records describe the declared thing. The records do no work, so they depend on nothing."""
+
+
+class DependencyTypes(NamedTuple):
+    """The names of the product's types that do work for their user, rather than hold values."""
+
+    interfaces: set[str]
+    """`Callable`, its aliases, and protocols."""
+    classes: set[str]
+    """The classes without a base or a decorator, so neither records nor enumerations nor errors."""
 
 
 def find_host_clock_uses(source: str) -> list[int]:
@@ -124,6 +150,83 @@ def find_late_assignments(source: str) -> list[int]:
             if owner != "self" and not is_setting:
                 lines.add(node.lineno)
     return select_unexplained(source, lines, LATE_ASSIGNMENT_REASON)
+
+
+def find_dependency_types(sources: Iterable[str]) -> DependencyTypes:
+    """Return the types that these modules define and that make a parameter a dependency."""
+    types = DependencyTypes(interfaces={"Callable"}, classes=set())
+    for source in sources:
+        for node in ast.parse(source).body:
+            if isinstance(node, ast.Assign) and isinstance(node.value, ast.Subscript):
+                if ast.unparse(node.value.value) == "Callable":
+                    types.interfaces.add(ast.unparse(node.targets[0]))
+            elif isinstance(node, ast.ClassDef):
+                if any(ast.unparse(base).startswith("Protocol") for base in node.bases):
+                    types.interfaces.add(node.name)
+                elif not node.bases and not node.decorator_list:
+                    types.classes.add(node.name)
+    return types
+
+
+def find_default_dependencies(source: str, types: DependencyTypes) -> list[int]:
+    """Return the lines that let an object be built without one of its dependencies, and give no reason."""
+    lines = set()
+    for owner in list_classes(source):
+        if owner.name in DECLARATIONS:
+            continue
+        for member in owner.body:
+            # A record may create its own parts, so only an interface makes a field a dependency.
+            if isinstance(member, ast.AnnAssign) and member.value and is_one_of(member.annotation, types.interfaces):
+                lines.add(member.lineno)
+            elif isinstance(member, ast.FunctionDef) and member.name == "__init__":
+                for parameter in list_parameters_with_defaults(member.args):
+                    if is_one_of(parameter.annotation, types.interfaces | types.classes):
+                        lines.add(parameter.lineno)
+    return select_unexplained(source, lines, DEFAULT_REASON)
+
+
+def find_empty_slots(source: str, types: DependencyTypes) -> list[int]:
+    """Return the lines on which a constructor leaves a public interface for others to set, and gives no reason."""
+    members: list[ast.stmt] = []
+    for owner in list_classes(source):
+        members += owner.body
+    lines = set()
+    for constructor in members:
+        if not isinstance(constructor, ast.FunctionDef) or constructor.name != "__init__":
+            continue
+        parameters = {node.arg for node in ast.walk(constructor.args) if isinstance(node, ast.arg)}
+        for node in ast.walk(constructor):
+            if not isinstance(node, ast.AnnAssign) or not isinstance(node.target, ast.Attribute):
+                continue
+            is_placeholder = isinstance(node.value, ast.Constant | ast.Lambda | ast.Name)
+            is_passed_in = isinstance(node.value, ast.Name) and node.value.id in parameters
+            is_public = not node.target.attr.startswith("_")
+            if is_public and is_placeholder and not is_passed_in and is_one_of(node.annotation, types.interfaces):
+                lines.add(node.lineno)
+    return select_unexplained(source, lines, LATE_ASSIGNMENT_REASON)
+
+
+@lru_cache(maxsize=1)
+def list_classes(source: str) -> list[ast.ClassDef]:
+    return [node for node in ast.parse(source).body if isinstance(node, ast.ClassDef)]
+
+
+def list_parameters_with_defaults(arguments: ast.arguments) -> list[ast.arg]:
+    positional = arguments.posonlyargs + arguments.args
+    keywords = zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
+    optional_keywords = [parameter for parameter, default in keywords if default is not None]
+    return positional[len(positional) - len(arguments.defaults) :] + optional_keywords
+
+
+def is_one_of(annotation: ast.expr | None, names: set[str]) -> bool:
+    """Return whether an annotation is one of these types, or a union with one. A table or list of them is neither."""
+    if isinstance(annotation, ast.Constant) and isinstance(annotation.value, str):
+        return is_one_of(ast.parse(annotation.value, mode="eval").body, names)
+    if isinstance(annotation, ast.BinOp):
+        return is_one_of(annotation.left, names) or is_one_of(annotation.right, names)
+    if isinstance(annotation, ast.Subscript):
+        return is_one_of(annotation.value, names)
+    return annotation is not None and resolve_name(annotation, {}).rpartition(".")[2] in names
 
 
 def read_imports(tree: ast.Module) -> dict[str, str]:
@@ -278,3 +381,42 @@ def test_planted_assignment_to_another_object_is_found(source: str, is_found: bo
     module = f"from swarmlet.agent.component import AgentComponent\n{source}"
 
     assert find_late_assignments(module) == ([2] if is_found else [])
+
+
+def test_no_dependency_has_a_default() -> None:
+    sources = {module.relative_to(PACKAGE): module.read_text() for module in list_modules((".",))}
+    types = find_dependency_types(sources.values())
+    places = []
+    for name, source in sources.items():
+        lines = find_default_dependencies(source, types) + find_empty_slots(source, types)
+        places += [f"{name}:{line}" for line in lines]
+
+    assert not places, (
+        f"{', '.join(places)}: nothing notices if this dependency is not passed. Make it a required parameter, or "
+        "explain it in a comment: `# Optional: REASON` for a default, `# Set later: REASON` for an attribute."
+    )
+
+
+@pytest.mark.parametrize(
+    ("member", "is_found"),
+    [
+        ("def __init__(self, clock: Callable[[], float] = time.time): ...", True),
+        ("def __init__(self, *, memory: Budget | None = None): ...", True),
+        ("def __init__(self, size: int, source: 'Source | None' = None): ...", True),
+        ("on_use: Hook = ignore", True),
+        ("def __init__(self): self.source: Source | None = None", True),
+        ("def __init__(self): self.on_use: Hook = lambda: None", True),
+        ("def __init__(self, memory: Budget | None, size: int = 1, *, hook: Hook): ...", False),
+        ("def __init__(self, limits: Limits | None = None): ...", False),
+        ("def __init__(self, hook: Hook): self.on_use: Hook = hook", False),
+        ("def __init__(self): self.listeners: list[Hook] = []", False),
+        ("memory: Budget = field(default_factory=Budget)", False),
+        ("def __init__(self, hook: Hook = ignore): ...  # Optional: only the CLI shows progress.", False),
+    ],
+)
+def test_planted_default_of_a_dependency_is_found(member: str, is_found: bool) -> None:
+    definitions = "Hook = Callable[[], None]\nclass Source(Protocol): ...\nclass Budget: ...\nclass Limits(Struct): ..."
+    types = find_dependency_types([definitions])
+    module = f"class Planted:\n    {member}"
+
+    assert find_default_dependencies(module, types) + find_empty_slots(module, types) == ([2] if is_found else [])

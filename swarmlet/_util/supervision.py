@@ -1,7 +1,6 @@
 """Restart background loops that fail, so that one bug or one tenant's input does not end the process."""
 
 import asyncio
-import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -23,7 +22,7 @@ RECOVERED_AFTER_S = 60.0
 class LoopSupervisor:
     """Runs loops, restarts each one with backoff when it raises an exception, and reports recent failures."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._failures: dict[str, tuple[float, str]] = {}
         """By loop name: when it is restarted, and the type of its error."""

@@ -1,6 +1,7 @@
 """The agent: builds its components, runs them, and stops them in order. It makes no decisions of its own."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -38,7 +39,7 @@ class Agent:
     def __init__(
         self, config: Config, data: DataDirectory, runtime: Runtime, token: str | None, features: Sequence[AgentParts]
     ) -> None:
-        self._supervisor = LoopSupervisor()
+        self._supervisor = LoopSupervisor(time.monotonic)
         # The lambda refers to `identity`, which needs `cluster` and is built below. No join can arrive before that,
         # because the listener opens only once all components exist.
         cluster = ClusterComponent(config, data, on_join=lambda client, host: identity.joins.serve(client, host))  # noqa: PLW0108

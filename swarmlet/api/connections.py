@@ -48,7 +48,7 @@ class ApiListener:
         server: Callable[[], asyncio.Protocol],
         quota: DescriptorQuota,
         memory: MemoryBudget,
-        authenticator: Authenticator | None = None,
+        authenticator: Authenticator | None,
     ) -> None:
         """Wrap a listener. `authenticator` is None for the Unix socket, which file permissions protect."""
         self._listener = listener

@@ -39,7 +39,6 @@ from swarmlet.api.problems import NODE_NAME, problem_middleware
 from swarmlet.api.routes import ROUTES, Routes
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
-from swarmlet.node.config import ApiSettings
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
 LOCAL_CONNECTIONS_MAX = 256
@@ -59,7 +58,7 @@ def create_api_app(
     agent: AgentContext,
     token: str | None,
     routes: Sequence[Routes],
-    tls: ApiTls | None = None,
+    tls: ApiTls,
     requests_per_s: float = 0.0,
     sessions_file: Path | None = None,
 ) -> web.Application:
@@ -67,7 +66,7 @@ def create_api_app(
     authenticator = Authenticator(
         agent,
         token,
-        tls or ApiTls(ApiSettings(), lambda: agent.consensus.replica.state),
+        tls,
         requests_per_s,
         BrowserSessions(sessions_file, agent.outbound),
     )
@@ -108,7 +107,7 @@ async def serve_api(
     listen: Address,
     unix: Path | None,
     account: DescriptorQuota,
-    memory: MemoryBudget | None = None,
+    memory: MemoryBudget,
 ) -> AsyncIterator[Callable[[], None]]:
     """Bind the API's sockets and yield a function that starts accepting connections.
 
@@ -137,7 +136,6 @@ async def serve_api(
         app[NETWORK].serve(API_TRANSFER, forwarded.serve_transfer)
 
     listeners: list[ApiListener] = []
-    memory = memory or MemoryBudget()
 
     def start_accepting() -> None:
         for listener in listeners:
@@ -147,7 +145,9 @@ async def serve_api(
         listeners.append(ApiListener(open_listener(listen), runner.server, account, memory, app[AUTHENTICATOR]))
         if unix is not None:
             unix_quota = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
-            listeners.append(ApiListener(_bind_private_socket(unix), runner.server, unix_quota, memory))
+            listeners.append(
+                ApiListener(_bind_private_socket(unix), runner.server, unix_quota, memory, authenticator=None)
+            )
         yield start_accepting
     finally:
         for listener in listeners:

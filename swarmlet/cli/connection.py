@@ -33,6 +33,5 @@ class _DryRunClient(ApiClient):
 
 def connect() -> ApiClient:
     """Return an API client for the selected context; with `--dry-run`, a client that only plans writes."""
-    client = (_DryRunClient if DRY_RUN.get() else ApiClient).from_environment(CONTEXT.get())
-    client.while_waiting = heartbeat
-    return client
+    client_type = _DryRunClient if DRY_RUN.get() else ApiClient
+    return client_type.from_environment(CONTEXT.get(), while_waiting=heartbeat)

@@ -131,7 +131,7 @@ class ApiClient(BaseApiClient):
                 try:
                     connection = opened.enter_context(closing(self._connection(address)))
                     # ssh may prompt on the terminal, so no waiting message is shown while it connects.
-                    with nullcontext() if address.ssh else self.while_waiting(f"connecting to {address.text}"):
+                    with nullcontext() if address.ssh else self._while_waiting(f"connecting to {address.text}"):
                         connection.connect()
                     is_connected = True
                     connection.sock.settimeout(request.silence_s)
@@ -140,7 +140,7 @@ class ApiClient(BaseApiClient):
 
                     # Send the request. While the response is delayed, the response class checks that the agent is
                     # alive.
-                    with self.while_waiting(f"{address.text} has not responded yet"):
+                    with self._while_waiting(f"{address.text} has not responded yet"):
                         connection.request(request.method, request.target, request.content, request.headers)
                         connection.response_class = partial(  # type: ignore[assignment]
                             _SlowTolerantResponse, request, partial(self._is_alive, address)

@@ -15,6 +15,7 @@ import ssl
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -70,6 +71,10 @@ class ApiAddress(NamedTuple):
         raise NoAgentError([f"{text}: expected HOST:PORT, https://HOST:PORT, ssh://[USER@]HOST[:PORT] or unix:///PATH"])
 
 
+WaitIndicator = Callable[[str], AbstractContextManager[object]]
+"""Creates a context manager that surrounds each wait for a node. The CLI shows its description as progress."""
+
+
 class BaseApiClient:
     """The addresses and credential of an API client.
 
@@ -77,47 +82,58 @@ class BaseApiClient:
     """
 
     def __init__(
-        self, addresses: str | Sequence[str], token: str | None = None, *, tls: TlsFiles | None = None
+        self,
+        addresses: str | Sequence[str],
+        token: str | None = None,
+        *,
+        tls: TlsFiles | None = None,
+        # Optional: programs that use the client need no more than an address and a token.
+        get_current_token: Callable[[], str | None] | None = None,
+        # Optional: only the CLI shows progress.
+        while_waiting: WaitIndicator = nullcontext,
     ) -> None:
-        """Create a client. Raises `NoAgentError` for a malformed address and `ActionFailed` for a malformed token."""
+        """Create a client. Raises `NoAgentError` for a malformed address and `ActionFailed` for a malformed token.
+
+        `get_current_token` supplies the token of each request, if `token` may be replaced while the client is in use.
+        """
         self.addresses = tuple(map(ApiAddress.parse, [addresses] if isinstance(addresses, str) else addresses))
         is_malformed = token is not None and (not token.isascii() or not token.isprintable() or " " in token)
         if is_malformed:
             remedy = "set it to the output of 'swarmlet auth token'"
             raise ActionFailed("BadToken", f"{TOKEN_VARIABLE} is not a valid token: {remedy}")
-        self._token: Callable[[], str | None] = lambda: token
+        self._token = get_current_token or (lambda: token)
         self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)
         self._discovery_failures: tuple[str, ...] = ()
         """Why no local agent's socket was found. It is included in the error if the TCP port fails too."""
         self._is_linearizable = False
         self._failed_at: dict[str, float] = {}
         """The monotonic time at which each address last gave no response. Copies of the client share it."""
-        self.while_waiting: Callable[[str], AbstractContextManager[object]] = nullcontext
-        """Creates a context manager that surrounds each wait for a node. The CLI shows its description as progress."""
+        self._while_waiting = while_waiting
 
     @classmethod
-    def from_environment(cls, context: str | None = None) -> Self:
+    def from_environment(cls, context: str | None = None, *, while_waiting: WaitIndicator = nullcontext) -> Self:
         """Create a client as the CLI does: from a context, environment variables or the local agent."""
         if (name := select_context(context)) == LOCAL:
-            return cls(local_agent_addresses(), None, tls=TlsFiles())
+            return cls(local_agent_addresses(), None, tls=TlsFiles(), while_waiting=while_waiting)
         if name is not None:
-            return cls.from_context(name, read_contexts().get_context(name))
+            return cls.from_context(name, read_contexts().get_context(name), while_waiting=while_waiting)
         parts = os.environ.get(ADDRESS_VARIABLE, "").split(",")
         configured_addresses = tuple(part.strip() for part in parts if part.strip())
         addresses = configured_addresses or local_agent_addresses()
-        client = cls(addresses, os.environ.get(TOKEN_VARIABLE))
+        client = cls(addresses, os.environ.get(TOKEN_VARIABLE), while_waiting=while_waiting)
         has_fallen_back_to_tcp = not configured_addresses and not addresses[0].startswith("unix:")
         if has_fallen_back_to_tcp:
             client._discovery_failures = (_describe_missing_socket(),)
         return client
 
     @classmethod
-    def from_context(cls, name: str, context: SavedContext) -> Self:
+    def from_context(cls, name: str, context: SavedContext, *, while_waiting: WaitIndicator = nullcontext) -> Self:
         """Create a client from a saved context."""
         files = TlsFiles(context.ca_file, context.cert_file, context.key_file)
-        client = cls(context.addresses, context.token, tls=files)
-        client._token = lambda: get_bearer_token(name, context)  # a command may outlive an ID token
-        return client
+        get_token = partial(get_bearer_token, name, context)  # a command may outlive an ID token
+        return cls(
+            context.addresses, context.token, tls=files, get_current_token=get_token, while_waiting=while_waiting
+        )
 
     @property
     def latest(self) -> Self:

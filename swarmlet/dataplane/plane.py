@@ -90,7 +90,7 @@ class DataPlane:
         self._subnet = ""
 
         # Connections to other nodes ("peers"). A relay is an encrypted stream to a task on such a node.
-        self._tls_contexts = PeerTlsContexts(*start.certificates)
+        self._tls_contexts = PeerTlsContexts(*start.certificates, gate=PeerAuthorizer(*start.gate))
         self._relay_addresses: dict[NodeId, Address] = {}
         """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
         peer_hooks = PeerHooks(
@@ -110,8 +110,6 @@ class DataPlane:
             self._budget,
             hooks=peer_hooks,
         )
-        authorized_peers = start.gate
-        self._network.set_peer_authorizer(PeerAuthorizer(*authorized_peers))
         self._node_connector = NodeConnector(
             start.setup.node,
             self._serving_nodes,

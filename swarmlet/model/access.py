@@ -110,6 +110,7 @@ class Principal(Struct, frozen=True):
     expires_at: float | None = None
     credential: str = ""
     """The name of the issued credential that authenticates it, if any."""
+    # Optional: credentials are plain values. `withhold_unsanitized_clones` adds it for each request and deployment.
     find_withheld: Callable[[str], WithheldStack | None] | None = None
     """Returns a `WithheldStack` if the named stack is an unsanitized clone, and otherwise None.
 

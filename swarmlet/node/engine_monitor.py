@@ -7,7 +7,6 @@ The monitor also periodically restores the engine's firewall rules, which contai
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -38,7 +37,7 @@ class EngineMonitor:
         runtime: Runtime,
         has_tasks: Callable[[], bool],
         on_recovered: Callable[[], None],
-        wall: Callable[[], float] = time.time,
+        wall: Callable[[], float],
     ) -> None:
         """`on_recovered` is called when the engine recovers."""
         self._runtime = runtime

@@ -8,7 +8,6 @@ ephemeral ports are excluded. A port must be seen twice in a row, so that one ju
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Iterable
 from ipaddress import ip_address
 
@@ -42,7 +41,7 @@ class ImageCacheLoop:
         runtime: Runtime,
         changes: Callable[[], int],
         publish: Callable[[CacheKeys], None],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float],
     ) -> None:
         """Create the loop. `changes` returns the number of task status changes on this node so far."""
         self._runtime = runtime

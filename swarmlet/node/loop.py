@@ -87,8 +87,8 @@ class NodeReconciler:
         hooks: TaskHooks,
         settings: NodeSettings,
         devices: DeviceCatalog,
-        clock: Callable[[], float] = time.monotonic,
-        wall: Callable[[], float] = time.time,
+        clock: Callable[[], float],
+        wall: Callable[[], float],
     ) -> None:
         self._node_id = node_id
         self._runtime = runtime
@@ -105,7 +105,7 @@ class NodeReconciler:
         """The only tasks that may start while the list of tasks may be outdated. None if the list is current."""
         self._desired_changed = asyncio.Event()
         self._listing_requested = asyncio.Event()
-        self._loop_supervisor = LoopSupervisor()
+        self._loop_supervisor = LoopSupervisor(time.monotonic)
         self._is_host_stopping = False
         self._listing_problem = ""
 

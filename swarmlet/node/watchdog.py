@@ -78,7 +78,7 @@ class LoopPing(Struct):
 class EventLoopWatchdog:
     """Context manager that logs event loop stalls. Create and enter it on the loop's thread."""
 
-    def __init__(self, beat_s: float = 0.1, is_urgent: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, beat_s: float = 0.1, *, is_urgent: Callable[[], bool]) -> None:
         """Create a watchdog that checks the event loop every `beat_s` seconds.
 
         `is_urgent`, called from the watchdog thread, returns whether a short stall would affect other nodes.

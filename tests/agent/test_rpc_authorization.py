@@ -8,7 +8,7 @@ import msgspec.inspect
 import pytest
 
 from lab.certificates import LabCa
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from swarmlet.agent.agent import Agent
 from swarmlet.cluster.audit.records import AuditQuery
@@ -142,7 +142,7 @@ async def test_an_unknown_certified_node_may_call_only_the_rpcs_needed_to_join(a
     stranger, address = NodeId("f" * 16), agent.cluster.network.address
     credentials = LabCa(load_signing_ca(agent.cluster.state, agent.cluster.vault)).credentials(stranger)
     async with PeerNetwork(
-        stranger, credentials, Address("127.0.0.1", 0), lambda _: address, hooks=TRUSTING_HOOKS
+        stranger, credentials, Address("127.0.0.1", 0), lambda _: address, a_connection_budget(), hooks=TRUSTING_HOOKS
     ) as network:
         assert await network.call(agent.cluster.node_id, IDENTITY, None, 5.0)
         with pytest.raises(RemoteError, match="does not know the node") as refused:

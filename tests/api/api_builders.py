@@ -2,19 +2,22 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
+from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
 from lab.outbound import LOOPBACK_RULES
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
+from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.routes import Routes
 from swarmlet.api.server import create_api_app
 from swarmlet.cluster.audit.gathering import AuditAggregator
 from swarmlet.cluster.audit.log import AuditLog
@@ -29,6 +32,7 @@ from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.link_survey import ClusterProber
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
@@ -56,6 +60,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 from swarmlet.network.routing.reports import DataPlaneReports
+from swarmlet.node.config import ApiSettings
 from swarmlet.node.config.live import LiveConfig
 from swarmlet.node.runtime.interface import ImageUnavailable, LogLine
 from swarmlet.node.task_calls import TaskRpc
@@ -106,7 +111,14 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
     await asyncio.to_thread(_found, directory)
     key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
     vault, signers = Vault(key), GossipSigners(NODE, key, trust, time.time)
-    network = PeerNetwork(NODE, NodeCredentials(key, trust.bundle), ANY_PORT, lambda _: None, hooks=TRUSTING_HOOKS)
+    network = PeerNetwork(
+        NODE,
+        NodeCredentials(key, trust.bundle, PeerAuthorizer()),
+        ANY_PORT,
+        lambda _: None,
+        a_connection_budget(),
+        hooks=TRUSTING_HOOKS,
+    )
     now = asyncio.get_running_loop().time()
     gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
     hooks = PLAIN_HOOKS._replace(
@@ -118,7 +130,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             membership = Memberlist(gossip, ANY_PORT, signers, network)
-            clocks = VoterClocks(consensus, network)
+            clocks = VoterClocks(consensus, network, time.time)
             registries = UpstreamRegistries(OutboundRules(), dict)
             images = ImageServices(
                 directory / "image-store", consensus, membership, network, clocks, vault, registries, _lack_image
@@ -165,9 +177,15 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                 await asyncio.gather(running, return_exceptions=True)
 
 
+def an_api_app(agent: AgentContext, token: str | None, routes: Sequence[Routes]) -> web.Application:
+    """Build the API of an agent that has no TLS certificate."""
+    tls = ApiTls(ApiSettings(), lambda: agent.consensus.replica.state, issuer=None)
+    return create_api_app(agent, token, routes, tls)
+
+
 @asynccontextmanager
 async def an_api(agent: AgentContext) -> AsyncIterator[TestClient]:  # type: ignore[type-arg]
-    server = TestServer(create_api_app(agent, TOKEN, load_routes()))
+    server = TestServer(an_api_app(agent, TOKEN, load_routes()))
     async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
         yield client
 

@@ -14,9 +14,10 @@ from aiohttp.test_utils import TestServer
 
 from lab.ports import a_free_address
 from swarmlet._util.connection_budget import DescriptorQuota
-from swarmlet.api.server import create_api_app, serve_api
+from swarmlet._util.memory_budget import MemoryBudget
+from swarmlet.api.server import serve_api
 from swarmlet.main.features import load_routes
-from tests.api.api_builders import TOKEN, a_single_node_agent
+from tests.api.api_builders import TOKEN, a_single_node_agent, an_api_app
 
 NOBODY = 65534
 BEARER = b"Authorization: Bearer " + TOKEN.encode()
@@ -37,7 +38,7 @@ async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: 
 async def over_tcp(directory: Path, token: str | None, *headers: bytes, path: str = "/v1/nodes/none") -> Answer:
     async with (
         a_single_node_agent(directory) as agent,
-        TestServer(create_api_app(agent, token, load_routes())) as server,
+        TestServer(an_api_app(agent, token, load_routes())) as server,
     ):
         return await ask(*await asyncio.open_connection("127.0.0.1", server.port), path, *headers)
 
@@ -49,7 +50,9 @@ async def a_socket(directory: Path) -> AsyncIterator[Path]:
     listen = a_free_address()
     async with (
         a_single_node_agent(directory) as agent,
-        serve_api(create_api_app(agent, None, load_routes()), listen, path, DescriptorQuota("API", 8)) as open_api,
+        serve_api(
+            an_api_app(agent, None, load_routes()), listen, path, DescriptorQuota("API", 8), MemoryBudget()
+        ) as open_api,
     ):
         open_api()
         yield path

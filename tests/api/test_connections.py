@@ -10,11 +10,12 @@ import pytest
 
 from lab.ports import a_free_address
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.api import connections
-from swarmlet.api.server import create_api_app, serve_api
+from swarmlet.api.server import serve_api
 from swarmlet.main.features import load_routes
 from swarmlet.model.observed import Address
-from tests.api.api_builders import TOKEN, a_single_node_agent
+from tests.api.api_builders import TOKEN, a_single_node_agent, an_api_app
 
 HEADERS = f"Host: localhost\r\nAuthorization: Bearer {TOKEN}\r\n".encode()
 
@@ -24,7 +25,9 @@ async def an_api_for(clients: int, directory: Path) -> AsyncIterator[tuple[Addre
     address, account = a_free_address(), DescriptorQuota("API", clients)
     async with (
         a_single_node_agent(directory) as agent,
-        serve_api(create_api_app(agent, TOKEN, load_routes()), address, directory / "api.sock", account) as open_api,
+        serve_api(
+            an_api_app(agent, TOKEN, load_routes()), address, directory / "api.sock", account, MemoryBudget()
+        ) as open_api,
     ):
         open_api()
         yield address, account

@@ -19,7 +19,6 @@ from swarmlet.api.openapi import openapi_document
 from swarmlet.api.queries import Flag, Query, WholeNumber
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import ApiModel, WriteReply
-from swarmlet.api.server import create_api_app
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed
 from swarmlet.features.access.endpoints import ISSUE_TOKEN
@@ -29,7 +28,7 @@ from swarmlet.model.access import Permission
 from swarmlet.model.ids import StackName
 from swarmlet.model.transaction import Put, Transaction, build_write
 from swarmlet.model.volumes import Volume, VolumeId
-from tests.api.api_builders import NODE, TOKEN, a_single_node_agent
+from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api_app
 
 WRITE = Transaction((), (Put("test/written", b"yes"),))
 
@@ -95,7 +94,7 @@ async def agent(tmp_path: Path) -> AsyncIterator[AgentContext]:
 
 @asynccontextmanager
 async def serve(agent: AgentContext) -> AsyncIterator[str]:
-    app = create_api_app(agent, TOKEN, load_routes())
+    app = an_api_app(agent, TOKEN, load_routes())
     app.add_routes(routes.definitions())
     async with TestServer(app) as server:
         yield f"http://127.0.0.1:{server.port}"

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lab.certificates import LabCa
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from swarmlet._util.channel import run_with_background
 from swarmlet.cluster.duty import DutyRunner
@@ -89,7 +89,9 @@ class Node:
     ) -> None:
         self.id, self.path = NodeId(name * 16), directory / f"{name}.db"
         address = addresses.setdefault(self.id, a_free_address())
-        self.network = PeerNetwork(self.id, CA.credentials(self.id), address, addresses.get, hooks=TRUSTING_HOOKS)
+        self.network = PeerNetwork(
+            self.id, CA.credentials(self.id), address, addresses.get, a_connection_budget(), hooks=TRUSTING_HOOKS
+        )
         now = asyncio.get_running_loop().time()
         signers = CA.signers(self.id)
         local = Member(self.id, name, address, generation=time.time_ns())

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from lab.bridge import filter_bridges, join, within
 from lab.workspace import run
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.dataplane.protocol.table import (
     ANY_PORT,
     PublishedAddress,
@@ -100,7 +101,9 @@ class SceneHost:
         self.table = RoutingTable()
         fenced = asyncio.Event()
         hooks = replace(STANDALONE_HOOKS, on_refused=lambda *refusal: self.names.notes.record_refusal(*refusal))  # noqa: PLW0108
-        self.proxy = Proxy(NODE, "0.0.0.0", no_relay, DescriptorQuota("published ports", 1_000), hooks=hooks)
+        self.proxy = Proxy(
+            NODE, "0.0.0.0", no_relay, DescriptorQuota("published ports", 1_000), hooks=hooks, memory=MemoryBudget()
+        )
         self.names = TaskNetwork(
             "10.211.0.0/16",
             8423,

@@ -7,8 +7,9 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from swarmlet._util.connection_budget import ConnectionBudget
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.cluster.transport.peers import PeerNetwork
 from swarmlet.dataplane.policy.relay_guard import RelayPolicyChecker
 from swarmlet.dataplane.protocol.table import RoutingTable
@@ -66,12 +67,18 @@ class TwoNodes:
             self.alice.open_relay,
             ConnectionBudget.from_descriptor_limit(descriptors).published,
             hooks=hooks,
+            memory=MemoryBudget(),
         )
 
     def _network(self, node_id: NodeId, budget: ConnectionBudget | None = None) -> PeerNetwork:
         credentials = CA.credentials(node_id)
         return PeerNetwork(
-            node_id, credentials, Address("127.0.0.1", 0), self.addresses.get, budget, hooks=TRUSTING_HOOKS
+            node_id,
+            credentials,
+            Address("127.0.0.1", 0),
+            self.addresses.get,
+            budget or a_connection_budget(),
+            hooks=TRUSTING_HOOKS,
         )
 
 

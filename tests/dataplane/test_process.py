@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_port
 from lab.stolen_node import hold_relay
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
@@ -176,7 +176,14 @@ async def test_process_exits_when_its_control_socket_is_deleted(host: DataPlaneH
 async def test_t2_8_relay_of_a_removed_node_is_closed_even_while_draining(host: DataPlaneHost, drains: bool) -> None:
     first, stolen = host.start(), NodeId("stolen")
     credentials = CA.credentials(stolen)
-    thief = PeerNetwork(stolen, credentials, Address("127.0.0.1", 0), lambda _: host.setup.relays, hooks=TRUSTING_HOOKS)
+    thief = PeerNetwork(
+        stolen,
+        credentials,
+        Address("127.0.0.1", 0),
+        lambda _: host.setup.relays,
+        a_connection_budget(),
+        hooks=TRUSTING_HOOKS,
+    )
     async with a_backend("1") as one, thief, asyncio.timeout(DEADLINE_S):
         async with host.agent() as (agent, output):
             task = an_endpoint("a", one.address)
@@ -213,7 +220,12 @@ async def test_a_member_may_not_call_the_rpcs_of_the_transport(host: DataPlaneHo
     host.start()
     member = NodeId("member")
     network = PeerNetwork(
-        member, CA.credentials(member), Address("127.0.0.1", 0), lambda _: host.setup.relays, hooks=TRUSTING_HOOKS
+        member,
+        CA.credentials(member),
+        Address("127.0.0.1", 0),
+        lambda _: host.setup.relays,
+        a_connection_budget(),
+        hooks=TRUSTING_HOOKS,
     )
     async with network, host.agent() as (_, output), asyncio.timeout(DEADLINE_S):
         await wait_for_message(output, ControlKind.SETUP)

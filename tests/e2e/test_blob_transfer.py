@@ -101,7 +101,7 @@ class Nodes:
         async def run() -> None:
             await join_if_needed(config, stop)
             async with Agent.open(config, None, load_features()) as self.agents[index]:
-                self[index].set_upstream(self._open_upstream)
+                self[index].downloads.open_upstream = self._open_upstream
                 await self.agents[index].run(stop)
 
         self.agents.pop(index, None)

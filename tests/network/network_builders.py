@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.dataplane.protocol.table import PublishedAddress, Route, RoutedEndpoint, RoutesByPort
 from swarmlet.dataplane.proxy.proxy import Proxy, ProxyHooks
 from swarmlet.model.frozen import encode
@@ -151,7 +152,13 @@ async def a_proxy(
     hooks: ProxyHooks = STANDALONE_HOOKS,
 ) -> AsyncIterator[Proxy]:
     proxy = Proxy(
-        ALICE, "127.0.0.1", no_relay, DescriptorQuota("published ports", descriptors), shared=shared, hooks=hooks
+        ALICE,
+        "127.0.0.1",
+        no_relay,
+        DescriptorQuota("published ports", descriptors),
+        shared=shared,
+        hooks=hooks,
+        memory=MemoryBudget(),
     )
     proxy.update(table)
     try:

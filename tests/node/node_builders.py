@@ -330,7 +330,9 @@ def a_reconciler(
     )
     table = table or LocalTaskTable()
     settings = settings or NodeSettings()
-    return NodeReconciler(node, name, runtime, publish, table, structs.replace(plain, **hooks), settings, {}, wall=wall)
+    return NodeReconciler(
+        node, name, runtime, publish, table, structs.replace(plain, **hooks), settings, {}, time.monotonic, wall
+    )
 
 
 async def _return(value: Any) -> Any:

@@ -1,5 +1,7 @@
 """Tests for reporting an unreachable engine and removed firewall rules."""
 
+import time
+
 from swarmlet.node.engine_monitor import EngineMonitor
 from swarmlet.node.runtime.interface import FirewallRulesLost
 from tests.node.runtime.fake_runtime import FakeRuntime
@@ -24,7 +26,7 @@ async def test_outage_problem_is_stable_and_clears_on_recovery() -> None:
 
 async def test_rule_repairs_are_counted_and_failures_are_reported() -> None:
     runtime = FakeRuntime()
-    watch = EngineMonitor(runtime, lambda: True, lambda: None)
+    watch = EngineMonitor(runtime, lambda: True, lambda: None, time.time)
     await watch.repair_firewall_rules()
     assert watch.networks_repaired == 0
 

@@ -53,7 +53,7 @@ def on_one_cpu() -> Iterator[None]:
 @pytest.mark.parametrize("block", [block_the_loop_by_sleeping, block_the_loop_by_computing])
 async def test_blocked_loop_is_reported_with_the_blocking_stack(block: Callable[[float], None]) -> None:
     culprit = block.__name__  # type: ignore[attr-defined]
-    with capture_logs() as logs, EventLoopWatchdog(beat_s=0.02) as watchdog:
+    with capture_logs() as logs, EventLoopWatchdog(beat_s=0.02, is_urgent=lambda: True) as watchdog:
         async with asyncio.timeout(DEADLINE_S):
             while not naming(culprit, logs):  # under CPU contention, a stall may end before a ping is sent
                 block(0.3)
@@ -75,7 +75,7 @@ def test_idle_uvloop_is_not_pinged_and_a_blocked_one_is_reported(
     )
 
     async def watched() -> int:
-        with EventLoopWatchdog(beat_s=0.01):
+        with EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: True):
             await asyncio.sleep(0.5)
             asked_at_rest = len(requests)
             async with asyncio.timeout(DEADLINE_S):
@@ -93,7 +93,7 @@ def test_idle_uvloop_is_not_pinged_and_a_blocked_one_is_reported(
 
 @pytest.mark.usefixtures("on_one_cpu", "frozen_heap")
 async def test_idle_loop_is_not_reported() -> None:
-    with EventLoopWatchdog(beat_s=0.01) as watchdog:
+    with EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: True) as watchdog:
         await beats(20, 0.01)
 
     assert watchdog.stalls == 0
@@ -109,7 +109,7 @@ def _judged(watchdog: EventLoopWatchdog, delay_s: float, late_s: float, queued_s
 
 async def test_time_spent_waiting_for_a_cpu_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.node.watchdog.run_queue_delay_s", lambda _: 0.0)
-    watchdog = EventLoopWatchdog()
+    watchdog = EventLoopWatchdog(is_urgent=lambda: True)
 
     assert _judged(watchdog, delay_s=0.5, late_s=0.0, queued_s=0.0, cpu_s=0.0) == 1
     assert _judged(watchdog, delay_s=0.5, late_s=0.0, queued_s=0.45, cpu_s=0.0) == 0
@@ -119,7 +119,7 @@ async def test_stopped_process_is_not_a_stall_but_holding_the_gil_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("swarmlet.node.watchdog.run_queue_delay_s", lambda _: 0.0)
-    watchdog = EventLoopWatchdog()
+    watchdog = EventLoopWatchdog(is_urgent=lambda: True)
 
     assert _judged(watchdog, delay_s=5.0, late_s=4.95, queued_s=0.0, cpu_s=0.0) == 0
     assert _judged(watchdog, delay_s=5.0, late_s=4.95, queued_s=0.0, cpu_s=4.9) == 1
@@ -164,7 +164,7 @@ def test_run_queue_delay_is_read_from_the_kernel_and_0_where_there_is_none() -> 
 
 def test_watchdog_exits_when_its_loop_is_closed() -> None:
     async def entered() -> EventLoopWatchdog:
-        return EventLoopWatchdog(beat_s=0.01).__enter__()
+        return EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: True).__enter__()
 
     watchdog = asyncio.run(entered())
 
@@ -178,7 +178,7 @@ def test_watchdog_exits_when_its_loop_is_closed_with_a_ping_pending(monkeypatch:
     monkeypatch.setattr(loop, "call_soon_threadsafe", lambda *what: (ask(*what), requested.set()))
 
     async def made() -> EventLoopWatchdog:
-        return EventLoopWatchdog(beat_s=0.01)
+        return EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: True)
 
     watchdog = loop.run_until_complete(made())
     watchdog.__enter__()

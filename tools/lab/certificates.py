@@ -7,6 +7,7 @@ from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.trust_file import TrustBundle
 from swarmlet.model.identity import NodeIdentity, NodeRole
@@ -43,7 +44,7 @@ class LabCa:
 
     def credentials(self, node: NodeId) -> NodeCredentials:
         """Return the node's TLS credentials."""
-        return NodeCredentials(self.key(node), self.bundle(node))
+        return NodeCredentials(self.key(node), self.bundle(node), PeerAuthorizer())
 
     def signers(self, node: NodeId) -> GossipSigners:
         """Return the node's gossip signers. They also know the nodes that are registered later."""

@@ -14,7 +14,7 @@ from random import SystemRandom
 
 import uvloop
 
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from swarmlet._util.logging import configure_logging
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
@@ -24,6 +24,7 @@ from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import FACTS_KEY, Address, NodeFacts
@@ -38,7 +39,12 @@ class GossipAgent:
         node_id = NodeId(f"node-{name}")
         key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
         self.network = PeerNetwork(
-            node_id, NodeCredentials(key, trust.bundle), address, self._address_of, hooks=TRUSTING_HOOKS
+            node_id,
+            NodeCredentials(key, trust.bundle, PeerAuthorizer()),
+            address,
+            self._address_of,
+            a_connection_budget(),
+            hooks=TRUSTING_HOOKS,
         )
         signers = GossipSigners(node_id, key, trust, time.time)
         local = Member(node_id, name, address, generation=int(time.time() * 1000))

@@ -10,9 +10,10 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from lab.cluster import Agent, Cluster
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from swarmlet.cluster.pki.authority import ClusterCa, parse_node_certificate
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.pki.trust_file import load_trust_bundle
 from swarmlet.cluster.raft.storage.progress import LogLineage, ProgressFile, progress_file_path
@@ -76,11 +77,16 @@ async def posing_as(victim: Agent, lab: Cluster, port: int = AGENT_PORT) -> Asyn
     """Yield a peer network that impersonates the victim and connects to the other nodes on `port`."""
     addresses = {id_of(agent): Address(agent.host.address, port) for agent in lab.agents}
     async with PeerNetwork(
-        id_of(victim), keys_of(victim), Address("127.0.0.1", 0), addresses.get, hooks=TRUSTING_HOOKS
+        id_of(victim),
+        keys_of(victim),
+        Address("127.0.0.1", 0),
+        addresses.get,
+        a_connection_budget(),
+        hooks=TRUSTING_HOOKS,
     ) as network:
         yield network
 
 
 def _contexts(chain: str, key: NodeKey, roots: str) -> PeerTlsContexts:
     private = key.signing.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    return PeerTlsContexts(chain.encode() + private, roots.encode())
+    return PeerTlsContexts(chain.encode() + private, roots.encode(), PeerAuthorizer())

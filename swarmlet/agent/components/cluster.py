@@ -62,7 +62,8 @@ class ClusterComponent(AgentComponent):
         self.key = NodeKey.load_or_create(data.path)
         self.vault = Vault(self.key)
         self.trust = TrustStore(data.path)
-        self.credentials = NodeCredentials(self.key, self.trust.bundle)
+        gate = self.trust.current.build_authorizer(self.trust.roots)
+        self.credentials = NodeCredentials(self.key, self.trust.bundle, gate)
         self.peers = KnownPeers(data, config.join)
         self.descriptor_limit = interpreter.raise_descriptor_limit()
         self.budget = ConnectionBudget.from_descriptor_limit(self.descriptor_limit)
@@ -109,7 +110,8 @@ class ClusterComponent(AgentComponent):
         )
 
         self.settings = LiveConfig(config, self.consensus.replica, lambda: self.storage.lineage)
-        self.clocks = VoterClocks(self.consensus, self.network)
+        # Host clock: the cluster's clock is this one, corrected.
+        self.clocks = VoterClocks(self.consensus, self.network, time.time)
         transfer = StateTransfer(self.consensus, self.network)
         self._state_guard = StateDivergenceGuard(self.consensus, self.membership, transfer)
         self._state_refresh = StateRefresh(self.consensus, transfer)

@@ -30,7 +30,7 @@ class ResponseTruncated(SwarmletError):
 class MemoryConnection(asyncio.Transport):
     """An in-memory asyncio transport that carries one HTTP request and its response."""
 
-    def __init__(self, server: asyncio.Protocol, caller: ApiCaller, channel: Channel | None = None) -> None:
+    def __init__(self, server: asyncio.Protocol, caller: ApiCaller, channel: Channel | None) -> None:
         """Create the transport. `channel` leads to the client if the request opens a session."""
         super().__init__({"caller": caller, "channel": channel})
         self._server = server

@@ -68,7 +68,7 @@ class ApiTls:
     """Provides the API server's TLS context and renews its certificate."""
 
     def __init__(
-        self, settings: ApiSettings, state: Callable[[], ClusterState], issuer: ApiCertificates | None = None
+        self, settings: ApiSettings, state: Callable[[], ClusterState], issuer: ApiCertificates | None
     ) -> None:
         self._settings = settings
         self._state = state

@@ -36,7 +36,13 @@ from swarmlet.model.ids import Address, NodeId
 
 REQUEST_BYTES_MAX = 2_048
 NONCE_BYTES = 16
-DOWNLOAD_PREFIX = b"release "
+
+RequestHandler = Callable[[JoinStream, bytes, bytes, str], Awaitable[None]]
+"""Serves a client that wants something else than to join, such as a release of swarmlet.
+
+Its arguments are the stream, the request, the encoded greeting and the client's address. It must enforce its own
+timeout.
+"""
 
 
 class JoinServer:
@@ -59,12 +65,14 @@ class JoinServer:
         self._address_of = address_of
         self._get_tls_context = lru_cache(maxsize=1)(create_join_tls_context)
         """Returns the TLS context for a certificate and key, cached until the certificate is renewed."""
-        self.on_download: Callable[[JoinStream, bytes, bytes, str], Awaitable[None]] | None = None
-        """The handler for clients that download a swarmlet release instead of joining.
+        self._handlers_by_prefix: dict[bytes, RequestHandler] = {}
 
-        Its arguments are the stream, the request, the encoded greeting and the client's address. It must enforce its
-        own timeout.
-        """
+    def register(self, prefix: bytes, handler: RequestHandler) -> None:
+        """Pass the requests that start with `prefix` to a handler. Raises `ValueError` if another could claim them."""
+        for registered in self._handlers_by_prefix:
+            if registered.startswith(prefix) or prefix.startswith(registered):
+                raise ValueError(f"two handlers are registered for the requests that start with {prefix!r}")
+        self._handlers_by_prefix[prefix] = handler
 
     async def serve(self, accepted: socket.socket, source: str) -> None:
         """Run the join protocol on an accepted connection. Raises `OSError`."""
@@ -78,10 +86,9 @@ class JoinServer:
             except ConnectionResetError:
                 return  # the client only wanted the greeting
 
-            # The same port also serves release downloads.
-            if self.on_download is not None and message.startswith(DOWNLOAD_PREFIX):
-                deadline.reschedule(None)  # the download handler enforces its own timeout
-                await self.on_download(stream, message, encoded_greeting, source)
+            if (handler := self._find_handler(message)) is not None:
+                deadline.reschedule(None)  # the handler enforces its own timeout
+                await handler(stream, message, encoded_greeting, source)
                 deadline.reschedule(asyncio.get_running_loop().time() + GREETING_TIMEOUT_S)
                 await stream.wait_closed()
                 return
@@ -94,6 +101,13 @@ class JoinServer:
             response = await self._handle_request(request, greeting.nonce, source)
             stream.send(encode(response))
             await stream.wait_closed()
+
+    def _find_handler(self, message: bytes) -> RequestHandler | None:
+        """Return the handler that is registered for a message. Without one, it must be a request to join."""
+        for prefix, handler in self._handlers_by_prefix.items():
+            if message.startswith(prefix):
+                return handler
+        return None
 
     def _build_greeting(self) -> JoinGreeting:
         """Build the first message to a client, with which the client verifies that it has reached the right cluster."""

@@ -6,6 +6,7 @@ The data plane presents a second certificate, which is valid for relays only.
 from swarmlet.cluster.pki.authority import split_node_chain
 from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.pki.trust_file import TrustBundle
 
@@ -13,10 +14,10 @@ from swarmlet.cluster.pki.trust_file import TrustBundle
 class NodeCredentials(PeerTlsContexts):
     """The mTLS contexts built from a node's key and trust bundle."""
 
-    def __init__(self, key: NodeKey, bundle: TrustBundle) -> None:
+    def __init__(self, key: NodeKey, bundle: TrustBundle, gate: PeerAuthorizer) -> None:
         self._key = key
         self._bundle = bundle
-        super().__init__(*self._pem())
+        super().__init__(*self._pem(), gate)
 
     def renew(self, bundle: TrustBundle) -> bool:
         """Use this bundle for new connections. Return whether the certificate or the roots have changed."""

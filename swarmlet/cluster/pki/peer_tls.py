@@ -53,11 +53,10 @@ class AuthenticatedPeer(NamedTuple):
 class PeerTlsContexts:
     """The SSL contexts for peer connections. Read them for each connection, because renewal replaces them."""
 
-    gate = PeerAuthorizer()
-    """Decides which peers with a valid certificate may connect. It is replaced when the cluster's members change."""
-
-    def __init__(self, chain_pem: bytes, trusted_pem: bytes) -> None:
+    def __init__(self, chain_pem: bytes, trusted_pem: bytes, gate: PeerAuthorizer) -> None:
         """Build contexts from a certificate chain with its key, and the trusted CA certificates."""
+        self.gate = gate
+        """Decides which peers with a valid certificate may connect. It is replaced when the members change."""
         self.load_certificates(chain_pem, trusted_pem)
 
     def check_peer(self, peer: AuthenticatedPeer) -> PeerRejection | None:

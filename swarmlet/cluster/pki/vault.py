@@ -80,6 +80,7 @@ class _Holders(NamedTuple):
 class Vault:
     """Encrypts and decrypts stored secrets, and manages the cluster's data keys."""
 
+    # Optional: a backup is read without a node. A missing key makes decryption fail, and skips no check.
     def __init__(self, node_key: NodeKey | None = None) -> None:
         """Create a vault with this node's key. Without one, it can use only data keys passed to `add_data_key`."""
         self._node_key = node_key

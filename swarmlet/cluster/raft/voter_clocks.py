@@ -31,7 +31,7 @@ log = structlog.get_logger()
 class VoterClocks:
     """Every node's source of wall time, corrected to the majority of the voters' clocks."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork, wall: Callable[[], float] = time.time) -> None:
+    def __init__(self, consensus: Consensus, network: PeerNetwork, wall: Callable[[], float]) -> None:
         """Register the clock RPCs. `wall` reads this node's own clock."""
         self._consensus = consensus
         self._network = network

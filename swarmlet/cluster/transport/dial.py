@@ -142,7 +142,9 @@ async def _tls_handshake(
     protocol = cast(asyncio.Protocol, tcp_transport.get_protocol())
     transport: asyncio.Transport | None
     if is_relay:  # users' traffic needs our own TLS transport, whose memory is bounded
-        transport = TlsTransport(protocol, context, is_server=False, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
+        transport = TlsTransport(
+            protocol, context, is_server=False, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S, account=None
+        )
         await transport.start(tcp_transport, HANDSHAKE_TIMEOUT_S)
     else:
         loop = asyncio.get_running_loop()

@@ -383,7 +383,7 @@ class PeerListener:
         # A relay carries users' traffic, so it gets the TLS implementation whose buffers stay small.
         if is_relay:
             context = self._credentials.server_context
-            tls = TlsTransport(connection, context, is_server=True, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
+            tls = TlsTransport(connection, context, is_server=True, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S, account=None)
             await tls.accept(accepted, HANDSHAKE_TIMEOUT_S)
             return
         await loop.connect_accepted_socket(

@@ -65,7 +65,6 @@ LINKS_MAX = 4096
 LINK_IDLE_S = 60.0
 """Idle time after which a link is closed, such as one to a departed peer or a seed address."""
 HOUSEKEEPING_INTERVAL_S = 5.0
-DEFAULT_DESCRIPTOR_LIMIT = 1_024
 IDLE_RELAYS_DIVISOR = 4
 """Idle outgoing relay connections are limited to the budget for relay connections divided by this."""
 UNTRUSTED_PEER_REPORT_S = 30.0
@@ -122,16 +121,16 @@ class PeerNetwork:
         credentials: PeerTlsContexts,
         listen: Address,
         resolve: Callable[[NodeId], Address | None],
-        budget: ConnectionBudget | None = None,
+        budget: ConnectionBudget,
         *,
         hooks: PeerHooks,
     ) -> None:
-        """Create the network. `budget` limits file descriptors and defaults to the usual Linux limit."""
+        """Create the network. `budget` limits file descriptors."""
         self.node_id = node_id
         self._credentials = credentials
         self._listen = listen
         self._resolve = resolve
-        self._budget = budget or ConnectionBudget.from_descriptor_limit(DEFAULT_DESCRIPTOR_LIMIT)
+        self._budget = budget
         self._rng = SystemRandom()
         self._handlers = RpcHandlers(hooks.is_authorized)
         self._dial_limiter = DialLimiter()

@@ -52,7 +52,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         *,
         is_server: bool,
         shutdown_timeout_s: float,
-        account: MemoryAccount | None = None,
+        account: MemoryAccount | None,
     ) -> None:
         """Create the transport. `protocol` gets `connection_made` once the handshake has succeeded.
 

@@ -57,6 +57,7 @@ class TaskConnection(HttpConnection, ABC):
         self._reservation: DescriptorReservation | None = reservation
         self.is_authenticated = False
         """True once the connection has carried NTLM or Negotiate credentials, which tie it to that one client."""
+        # Set later: it is the state of this connection, and changes with its requests.
         self.owner: Downstream | None = None
         """The client connection that may reuse an authenticated connection."""
         self.tls: TaskTls | None = None

@@ -94,12 +94,12 @@ class Proxy:
         hooks: ProxyHooks,
         listens: bool = True,
         shared: Collection[Address] = (),
-        memory: MemoryBudget | None = None,
+        memory: MemoryBudget,
     ) -> None:
         """Create a proxy whose ports and clients take their file descriptors from `descriptor_quota`.
 
         `inherited` holds the predecessor process's listening sockets. Those that the first routing table does not need
-        are closed. `shared` lists the predecessor's UDP ports. Without `memory`, the proxy has its own memory budget.
+        are closed. `shared` lists the predecessor's UDP ports.
         `listens` is False if another process listens and passes clients to `serve_client`.
         """
         self._listen_host = listen_host
@@ -109,7 +109,7 @@ class Proxy:
         self.balancer_offset = zlib.crc32(local_node.encode())
         """A number that differs between nodes, so that their load balancers start at different endpoints."""
         self._descriptor_quota = descriptor_quota
-        self.memory = memory or MemoryBudget()
+        self.memory = memory
         self._scope = TaskScope("proxy")
         self._routes: dict[PublishedAddress, Route] = {}
         """The route of every port to serve: published ports, ingress ports, and the service IP ports in use."""

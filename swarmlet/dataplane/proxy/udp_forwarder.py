@@ -80,6 +80,7 @@ class DatagramClient:
         self.account = memory.open_account(self, allowance_bytes=2 * FLOW_BYTES)
         self._remove = remove
         self.load: EndpointLoad | None = None
+        # Set later: it is the state of this client, and changes with each endpoint that is tried.
         self.flow: UdpFlow | None = None
         self.tried: set[EndpointLoad] = set()
         """The endpoints to which the current datagram has already been offered."""

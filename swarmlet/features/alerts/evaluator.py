@@ -66,7 +66,7 @@ class AlertEvaluator:
 
         A cancelled task could not record that it has succeeded, and the next leader would send the alert again.
         """
-        self._raft_incidents = RaftIncidentStore(consensus)
+        self._raft_incidents = RaftIncidentStore(consensus, term=None)
         self._local_incidents = MemoryIncidentStore()
         # The leader's incidents are replicated. A voter without a leader can keep its incident only in memory.
         self._leader_dispatcher, self._voter_dispatcher = (

@@ -28,7 +28,7 @@ class IncidentStore(Protocol):
 class RaftIncidentStore:
     """Incident storage in the Raft-replicated cluster state."""
 
-    def __init__(self, consensus: Consensus, term: Term | None = None) -> None:
+    def __init__(self, consensus: Consensus, term: Term | None) -> None:
         """With a `term`, writes are committed as part of that leadership term. Without one, any node may write."""
         self._consensus = consensus
         self._term = term

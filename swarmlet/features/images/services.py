@@ -16,6 +16,7 @@ from swarmlet.features.images.pull_meter import PullMeter
 from swarmlet.features.images.store import BlobStore
 from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.images.upstream.preloaded import PreloadedImages
+from swarmlet.features.images.upstream.reader import UpstreamReader
 from swarmlet.features.images.upstream.resolver import ImageResolver
 
 if TYPE_CHECKING:
@@ -38,9 +39,10 @@ class ImageServices:
         min_free_bytes: int = 0,
     ) -> None:
         self.store = BlobStore(directory, min_free_bytes)
-        self.distributor = Distributor(self.store, consensus, membership, network, clocks)
+        self.upstream = UpstreamReader(lambda: consensus.replica.state, vault, registries)
+        self.distributor = Distributor(self.store, consensus, membership, network, clocks, self.upstream.stream_blob)
         self.bundles = BundleReader(self.distributor)
-        self.resolver = ImageResolver(self.distributor, vault, registries)
+        self.resolver = ImageResolver(self.distributor, self.upstream)
         self.preloaded = PreloadedImages(self.distributor.calls, inspect_local)
         self.maintenance = BlobMaintenance(self.distributor)
         self.pulls = PullMeter()

@@ -1,5 +1,6 @@
 """TLS certificates for the ingress: ACME orders, imports, and delivery to the data plane."""
 
+import time
 from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
@@ -49,7 +50,8 @@ class CertificatesComponent(AgentComponent):
         self._outbound = agent.outbound
         cache = KeyCache(cluster.data.path / "https-keys.cache", cluster.key)
         self._key_calls = CertificateKeyRpc(secrets.voter_calls, cluster.membership, vault, cache)
-        self._served = IngressCertificates(vault, (config.name, cluster.local_member.address.host))
+        # Host clock: each node checks the validity of the certificates that it serves, as TLS does.
+        self._served = IngressCertificates(vault, (config.name, cluster.local_member.address.host), time.time)
         importer = agent.provide(CertificateImporter(RaftCertificateStore(consensus), vault))
         self._files = CertificateFileWatcher([(pair.cert, pair.key) for pair in config.ingress.certificates], importer)
 

@@ -12,6 +12,7 @@ from swarmlet.features.nodes.schema.cluster import EVENTS_TYPE, EventView
 class EventCursor:
     """A position in the event stream. Following it again resumes there, on any node."""
 
+    # Optional: it only notifies the programs that care about gaps.
     def __init__(self, after: int | None = None, on_resume: Callable[[], None] = lambda: None) -> None:
         """Create a cursor. `on_resume` is called on reconnection, since task and node events in the gap are lost."""
         self.after = after

@@ -1,6 +1,7 @@
 """This node's copies of volumes: one `CopyWorker` for each, which gets its assignment from the state and gossip."""
 
 import asyncio
+import time
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -56,7 +57,7 @@ class LocalCopies:
         self.is_current = asyncio.Event()
         """Set once this node has caught up with the leader. Until then its state may be of any age."""
         self._group = asyncio.TaskGroup()
-        self._loops = LoopSupervisor()
+        self._loops = LoopSupervisor(time.monotonic)
         self._needs_update = ChangeSignal()
         self._assignments: dict[VolumeId, Assignment] = {}
         """What this node has to do with each volume that it tracks."""

@@ -1,5 +1,6 @@
 """The measurements that this node gossips for the scheduler and the autoscaler."""
 
+import time
 from functools import partial
 
 from typing_extensions import override
@@ -30,7 +31,9 @@ class HostReportsComponent(AgentComponent):
         runtime = agent.get(Runtime)
         tasks = agent.get(TasksComponent)
         self._host_paths = tasks.mounter.host_paths
-        self._image_cache = ImageCacheLoop(runtime, lambda: tasks.loop.changes, tasks.facts.update_cache)
+        self._image_cache = ImageCacheLoop(
+            runtime, lambda: tasks.loop.changes, tasks.facts.update_cache, time.monotonic
+        )
         self._usage = UsageLoop(
             runtime,
             tasks.loop.statuses,
@@ -38,6 +41,7 @@ class HostReportsComponent(AgentComponent):
             lambda: len(membership.members()),
             partial(membership.publish, USAGE_KEY),
             agent.get(SecretsComponent).texts,
+            time.monotonic,
         )
         peer_ports = range(config.address.port, config.address.port + PEER_PORTS)
         agent_ports = (*peer_ports, config.api.listen.port)

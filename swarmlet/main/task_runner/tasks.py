@@ -139,6 +139,8 @@ class TasksComponent(AgentComponent):
             hooks,
             NodeSettings(has_names=bool(self.ranges.virtual)),  # service discovery needs a service IP range
             cluster.config.resources.named_devices,
+            time.monotonic,
+            time.time,  # Host clock: a node must date its tasks' changes while it is cut off too.
         )
 
     @override

@@ -5,6 +5,7 @@ sends them, and `reports` holds what the process sends back. The controller deci
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -97,7 +98,7 @@ class DataPlaneController:
         self._is_caught_up = False
         """Whether this node has received all committed cluster state since the agent started."""
         self._reconcile_requested = ChangeSignal()
-        self._loops = LoopSupervisor()
+        self._loops = LoopSupervisor(time.monotonic)
         # With a service IP range (`virtual`), tasks need the data plane's DNS as soon as they start.
         if config.virtual:
             self.supervisor.needed.set()

@@ -4,7 +4,6 @@ Sampling is frequent only while a task is autoscaled, because an idle agent must
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Mapping
 
 from swarmlet.model.encrypted_fields import TextSource
@@ -34,7 +33,7 @@ class UsageLoop:
         nodes: Callable[[], int],
         publish: Callable[[NodeUsage], None],
         texts: TextSource,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float],
     ) -> None:
         self._runtime = runtime
         self._get_statuses = statuses

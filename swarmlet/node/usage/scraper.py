@@ -56,8 +56,8 @@ class ScrapeTarget(Struct, frozen=True):
     task: TaskId
     endpoints: Sequence[Endpoint]
     metrics: Sequence[PrometheusMetric]
-    stack: str = ""
-    decryptor: TextSource | None = None
+    stack: str
+    decryptor: TextSource
     """Decrypts the metrics' URL paths, which are stored encrypted because their query strings may hold tokens."""
 
 
@@ -120,7 +120,7 @@ async def _decrypt_path(target: ScrapeTarget, path: str) -> str:
     """Return a metric's URL path in plaintext. An encrypted path is decrypted only for the stack that it belongs to."""
     if not is_encrypted_text(path):
         return path
-    if target.decryptor is not None and is_encrypted_text(path, target.stack):
+    if is_encrypted_text(path, target.stack):
         # `fetch` gets the plaintext from a voter if needed, after which `find` returns it. A failure is reported below.
         with suppress(SwarmletError):
             await target.decryptor.fetch([path])

@@ -11,9 +11,10 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
@@ -22,6 +23,7 @@ from swarmlet.cluster.identity.api_certificates import ApiCertificates
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.roots import build_new_root_ca, build_root_retirement
 from swarmlet.cluster.pki.trust_file import load_trust_bundle
 from swarmlet.cluster.pki.vault import Vault
@@ -94,9 +96,10 @@ async def a_guarded_api(
         a_single_node_agent(directory) as agent,
         PeerNetwork(
             NODE,
-            NodeCredentials(NodeKey.load_or_create(directory), load_trust_bundle(directory)),
+            NodeCredentials(NodeKey.load_or_create(directory), load_trust_bundle(directory), PeerAuthorizer()),
             ANY_PORT,
             lambda _: None,
+            a_connection_budget(),
             hooks=TRUSTING_HOOKS,
         ) as network,
     ):
@@ -107,7 +110,7 @@ async def a_guarded_api(
         app[NETWORK] = network
         app.router.add_get("/forgotten", _without_a_permission)
         async with (
-            serve_api(app, address, None, DescriptorQuota("API", connections)) as open_api,
+            serve_api(app, address, None, DescriptorQuota("API", connections), MemoryBudget()) as open_api,
             aiohttp.ClientSession(f"http://{address}", timeout=aiohttp.ClientTimeout(WITHIN_S)) as session,
         ):
             open_api()

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lab.certificates import LabCa
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from swarmlet.api.access import callers, tls
 from swarmlet.api.access.authentication import AUTHENTICATOR
 from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
@@ -50,7 +50,7 @@ async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
     name = NodeId("stolen")
     credentials = LabCa(load_signing_ca(api.agent.consensus.replica.state, api.vault)).credentials(name)
     async with PeerNetwork(
-        name, credentials, ANY_PORT, lambda _: api.app[NETWORK].address, hooks=TRUSTING_HOOKS
+        name, credentials, ANY_PORT, lambda _: api.app[NETWORK].address, a_connection_budget(), hooks=TRUSTING_HOOKS
     ) as network:
         yield network
 

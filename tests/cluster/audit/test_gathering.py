@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from lab.rpcs import raw_call
 from swarmlet.cluster.audit.gathering import FIND, AuditAggregator, MergedAuditRecords
@@ -28,7 +28,10 @@ async def gathered_with(answer: bytes, directory: Path) -> MergedAuditRecords:
 
     addresses = {node: a_free_address() for node in NAMES}
     voter, stolen = (
-        PeerNetwork(node, CA.credentials(node), addresses[node], addresses.get, hooks=TRUSTING_HOOKS) for node in NAMES
+        PeerNetwork(
+            node, CA.credentials(node), addresses[node], addresses.get, a_connection_budget(), hooks=TRUSTING_HOOKS
+        )
+        for node in NAMES
     )
     stolen.serve(raw_call(FIND.name), lie)
     audit = AuditLog(directory, "voter")

@@ -9,7 +9,7 @@ from random import SystemRandom
 import pytest
 
 from lab.certificates import CA, LabCa
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_port
 from swarmlet.cluster.gossip.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
 from swarmlet.cluster.gossip.encryption.pairwise_cipher import DATA, PairwiseCipher
@@ -32,7 +32,9 @@ class Witness:
         self.unreachable: list[Address] = []
         self.sealer = PairwiseCipher(ca.signers(self.id), lambda address: self.keys.start_fetch(address))  # noqa: PLW0108
         self.endpoint = DatagramEndpoint(listen, self.sealer, self._on_datagram, self.unreachable.append)
-        self.network = PeerNetwork(self.id, ca.credentials(self.id), listen, lambda _: None, hooks=TRUSTING_HOOKS)
+        self.network = PeerNetwork(
+            self.id, ca.credentials(self.id), listen, lambda _: None, a_connection_budget(), hooks=TRUSTING_HOOKS
+        )
         self.keys = KeyExchange(self.endpoint, self.network)
 
     def _on_datagram(self, source: Address, payload: bytes, sender: NodeId | None) -> None:

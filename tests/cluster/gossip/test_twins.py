@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from lab.rpcs import raw_call
 from swarmlet._util.waiting import ChangeSignal
@@ -26,7 +26,14 @@ LOW, HIGH = Address("10.0.0.1", 8421), Address("10.0.0.2", 8421)
 
 
 def a_network(node: NodeId, address: Address | None = None) -> PeerNetwork:
-    return PeerNetwork(node, CA.credentials(node), address or a_free_address(), lambda _: None, hooks=TRUSTING_HOOKS)
+    return PeerNetwork(
+        node,
+        CA.credentials(node),
+        address or a_free_address(),
+        lambda _: None,
+        a_connection_budget(),
+        hooks=TRUSTING_HOOKS,
+    )
 
 
 def a_twin(network: PeerNetwork) -> DuplicateNodeGuard:

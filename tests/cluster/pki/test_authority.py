@@ -18,6 +18,7 @@ from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, verify_join_greeting
 from swarmlet.cluster.pki.lifecycle import is_renewal_due, local_certificate_warning
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import ALPN_RPC, AuthenticatedPeer, UnknownPeer, identify_peer
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.trust_file import TrustBundle
@@ -31,7 +32,7 @@ GOOD = CA.sign_node(NODE, NOW)
 
 
 def showing(certificate: str) -> NodeCredentials:
-    return NodeCredentials(KEY, TrustBundle(roots=(CA.certificate,), certificate=certificate))
+    return NodeCredentials(KEY, TrustBundle(roots=(CA.certificate,), certificate=certificate), PeerAuthorizer())
 
 
 def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> AuthenticatedPeer:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.rpcs import raw_call
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
@@ -17,7 +17,7 @@ from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.joining import JoinGreeting
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_gate import PeerRejection, relay_key_entry_name
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection, relay_key_entry_name
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.pki.trust_file import TrustBundle
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
@@ -48,13 +48,18 @@ AFTER_DEMOTION = bundle_of(HERE, role=NodeRole.NODE, known_roots=(root_digest(OL
 
 
 async def test_t9_13_the_data_plane_may_relay_but_neither_make_nor_serve_rpcs() -> None:
-    own, other = (NodeCredentials(KEYS[node], bundle_of(node)) for node in (HERE, OTHER))
+    own, other = (NodeCredentials(KEYS[node], bundle_of(node), PeerAuthorizer()) for node in (HERE, OTHER))
     own.gate = bundle_of(HERE).trusted_nodes.build_authorizer(())
     assert key_pem(KEYS[OTHER].signing) not in other.relay_pem[0]
     async with (
-        PeerNetwork(HERE, own, ANYWHERE, lambda _: None, hooks=TRUSTING_HOOKS) as here,
+        PeerNetwork(HERE, own, ANYWHERE, lambda _: None, a_connection_budget(), hooks=TRUSTING_HOOKS) as here,
         PeerNetwork(
-            OTHER, PeerTlsContexts(*other.relay_pem), ANYWHERE, lambda _: here.address, hooks=TRUSTING_HOOKS
+            OTHER,
+            PeerTlsContexts(*other.relay_pem, gate=PeerAuthorizer()),
+            ANYWHERE,
+            lambda _: here.address,
+            a_connection_budget(),
+            hooks=TRUSTING_HOOKS,
         ) as taken,
     ):
         with pytest.raises(RemoteError, match="does not accept relays"):
@@ -84,7 +89,7 @@ def test_t2_9_a_former_voter_uses_its_relay_key_for_its_own_relays_only() -> Non
 
 @pytest.mark.parametrize("claimed", [OTHER, INVENTED])
 async def test_t2_9_the_join_client_does_not_trust_a_former_voter(claimed: NodeId) -> None:
-    forged = NodeCredentials(KEYS[claimed], bundle := bundle_of(claimed))
+    forged = NodeCredentials(KEYS[claimed], bundle := bundle_of(claimed), PeerAuthorizer())
 
     async def greet(accepted: socket.socket, _source: str) -> None:
         greeting = JoinGreeting(cluster="c", certificate=bundle.certificate, roots=(), now=time.time(), nonce="")
@@ -93,7 +98,7 @@ async def test_t2_9_the_join_client_does_not_trust_a_former_voter(claimed: NodeI
             await stream.wait_closed()
 
     async with PeerNetwork(
-        claimed, forged, ANYWHERE, lambda _: None, hooks=replace(TRUSTING_HOOKS, on_join=greet)
+        claimed, forged, ANYWHERE, lambda _: None, a_connection_budget(), hooks=replace(TRUSTING_HOOKS, on_join=greet)
     ) as forger:
         assert await JoinClient([forger.address], bundle_of(HERE)).cluster_name() == "c"
 

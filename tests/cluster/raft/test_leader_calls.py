@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.rpcs import raw_call
 from swarmlet.cluster.raft.core.events import RejectionReason
 from swarmlet.cluster.raft.leader_calls import (
@@ -57,7 +57,9 @@ class CallingPeer:
 async def calling() -> AsyncIterator[CallingPeer]:
     credentials = CA.credentials(OWN)
     leader: list[NodeId | None] = [OWN]
-    async with PeerNetwork(OWN, credentials, Address("127.0.0.1", 0), lambda _: None, hooks=TRUSTING_HOOKS) as network:
+    async with PeerNetwork(
+        OWN, credentials, Address("127.0.0.1", 0), lambda _: None, a_connection_budget(), hooks=TRUSTING_HOOKS
+    ) as network:
         calls = LeaderClient(OWN, network, lambda: leader[0])
         running = asyncio.create_task(calls.run())
         yield CallingPeer(calls, network, leader)
@@ -122,7 +124,7 @@ async def test_a_leader_that_is_still_being_dialled_is_given_up_for_the_next() -
     with socket.create_server(("127.0.0.1", 0)) as silent:
         lost = Address(*silent.getsockname())
         async with PeerNetwork(
-            OWN, credentials, Address("127.0.0.1", 0), lambda _: lost, hooks=TRUSTING_HOOKS
+            OWN, credentials, Address("127.0.0.1", 0), lambda _: lost, a_connection_budget(), hooks=TRUSTING_HOOKS
         ) as network:
             calls = LeaderClient(OWN, network, lambda: leader[0])
             network.serve(METHOD, lambda *_: _answer_with(b"done"))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from swarmlet.cluster.pki.peer_tls import ALPN_RPC
 from swarmlet.cluster.transport import PeerNetwork
@@ -77,7 +77,9 @@ async def test_the_handshake_may_take_longer_than_the_connect_timeout(monkeypatc
     monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.5)
     credentials, protocol = CA.credentials(BOB), Recording()
     async with AsyncExitStack() as stack:
-        bob = PeerNetwork(BOB, credentials, a_free_address(), lambda _: None, hooks=TRUSTING_HOOKS)
+        bob = PeerNetwork(
+            BOB, credentials, a_free_address(), lambda _: None, a_connection_budget(), hooks=TRUSTING_HOOKS
+        )
         await bob.start()
         stack.push_async_callback(bob.close)
         asyncio.get_running_loop().call_later(1.0, bob.inbound.open)

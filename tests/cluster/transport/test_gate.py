@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.rpcs import raw_call, raw_stream
 from lab.stolen_node import certified
 from swarmlet.cluster.pki.authority import ClusterCa
@@ -41,7 +41,12 @@ async def a_peer(node: NodeId, key: NodeKey) -> AsyncIterator[PeerNetwork]:
         await asyncio.Event().wait()
 
     async with PeerNetwork(
-        node, certified(CA, node, key), Address("127.0.0.1", 0), lambda _: None, hooks=TRUSTING_HOOKS
+        node,
+        certified(CA, node, key),
+        Address("127.0.0.1", 0),
+        lambda _: None,
+        a_connection_budget(),
+        hooks=TRUSTING_HOOKS,
     ) as network:
         network.serve(raw_call("who"), who)
         network.serve(raw_stream("endless"), endless)

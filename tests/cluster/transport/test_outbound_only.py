@@ -6,9 +6,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from lab.rpcs import raw_call, raw_stream
+from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.reachability.dial_back import DialBackRpc
 from swarmlet.cluster.transport.errors import NoConnection, PeerUnavailable
@@ -107,8 +108,13 @@ async def test_tunnel_ends_with_its_gateway() -> None:
 
 async def test_data_plane_certificate_cannot_offer_a_link_for_calls() -> None:
     async with a_cluster() as cluster:
-        alice, relay_only = await cluster.start(ALICE), PeerTlsContexts(*CA.credentials(BOB).relay_pem)
-        async with PeerNetwork(BOB, relay_only, ANY_PORT, cluster.addresses.get, hooks=TRUSTING_HOOKS) as data_plane:
+        alice, relay_only = (
+            await cluster.start(ALICE),
+            PeerTlsContexts(*CA.credentials(BOB).relay_pem, gate=PeerAuthorizer()),
+        )
+        async with PeerNetwork(
+            BOB, relay_only, ANY_PORT, cluster.addresses.get, a_connection_budget(), hooks=TRUSTING_HOOKS
+        ) as data_plane:
             data_plane.offered_links.maintain({ALICE: 1})
             await until(lambda: alice.counters.inbound.rejected > 0)
             assert not alice.has_offered_link(BOB)

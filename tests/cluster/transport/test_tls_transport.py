@@ -39,7 +39,7 @@ class Recorder(asyncio.Protocol):
 def a_server(recorder: Recorder, shutdown_timeout_s: float = DEADLINE_S) -> TlsTransport:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_chain_from_memory(context, PEM)
-    return TlsTransport(recorder, context, is_server=True, shutdown_timeout_s=shutdown_timeout_s)
+    return TlsTransport(recorder, context, is_server=True, shutdown_timeout_s=shutdown_timeout_s, account=None)
 
 
 @asynccontextmanager

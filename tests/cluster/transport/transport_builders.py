@@ -5,9 +5,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from lab.certificates import CA, LabCa
+from lab.peer_hooks import USUAL_DESCRIPTOR_LIMIT, a_connection_budget
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet.cluster.pki.peer_tls import ALPN_RELAY, ALPN_RPC
-from swarmlet.cluster.transport.peers import DEFAULT_DESCRIPTOR_LIMIT, PeerHooks, PeerNetwork
+from swarmlet.cluster.transport.peers import PeerHooks, PeerNetwork
 from swarmlet.cluster.transport.rpc.declarations import Declaration
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -27,7 +28,7 @@ async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -
 class Cluster:
     """Some agents that know each other's addresses."""
 
-    descriptors = DEFAULT_DESCRIPTOR_LIMIT
+    descriptors = USUAL_DESCRIPTOR_LIMIT
     """The limit of agents that are started from now on."""
 
     def __init__(self) -> None:
@@ -63,7 +64,9 @@ class Cluster:
             credentials.context_for(ALPN_RELAY),
         ):
             context.set_alpn_protocols([])
-        network = PeerNetwork(node_id, credentials, ANY_PORT, self.addresses.get, hooks=self._build_hooks(node_id))
+        network = PeerNetwork(
+            node_id, credentials, ANY_PORT, self.addresses.get, a_connection_budget(), hooks=self._build_hooks(node_id)
+        )
         await self._stack.enter_async_context(network)
         self.addresses[node_id] = network.address
         return network

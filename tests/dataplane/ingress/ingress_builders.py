@@ -151,7 +151,9 @@ async def an_ingress(
     setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted)
     setup = setup._replace(internal_networks=internal)
     account = DescriptorQuota("published ports", descriptors)
-    proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account, memory=memory, hooks=STANDALONE_HOOKS)
+    proxy = proxy or Proxy(
+        ALICE, "127.0.0.1", no_relay, account, memory=memory or MemoryBudget(), hooks=STANDALONE_HOOKS
+    )
     ingress = Ingress(setup, proxy, account)
     ingress.certificates.apply_update(certificates)
     served = RunningIngress(ingress, proxy, http, https)

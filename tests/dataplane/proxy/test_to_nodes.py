@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_port
 from swarmlet._util.backoff import Backoff
 from swarmlet._util.connection_budget import ConnectionBudget
@@ -47,7 +47,8 @@ async def three_nodes(serving: Address) -> AsyncIterator[NodeConnector]:
             node,
             credentials,
             Address("127.0.0.1", 0),
-            resolve or addresses.get,  # type: ignore[arg-type]
+            resolve or addresses.get,
+            a_connection_budget(),  # type: ignore[arg-type]
             hooks=TRUSTING_HOOKS,
         )
 

@@ -13,6 +13,7 @@ import pytest
 
 from lab.ports import a_free_port
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.dataplane.launch import build_command_line, build_environment
 from swarmlet.dataplane.protocol.messages import ControlKind, write_message
 from swarmlet.dataplane.protocol.table import (
@@ -126,7 +127,9 @@ async def test_datagrams_keep_their_boundaries_and_may_be_empty_or_large(connect
 @pytest.mark.parametrize("listens, asked", [("0.0.0.0", "127.0.0.7"), ("::", "127.0.0.7"), ("::", "::1")])
 async def test_reply_comes_from_the_address_the_client_sent_to(connect: Connect, listens: str, asked: str) -> None:
     port = a_free_port()
-    proxy = Proxy(ALICE, listens, no_relay, DescriptorQuota("published ports", 10), hooks=STANDALONE_HOOKS)
+    proxy = Proxy(
+        ALICE, listens, no_relay, DescriptorQuota("published ports", 10), hooks=STANDALONE_HOOKS, memory=MemoryBudget()
+    )
     async with an_echo("a") as a:
         proxy.update(a_table(port, an_endpoint("a", a.address)))
         assert (await connect(port, asked).ask(b"?"))[2] == b"?"

@@ -11,13 +11,14 @@ import pytest
 
 from lab.ports import a_free_address
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.api.server import create_api_app, serve_api
+from swarmlet.api.server import serve_api
 from swarmlet.cluster.audit import log
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.main.features import load_routes
 from swarmlet.model.transaction import Transaction
-from tests.api.api_builders import TOKEN, a_single_node_agent
+from tests.api.api_builders import TOKEN, a_single_node_agent, an_api_app
 from tests.cluster.in_process_nodes import until
 
 COMPOSE = {"compose": "services: {web: {image: 'web:1'}}"}
@@ -36,7 +37,7 @@ async def api(server: AgentContext) -> AsyncIterator[aiohttp.ClientSession]:
     address = a_free_address()
     async with (
         serve_api(
-            create_api_app(server, TOKEN, load_routes()), address, None, DescriptorQuota("API", 64)
+            an_api_app(server, TOKEN, load_routes()), address, None, DescriptorQuota("API", 64), MemoryBudget()
         ) as open_doors,
         aiohttp.ClientSession(f"http://{address}", headers={"Authorization": f"Bearer {TOKEN}"}) as session,
     ):

@@ -26,7 +26,7 @@ async def broken(_service: str) -> str:
 
 async def look(agent: AgentContext, verdict=diagnosed) -> None:
     """Process the alert as a newly elected leader would, and wait for the deliveries."""
-    book = RaftIncidentStore(agent.consensus)
+    book = RaftIncidentStore(agent.consensus, term=None)
     async with asyncio.TaskGroup() as senders:
         dispatcher = AlertDispatcher(
             book,

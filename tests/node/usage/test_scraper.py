@@ -41,7 +41,7 @@ class Served:
         return Endpoint(target_port=9100, host="127.0.0.1", port=self.port)
 
     async def scraped(self, *metrics: PrometheusMetric) -> ScrapeResult:
-        return await scrape([ScrapeTarget(ONE, [self.endpoint()], metrics)])
+        return await scrape([ScrapeTarget(ONE, [self.endpoint()], metrics, "", KnownTexts())])
 
 
 @pytest.fixture
@@ -167,7 +167,10 @@ async def test_t4_26_a_hostile_page_spoils_only_its_own_reading(served: Served, 
     served.page, other = "requests_total 1\n" + page, TaskId("other")
 
     found = await scrape(
-        [ScrapeTarget(ONE, [served.endpoint()], [WAITING]), ScrapeTarget(other, [served.endpoint()], [REQUESTS])]
+        [
+            ScrapeTarget(ONE, [served.endpoint()], [WAITING], "", KnownTexts()),
+            ScrapeTarget(other, [served.endpoint()], [REQUESTS], "", KnownTexts()),
+        ]
     )
 
     assert list(found.readings) == [(other, REQUESTS.key)]
@@ -187,9 +190,11 @@ async def test_t4_26_a_stack_of_hanging_tasks_does_not_hold_up_another(
         return web.Response(text="waiting 1\n")
 
     served.handler = hang_until_the_other_asks
-    other = ScrapeTarget(TaskId("other"), [served.endpoint()], [WAITING.model_copy(update={"path": "/other"})], "bank")
+    other = ScrapeTarget(
+        TaskId("other"), [served.endpoint()], [WAITING.model_copy(update={"path": "/other"})], "bank", KnownTexts()
+    )
 
-    assert not (await scrape([ScrapeTarget(ONE, [served.endpoint()], [WAITING], "shop"), other])).problems
+    assert not (await scrape([ScrapeTarget(ONE, [served.endpoint()], [WAITING], "shop", KnownTexts()), other])).problems
 
 
 async def test_a_problem_quotes_no_query_string(served: Served) -> None:

@@ -74,6 +74,7 @@ class RpcHandlers(Struct):
     is_authorized: Callable[[NodeId, Declaration], bool]
     served: dict[str, tuple[Declaration, Callable[..., Any]]] = field(default_factory=dict)
     """The declaration and the handler of each RPC, by method name."""
+    # Optional: it is registered like the handlers of RPCs. Only a data plane has one, and agents refuse relays.
     relay: RelayHandler | None = None
     notifies_failed: int = 0
     """Notifications whose handler raised, because of malformed input or a bug."""

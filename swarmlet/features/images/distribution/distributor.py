@@ -34,20 +34,22 @@ class Distributor:
     """Reads and stores blobs on behalf of the whole cluster. All methods raise `SwarmletError`, mostly `BlobError`."""
 
     def __init__(
-        self, store: BlobStore, consensus: Consensus, membership: Memberlist, network: PeerNetwork, clocks: VoterClocks
+        self,
+        store: BlobStore,
+        consensus: Consensus,
+        membership: Memberlist,
+        network: PeerNetwork,
+        clocks: VoterClocks,
+        open_upstream: UpstreamSource,
     ) -> None:
         self.store = store
         self.calls = BlobCalls(consensus, membership, network, clocks)
         self.counters = dict.fromkeys((*COUNTERS, "repaired", "repairs_failed"), 0)
         self._scope = TaskScope("images")
-        self.downloads = Downloads(store, self.calls, self._scope, self.counters)
+        self.downloads = Downloads(store, self.calls, self._scope, self.counters, open_upstream)
         self.server = BlobServer(store, self.calls, self.downloads, self._register_as_holder, self._remove_holder)
         self._registering_digests: set[str] = set()
         """The digests of the upstream blobs for which this node is recording itself as a holder."""
-
-    def set_upstream(self, source: UpstreamSource) -> None:
-        """Set the function that streams blobs from upstream registries."""
-        self.downloads.open_upstream = source
 
     async def close(self) -> None:
         """Cancel all downloads."""

@@ -141,12 +141,19 @@ def _download_key(repository: str, digest: str) -> tuple[str, str]:
 class Downloads:
     """This node's running downloads. They continue for a while when their callers are cancelled."""
 
-    def __init__(self, store: BlobStore, calls: BlobCalls, scope: TaskScope, counters: dict[str, int]) -> None:
+    def __init__(
+        self,
+        store: BlobStore,
+        calls: BlobCalls,
+        scope: TaskScope,
+        counters: dict[str, int],
+        open_upstream: UpstreamSource,
+    ) -> None:
         self._store = store
         self._calls = calls
         self._scope = scope
         self._counters = counters
-        self.open_upstream: UpstreamSource | None = None
+        self.open_upstream = open_upstream
         self._running: dict[tuple[str, str], tuple[Download, asyncio.Task[int | SwarmletError]]] = {}
         """Each download with its task, which returns the blob's size or an error. By `_download_key`."""
         self._transfer_limits: WeakValueDictionary[tuple[SourceKind, str], asyncio.Semaphore] = WeakValueDictionary()
@@ -363,8 +370,6 @@ class Downloads:
                 digest, repository=repository, offset=upload.size_bytes, may_fetch=may_fetch
             )
             chunks = self._calls.network.stream(source.node, READ, request)
-        elif self.open_upstream is None:
-            raise BlobUnavailable("this node has no client for upstream registries")
         else:
             chunks = self.open_upstream(repository, digest, upload.size_bytes)
 

@@ -36,7 +36,7 @@ async def set_registry_login(call: Call[RegistryLoginRequest]) -> RegistryLoginR
     registry = normalize_registry(call.path["registry"])
     vault = call.agent.vault
     request = call.body
-    warning = await _check_login(call.agent.get(ImageServices).resolver.cache.registries, registry, request)
+    warning = await _check_login(call.agent.get(ImageServices).upstream.registries, registry, request)
     await call.commit(lambda state: build_login(state, vault, registry, request.username, request.password))
     return RegistryLoginReply(revision=call.revision, warning=warning)
 

@@ -1,24 +1,23 @@
 """Reads upstream registries from this node, and caches their tags, manifests and configurations in the catalog.
 
-Layers are not fetched here: the distributor streams them through `stream_blob` when a node first needs them. Of an
+Layers are not fetched here: the distributor streams them through `UpstreamReader` when a node first needs them. Of an
 index, only the platforms that the cluster's nodes run are recorded.
 """
 
-from collections.abc import AsyncGenerator, Collection
-from contextlib import AbstractAsyncContextManager, aclosing, suppress
-from functools import partial, reduce
+from collections.abc import Collection
+from contextlib import suppress
+from functools import reduce
 
 from msgspec import Struct, field
 
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.images.catalog.changes import build_manifest_record
 from swarmlet.features.images.catalog.errors import CatalogError
 from swarmlet.features.images.catalog.manifests import config_of, parse_manifest, with_platform
-from swarmlet.features.images.catalog.queries import find_linking_manifest, find_manifest
+from swarmlet.features.images.catalog.queries import find_manifest
 from swarmlet.features.images.distribution.distributor import Distributor
-from swarmlet.features.images.upstream.client import UpstreamClient, UpstreamRegistries
-from swarmlet.features.images.upstream.logins import find_login
+from swarmlet.features.images.upstream.client import UpstreamClient
 from swarmlet.features.images.upstream.platforms import select_children
+from swarmlet.features.images.upstream.reader import UpstreamReader
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import ImageManifest
 from swarmlet.model.transaction import Transaction
@@ -41,32 +40,10 @@ class FetchedImage(Struct):
 class UpstreamCache:
     """The connection between upstream registries and the cluster's registry."""
 
-    def __init__(self, distributor: Distributor, vault: Vault, registries: UpstreamRegistries) -> None:
+    def __init__(self, distributor: Distributor, upstream: UpstreamReader) -> None:
         self._distributor = distributor
         self._calls = distributor.calls
-        self._vault = vault
-        self.registries = registries
-        distributor.set_upstream(self.stream_blob)
-
-    def open(self, image: ImageReference, *, is_shared: bool = False) -> AbstractAsyncContextManager[UpstreamClient]:
-        """Open a client for an image's repository, with the cluster's login if this node is a voter."""
-        return self.registries.open(image, partial(find_login, self._calls.state, self._vault), is_shared=is_shared)
-
-    async def stream_blob(self, repository: str, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
-        """Yield a blob or a manifest of an upstream repository from `offset` on. Raises `UpstreamError`."""
-        if (image := ImageReference.parse(f"{repository}@{digest}")) is None or not image.registry:
-            raise ImageNotFound("that is not an upstream repository")
-        # Registries serve manifests and blobs under different paths, so find out which of the two the digest is. It is
-        # a manifest if it is recorded as one, or if an index (a manifest with children) names it.
-        manifest = find_linking_manifest(self._calls.state, repository, digest)
-        is_manifest = manifest is not None and (manifest.digest == digest or bool(manifest.children))
-        async with self.open(image, is_shared=True) as client:
-            if is_manifest:
-                yield (await client.fetch("manifests", digest))[offset:]
-                return
-            async with aclosing(client.stream_blob(digest, offset)) as chunks:
-                async for chunk in chunks:
-                    yield chunk
+        self._upstream = upstream
 
     async def fetch(self, client: UpstreamClient, image: ImageReference, machines: Collection[str]) -> FetchedImage:
         """Look up an image, downloading only the manifests that are not recorded. Raises `UpstreamError`.
@@ -101,7 +78,7 @@ class UpstreamCache:
     async def fetch_unrecorded(self, image: ImageReference) -> ImageManifest:
         """Download one manifest and its configuration to this node, without a voter. Raises `SwarmletError`."""
         files: list[bytes] = []
-        async with self.open(image) as client:
+        async with self._upstream.open(image) as client:
             manifest = await self._download(client, image.repository, image.digest or image.effective_tag, files)
         for content in files:
             self._distributor.downloads.mark_from_upstream(await self._distributor.store.put(content))

@@ -19,15 +19,14 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import RemoteError, Rpc, TrustLevel
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.catalog.queries import find_image, find_manifest, is_linked, is_loaded, referrers_of
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.images.signing.signatures import ImageUnverified, select_signature
 from swarmlet.features.images.upstream.cache import FetchedImage, UpstreamCache
-from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.images.upstream.platforms import select_children
+from swarmlet.features.images.upstream.reader import UpstreamReader
 from swarmlet.features.images.upstream.signature_discovery import Fetch, find_signatures
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import NodeRole
@@ -97,10 +96,11 @@ RESOLVE = Rpc("image.resolve", _ResolveRequest, _ResolveResponse, TrustLevel.MEM
 class ImageResolver:
     """Resolves the names of upstream and pushed images. It does not check whether a user may read them."""
 
-    def __init__(self, distributor: Distributor, vault: Vault, registries: UpstreamRegistries) -> None:
+    def __init__(self, distributor: Distributor, upstream: UpstreamReader) -> None:
         self._distributor = distributor
         self._calls = distributor.calls
-        self.cache = UpstreamCache(distributor, vault, registries)
+        self._upstream = upstream
+        self.cache = UpstreamCache(distributor, upstream)
         self._lookup_limits_by_registry: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._calls.network.serve(RESOLVE, self._on_resolve)
 
@@ -146,7 +146,11 @@ class ImageResolver:
         """Return the digest that an upstream tag has now, or "" if that is not known in time. Nothing is recorded."""
         if self._is_voter(self._calls.node_id):
             with suppress(UpstreamError, TimeoutError):
-                async with asyncio.timeout(timeout_s), self._get_lookup_limit(image), self.cache.open(image) as client:
+                async with (
+                    asyncio.timeout(timeout_s),
+                    self._get_lookup_limit(image),
+                    self._upstream.open(image) as client,
+                ):
                     return await client.peek_digest(image.effective_tag)
         return ""
 
@@ -176,7 +180,7 @@ class ImageResolver:
         image = ImageReference.parse(f"{manifest.repository}@{manifest.digest}")
         manifest_names = list[str]()
         assert image is not None, "it was resolved"
-        async with self._get_lookup_limit(image), self.cache.open(image) as client:
+        async with self._get_lookup_limit(image), self._upstream.open(image) as client:
 
             async def fetch(kind: str, name: str) -> bytes:
                 """Fetch an object, and note the name of each manifest that the search for signatures reads."""
@@ -238,7 +242,7 @@ class ImageResolver:
                 async with (
                     asyncio.timeout_at(deadline),
                     self._get_lookup_limit(image),
-                    self.cache.open(image) as client,
+                    self._upstream.open(image) as client,
                 ):
                     fetched = await self.cache.fetch(client, image, self.list_machines())
                     signatures = await find_signatures(client.fetch, fetched.manifest.digest) if keys else []

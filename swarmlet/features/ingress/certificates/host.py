@@ -5,7 +5,6 @@ then.
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from math import inf
@@ -69,8 +68,7 @@ class _PreparedCertificate(Struct, frozen=True):
 class IngressCertificates:
     """This node's ingress certificates by host name, with a record of what its data plane has received."""
 
-    # Host clock: each node checks the validity of the certificates that it serves, as TLS does.
-    def __init__(self, vault: Vault, own_names: Collection[str], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, vault: Vault, own_names: Collection[str], clock: Callable[[], float]) -> None:
         """`own_names` are this node's own host names and addresses."""
         self._vault = vault
         self._clock = clock

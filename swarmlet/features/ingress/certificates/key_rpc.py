@@ -4,6 +4,7 @@ A node gets certificates if the setting `ingress.nodes` is empty or names the no
 The worker caches the certificates on disk, and uses the cache while it has no leader.
 """
 
+import time
 from collections.abc import Sequence
 
 from msgspec import msgpack
@@ -70,6 +71,7 @@ class CertificateKeyRpc:
         names = [name]
         if address and is_ip_address(address.host):
             names.append(address.host)
-        return IngressCertificates(self._vault, names).export_for_worker(
+        # Host clock: each node checks the validity of certificates, as TLS does.
+        return IngressCertificates(self._vault, names, time.time).export_for_worker(
             self._voter_rpc.state, hosts[:FETCH_BATCH_SIZE]
         )

@@ -6,17 +6,15 @@ from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.identity import IdentityComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.features.images.services import ImageServices
-from swarmlet.features.machines.bootstrap.downloads import ReleaseDownloads
+from swarmlet.features.machines.bootstrap.downloads import REQUEST_PREFIX, ReleaseDownloads
 
 
 class ReleasesComponent(AgentComponent):
     """Serves release archives to hosts that hold a join token."""
 
     def __init__(self, agent: AgentContext) -> None:
-
         self._downloads = ReleaseDownloads(agent.get(ImageServices).distributor, agent.audit)
-        # Set later: the join server exists before this component, and refuses downloads until it gets this handler.
-        agent.get(IdentityComponent).joins.on_download = self._downloads.serve
+        agent.get(IdentityComponent).joins.register(REQUEST_PREFIX, self._downloads.serve)
 
     @override
     def counters(self) -> CounterGroups:

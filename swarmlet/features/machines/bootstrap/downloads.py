@@ -28,6 +28,7 @@ from swarmlet.model.releases.archives import RELEASE_REPOSITORY
 DOWNLOADS_MAX = 8
 CHUNK_TIMEOUT_S = 30.0
 DOWNLOAD_TIMEOUT_S = 300.0
+REQUEST_PREFIX = b"release "
 REQUEST = re.compile(r"release ([0-9a-f]{12}) ([0-9a-f]{64}) ([0-9]{1,10}) ([0-9a-f]{64})")
 """Matches `release TOKEN_ID DIGEST OFFSET PROOF`."""
 

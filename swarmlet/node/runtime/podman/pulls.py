@@ -42,6 +42,7 @@ class ImagePuller:
         self._naming_lock = asyncio.Lock()
         self.read_engine_environment = engine.read_environment
         self.pulled = PulledImages(engine, state_dir / "pulled-images.json")
+        # Set later: the image services ask this runtime for its local images and its proxy, so they are built after it.
         self.source: ImageProvider | None = None
         """The cluster's images. Without it, nothing can be pulled."""
 

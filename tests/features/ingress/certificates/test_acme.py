@@ -50,7 +50,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateA
 @asynccontextmanager
 async def a_host(world: AcmeSimulation, *, has_http: bool = True) -> AsyncIterator[None]:
     """Run a host that answers the ACME challenges stored in the cluster state."""
-    reported, certificates = IngressCertificates(world.vault, ()), Certificates()
+    reported, certificates = IngressCertificates(world.vault, (), time.time), Certificates()
 
     def learn() -> None:
         for kind, *what in reported.pending_updates(world.state, [SHOP], True):

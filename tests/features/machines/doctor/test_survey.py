@@ -8,7 +8,7 @@ import pytest
 from msgspec.msgpack import encode
 
 from lab.certificates import CA
-from lab.peer_hooks import TRUSTING_HOOKS
+from lab.peer_hooks import TRUSTING_HOOKS, a_connection_budget
 from lab.ports import a_free_address
 from lab.rpcs import raw_call
 from swarmlet.cluster.gossip.core.gossip import Gossip
@@ -30,7 +30,10 @@ async def surveyed(answers: dict[Rpc, bytes]) -> NodeProbeResult:
         return answer
 
     at, now = {node: a_free_address() for node in NODES}, time.monotonic()
-    voter, other = (PeerNetwork(node, CA.credentials(node), at[node], at.get, hooks=TRUSTING_HOOKS) for node in NODES)
+    voter, other = (
+        PeerNetwork(node, CA.credentials(node), at[node], at.get, a_connection_budget(), hooks=TRUSTING_HOOKS)
+        for node in NODES
+    )
     for method, answer in answers.items():
         other.serve(raw_call(method.name), partial(give, answer))
     gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now, signers=None)

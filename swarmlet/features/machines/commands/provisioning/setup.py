@@ -309,9 +309,8 @@ class _Setup:
 
 def _select_cluster() -> _Cluster:
     """Return the existing cluster that the user's context or environment selects."""
-    client = ApiClient.from_environment(CONTEXT.get())
+    client = ApiClient.from_environment(CONTEXT.get(), while_waiting=heartbeat)
     name = select_context(CONTEXT.get())
-    client.while_waiting = heartbeat
     is_ssh = all(address.ssh for address in client.addresses)
     ssh_context = name if is_ssh else None  # voters' `ssh://` addresses are added only to a context of such addresses
     return _Cluster(client, ssh_context, tuple(address.text for address in client.addresses))
