@@ -133,7 +133,7 @@ async def main():
     loop, asked = asyncio.get_running_loop(), threading.Event()
     ask = loop.call_soon_threadsafe
     loop.call_soon_threadsafe = lambda *what: (ask(*what), asked.set())
-    with EventLoopWatchdog() as watchdog:
+    with EventLoopWatchdog(is_urgent=lambda: True) as watchdog:
         asked.wait()
         time.sleep(0.005)
         os.kill(os.getpid(), signal.SIGSTOP)

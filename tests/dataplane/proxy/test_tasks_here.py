@@ -42,6 +42,7 @@ HOST = """
 import asyncio, socket, subprocess, sys
 import uvloop
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.dataplane.protocol.directory import ServiceEntry
 from swarmlet.dataplane.service_ips.host_rules import NftablesReconciler, DesiredRules
@@ -94,7 +95,8 @@ async def reaches_out(name):
     return await ping.wait() == 0
 
 async def look():
-    proxy = Proxy(NodeId("a" * 16), "0.0.0.0", None, DescriptorQuota("published ports", 1_000), hooks=STANDALONE_HOOKS)
+    quota = DescriptorQuota("published ports", 1_000)
+    proxy = Proxy(NodeId("a" * 16), "0.0.0.0", None, quota, hooks=STANDALONE_HOOKS, memory=MemoryBudget())
     endpoint = RoutedEndpoint(NodeId("a" * 16), TaskId("t"), 80, Address("10.210.7.2", 80))
     route = Route(ServiceId("shop.web"), (endpoint,))
     proxy.update({PublishedAddress("", 8080): route, PublishedAddress("", 8080, UDP): route})
