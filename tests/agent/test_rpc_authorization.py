@@ -101,6 +101,7 @@ REVIEWED = {
     "voters.clock": (Rpc, MEMBER),
     "voters.cluster-time": (Rpc, MEMBER),
     "volume.delete-snapshot": (Rpc, VOTER),
+    "volume.estimate-snapshot": (Rpc, VOTER),
     "volume.export": (StreamRpc, VOTER),
     "volume.fetch-data": (DuplexRpc, MEMBER),
     "volume.fetch-replica": (DuplexRpc, MEMBER),

@@ -30,7 +30,7 @@ from swarmlet.model.volumes import VolumeOperation, VolumeRef
 BEGIN_TIMEOUT_S = 20.0
 """How long a node waits for the others to begin an attempt."""
 COPY_TIMEOUT_S = 1800.0
-"""How long a node waits for the others to flush, copy or verify. The leader fails the set earlier if one is lost."""
+"""How long a node waits for the others to flush, copy or sync. The leader fails the set earlier if one is lost."""
 
 Capture = Callable[[Barrier | None], Awaitable[None]]
 """Takes this node's part of a set. The barrier is None if the set has no other node."""

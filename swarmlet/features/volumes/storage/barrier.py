@@ -24,16 +24,15 @@ from swarmlet.model.frozen import FrozenModel
 
 
 class Stage(StrEnum):
-    """What a node has done. The first four stages are repeated if a copy has to be captured again."""
+    """What a node has done."""
 
     COPIED = "copied"
     """It has copied all that it can while the writers run."""
     READY = "ready"
     """Nothing else can delay its freeze. No writer is frozen yet, so a node that is late pauses nobody."""
     FROZEN = "frozen"
-    VERIFIED = "verified"
-    """It has thawed its writers, and has compared its copies with their sources."""
     COMPLETE = "complete"
+    """It has thawed its writers, and has written its copies to disk."""
 
 
 STAGE_TIMEOUTS_S = {Stage.READY: 20.0, Stage.FROZEN: 5.0}
@@ -44,7 +43,6 @@ class Arrival(FrozenModel):
     """A node's report to the coordinator, or the coordinator's release of all nodes."""
 
     stage: Stage
-    is_ok: bool
     at: float = Field(allow_inf_nan=False)
     """The sender's Unix time. It only labels the snapshots."""
 
@@ -61,15 +59,14 @@ class Barrier:
         self.is_complete = False
         """All nodes have passed the last stage, so this one no longer depends on the others."""
 
-    async def wait(self, stage: Stage, *, is_ok: bool = True) -> bool:
-        """Wait until all nodes have reached a stage, and return whether all have passed `is_ok`."""
+    async def wait(self, stage: Stage) -> None:
+        """Wait until all nodes have reached a stage."""
         # Host clock: snapshots expire by it, also on a node that is cut off.
-        arrival = Arrival(stage=stage, is_ok=is_ok, at=time.time())
+        arrival = Arrival(stage=stage, at=time.time())
         if self._is_coordinator:
-            reports = await run_all(*(self._receive(node, stage) for node in self._links))
-            is_ok_everywhere = is_ok and all(report.is_ok for report in reports)
+            await run_all(*(self._receive(node, stage) for node in self._links))
             # Host clock: as above.
-            release = Arrival(stage=stage, is_ok=is_ok_everywhere, at=time.time())
+            release = Arrival(stage=stage, at=time.time())
             await run_all(*(link.send(release) for link in self._links.values()))
         else:
             [(coordinator, link)] = self._links.items()
@@ -79,7 +76,6 @@ class Barrier:
         if stage is Stage.FROZEN:
             self.frozen_at = release.at
         self.is_complete = stage is Stage.COMPLETE
-        return release.is_ok
 
     async def run_frozen(self, capture: Work) -> None:
         """Capture this node's data, and return once all nodes have been frozen too. Call it during the freeze."""

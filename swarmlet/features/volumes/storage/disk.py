@@ -3,6 +3,8 @@
     ID/marker.json              the state of the copy
     ID/TREE/data/               a tree of a local volume
     ID/data                     a link to the live data, for administrators
+    ID/TREE/index.json          for a snapshot: the state of each live file that it holds
+    copy.rate                   the measured speed of snapshots, in bytes per second
     btrfs.pool/ID/TREE/data/    a tree of a btrfs volume
     btrfs.img                   the pool's loop file, unless the directory is on btrfs
 
@@ -113,13 +115,17 @@ class Disk:
         name = self.locate(volume, tree)
         await self.helper.run("snapshot", source=source_name, tree=name, is_writable=is_writable)
 
-    async def measure(self, volume: VolumeId, tree: Tree) -> int:
+    async def measure(self, volume: VolumeId, tree: Tree, *, timeout_s: float = JOB_TIMEOUT_S) -> int:
         """Return the bytes that a tree takes on disk. This visits every file."""
-        return int(await self.helper.run("measure", timeout_s=JOB_TIMEOUT_S, tree=self.locate(volume, tree)))
+        return int(await self.helper.run("measure", timeout_s=timeout_s, tree=self.locate(volume, tree)))
 
     def directory_for(self, *, is_btrfs: bool) -> Path:
         """Return a directory on the file system that holds one kind of tree."""
         return self.directory / POOL_NAME if is_btrfs else self.directory
+
+    async def is_pool_on_same_disk(self) -> bool:
+        """Return whether btrfs and plain trees take their space from one file system."""
+        return await self.call(lambda: self._find_pool_device() == self.directory.stat().st_dev)
 
     async def require_space(self, needed_bytes: int, *, is_btrfs: bool) -> None:
         """Raise `NotEnoughSpace` unless a new tree of that size leaves the reserve free."""

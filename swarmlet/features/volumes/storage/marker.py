@@ -54,6 +54,8 @@ class Tree(FrozenModel):
     """Why a snapshot may lack writes that a service has acknowledged."""
     pause_s: float = 0.0
     """For how long the writers were frozen for a snapshot."""
+    is_mirror: bool = False
+    """The tree is a plain snapshot that no task has ever mounted, so later snapshots may share its files."""
     is_from_replica: bool = False
     """The tree was cloned from a sync snapshot, so the sync snapshots remain valid bases for incremental transfers."""
 
@@ -76,6 +78,13 @@ class Marker(FrozenModel):
         """The complete sync snapshots, oldest first."""
         complete = (tree for tree in self.trees if tree.kind is TreeKind.SYNC and tree.is_complete)
         return sorted(complete, key=lambda tree: (tree.epoch, tree.sequence))
+
+    @property
+    def mirror_base(self) -> Tree | None:
+        """The newest snapshot with which a new snapshot of plain data can share files."""
+        mirrors = [tree for tree in self.trees if tree.kind is TreeKind.SNAPSHOT and tree.is_mirror]
+        complete = [tree for tree in mirrors if tree.is_complete]
+        return max(complete, key=lambda tree: tree.created_at, default=None)
 
     def find(self, kind: TreeKind, name: str | None = None) -> Tree | None:
         """Return the tree of a kind, and with a name if one is given."""

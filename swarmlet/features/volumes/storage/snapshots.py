@@ -1,27 +1,28 @@
 """Named snapshots of a group of volumes, all from one instant.
 
-A plain directory is copied while its services run, and the last changes while they are frozen. The copy is verified
-and synced only after they have been thawed. A btrfs volume needs the freeze only to agree with the other volumes.
+A plain directory is copied while its services run, and the last changes while they are frozen. The copy is synced
+only after they have been thawed. A btrfs volume needs the freeze only to agree with the other volumes.
 
 The first volume's snapshot is marked as complete last, so if it is complete, all the others are too.
 """
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import NamedTuple
 
-from swarmlet._util.channel import Channel, run_all, run_with_background
+from swarmlet._util.channel import run_all, run_with_background
 from swarmlet.features.volumes.storage.barrier import Barrier, Stage
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
-from swarmlet.features.volumes.storage.errors import TransferFailed
+from swarmlet.features.volumes.storage.errors import NotEnoughSpace, StorageError, TransferFailed
 from swarmlet.features.volumes.storage.freezing import Freeze, Work
+from swarmlet.features.volumes.storage.helper.mirror import Cost
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
-from swarmlet.features.volumes.storage.link import connect, open_link
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
-from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress, read_digest, run_rsync
+from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees
+from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
 from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 
@@ -30,8 +31,11 @@ from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 FREEZE_LIMIT_MIN_S = 30.0
 FREEZE_LIMIT_MAX_S = 600.0
 FREEZE_LIMIT_FACTOR = 3
-CAPTURES_MAX = 3
-"""The limit for a set of several nodes, which may need their thorough captures one after another."""
+BTRFS_SIZE_TIMEOUT_S = 2.0
+"""The size of a btrfs volume decides nothing about its snapshot, so a forecast omits it rather than wait longer."""
+
+MakeRoom = Callable[[Sequence[VolumeRef], str, Forecast], Awaitable[None]]
+"""May delete older snapshots for one that does not fit, given its volumes, its name and its forecast."""
 
 
 class SnapshotRequest(NamedTuple):
@@ -53,14 +57,41 @@ class _VolumeSnapshot(NamedTuple):
     ref: VolumeRef
     data: Tree
     tree: Tree
+    base: Tree | None
+    """The earlier snapshot with which a plain one shares its unchanged files."""
+
+    @property
+    def mirror_trees(self) -> MirrorTrees:
+        """The trees that a pass over a plain directory uses."""
+        return MirrorTrees(self.ref.id, self.data, self.tree, self.base)
 
 
 class Snapshotter:
     """Takes the named snapshots of a node's volumes."""
 
-    def __init__(self, disk: Disk, stall_timeout_s: float) -> None:
+    def __init__(self, disk: Disk, make_room: MakeRoom | None) -> None:
         self._disk = disk
-        self._stall_timeout_s = stall_timeout_s
+        self._mirrors = Mirrors(disk)
+        self._make_room = make_room
+
+    async def forecast(self, refs: Sequence[VolumeRef]) -> Forecast:
+        """Measure a new snapshot of volumes."""
+        btrfs_bytes = 0
+        plain_directories = []
+        with ExitStack() as in_use:
+            for ref in refs:
+                marker = await self._disk.read(ref.id)
+                data = marker.require_data(ref, may_be_sealed=True)
+                in_use.enter_context(self._disk.using(data, marker.mirror_base))
+                await self._disk.require_files(ref.id, data)
+                if data.is_btrfs:
+                    with suppress(StorageError):
+                        btrfs_bytes += await self._disk.measure(ref.id, data, timeout_s=BTRFS_SIZE_TIMEOUT_S)
+                else:
+                    plain_directories.append(MirrorTrees(ref.id, data, None, marker.mirror_base))
+            cost = await self._mirrors.estimate(plain_directories)
+        cost.size_bytes += btrfs_bytes
+        return await self._mirrors.forecast(plain_directories, cost)
 
     async def take(
         self, refs: Sequence[VolumeRef], request: SnapshotRequest, freeze: Freeze, progress: Progress
@@ -75,14 +106,15 @@ class Snapshotter:
             for ref in refs:
                 parts.append(await self._begin_snapshot(ref, request, in_use))
             plain_directories = [part for part in parts if not part.data.is_btrfs]
-            count_copied_bytes = await self._check_space(parts, progress)
+            cost = await self._check_space(parts, request)
+            count_copied_bytes = _track_progress(cost, progress)
             space_watchers = [watch_space(self._disk.directory)] if plain_directories else []
             if request.is_preparation:
-                copy = self._copy_while_running(plain_directories, count_copied_bytes)
+                copy = self._copy_while_running(plain_directories, cost, count_copied_bytes)
                 await run_with_background(copy, *space_watchers)
                 return
             pause_s = await run_with_background(
-                self._fill_snapshots(parts, freeze, request.barrier, count_copied_bytes), *space_watchers
+                self._fill_snapshots(parts, freeze, request.barrier, cost, count_copied_bytes), *space_watchers
             )
 
             # Host clock: snapshots expire by it, also on a node that is cut off.
@@ -109,10 +141,12 @@ class Snapshotter:
     async def _begin_snapshot(self, ref: VolumeRef, request: SnapshotRequest, in_use: ExitStack) -> _VolumeSnapshot:
         """Record an incomplete snapshot in a volume's marker, or resume one that an earlier attempt has begun.
 
-        `in_use` keeps the snapshot and the live data from being deleted.
+        `in_use` keeps the snapshot, its base and the live data from being deleted.
         """
         data = (await self._disk.read(ref.id)).require_data(ref, may_be_sealed=True)
-        new_snapshot = new_tree(TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, name=request.name, epoch=ref.epoch)
+        new_snapshot = new_tree(
+            TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, is_mirror=not data.is_btrfs, name=request.name, epoch=ref.epoch
+        )
 
         def record_snapshot(marker: Marker) -> Marker:
             # All snapshots of one request share its `set_id`, so another id means that another request took `earlier`.
@@ -124,62 +158,68 @@ class Snapshotter:
             # Start afresh. This replaces any snapshot of this name that an earlier attempt has left.
             return marker.without(earlier).with_tree(new_snapshot, set_id=request.set_id)
 
-        tree = (await self._disk.update(ref.id, record_snapshot)).find(TreeKind.SNAPSHOT, request.name)
+        marker = await self._disk.update(ref.id, record_snapshot)
+        tree = marker.find(TreeKind.SNAPSHOT, request.name)
         assert tree is not None
-        in_use.enter_context(self._disk.using(data, tree))
+        base = None if data.is_btrfs else marker.mirror_base
+        in_use.enter_context(self._disk.using(data, tree, base))
         await self._disk.require_files(ref.id, data)
         await self._disk.tidy(ref.id)
         if not tree.is_btrfs:
             await self._disk.create_files(ref.id, tree)
-        return _VolumeSnapshot(ref, data, tree)
+        return _VolumeSnapshot(ref, data, tree, base)
 
-    async def _check_space(self, parts: Sequence[_VolumeSnapshot], progress: Progress) -> Callable[[int], None]:
-        """Raise `NotEnoughSpace` unless all copies fit. Return a function that counts copied bytes."""
-        total_bytes = 0
-        present_bytes = 0  # copied by an earlier attempt
-        copied_bytes = 0
-        for part in parts:
-            if not part.data.is_btrfs:
-                total_bytes += await self._disk.measure(part.ref.id, part.data)
-                present_bytes += await self._disk.measure(part.ref.id, part.tree)
-        # Check each file system that is involved. A btrfs snapshot copies nothing, so only the reserve must be free.
-        for is_btrfs in {part.data.is_btrfs for part in parts}:
-            await self._disk.require_space(0 if is_btrfs else total_bytes - present_bytes, is_btrfs=is_btrfs)
+    async def _check_space(self, parts: Sequence[_VolumeSnapshot], request: SnapshotRequest) -> Cost:
+        """Measure what remains to be copied. Raises `NotEnoughSpace` unless it fits, or room can be made for it."""
+        # A btrfs snapshot copies nothing, so only the reserve must be free.
+        if any(part.data.is_btrfs for part in parts):
+            await self._disk.require_space(0, is_btrfs=True)
+        plain_directories = _list_mirror_trees(parts)
+        if not plain_directories:
+            return Cost()
 
-        def count(size_bytes: int) -> None:
-            nonlocal copied_bytes
-            copied_bytes += size_bytes
-            progress(copied_bytes, max(total_bytes, copied_bytes))
-
-        return count
+        cost = await self._mirrors.estimate(plain_directories)
+        try:
+            await self._disk.require_space(cost.copy_bytes, is_btrfs=False)
+        except NotEnoughSpace:
+            if self._make_room is None:
+                raise
+            forecast = await self._mirrors.forecast(plain_directories, cost)
+            await self._make_room([part.ref for part in parts], request.name, forecast)
+            await self._disk.require_space(cost.copy_bytes, is_btrfs=False)
+        return cost
 
     async def _fill_snapshots(
-        self, parts: Sequence[_VolumeSnapshot], freeze: Freeze, barrier: Barrier | None, count: Callable[[int], None]
+        self,
+        parts: Sequence[_VolumeSnapshot],
+        freeze: Freeze,
+        barrier: Barrier | None,
+        cost: Cost,
+        count: Callable[[int], None],
     ) -> float:
         """Copy the data into the snapshots, and return for how many seconds the writers were frozen."""
         # A single btrfs snapshot is atomic, so it needs no freeze, unless it must agree with other nodes.
         if len(parts) == 1 and parts[0].data.is_btrfs and barrier is None:
             await self._disk.clone(parts[0].ref.id, parts[0].data, parts[0].tree)
             return 0.0
-        pass_s = await self._copy_while_running([part for part in parts if not part.data.is_btrfs], count)
+        pass_s = await self._copy_while_running([part for part in parts if not part.data.is_btrfs], cost, count)
         limit_s = min(max(FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_FACTOR * pass_s), FREEZE_LIMIT_MAX_S)
         return await self._copy_while_frozen(parts, freeze, barrier, limit_s, count)
 
-    async def _copy_while_running(self, parts: Sequence[_VolumeSnapshot], count: Callable[[int], None]) -> float:
+    async def _copy_while_running(
+        self, parts: Sequence[_VolumeSnapshot], cost: Cost, count: Callable[[int], None]
+    ) -> float:
         """Copy until little is left, and return how long the last pass took."""
-        if not parts:
-            return 0.0
+        plain_directories = _list_mirror_trees(parts)
+        copy_began = time.monotonic()
         pass_s = 0.0
         for _ in range(PASSES_MAX):
             began = time.monotonic()
-            for part in parts:
-                # `read_digest` caches the files' hashes, and syncs the disk, which must happen before rsync runs.
-                # rsync detects changes by a file's time. A write through a memory mapping updates that time only if it
-                # is the first write to its page since the last sync.
-                await read_digest(self._disk.helper, self._disk.locate(part.ref.id, part.data), is_final=False)
-                await self._run_rsync(part, count, is_thorough=False)
+            for trees in plain_directories:
+                await self._mirrors.run_pass(trees, count, is_final=False)
             if (pass_s := time.monotonic() - began) < QUICK_PASS_S:
                 break
+        await self._mirrors.learn_rate(plain_directories, cost, copy_began)
         return pass_s
 
     async def _copy_while_frozen(
@@ -191,70 +231,46 @@ class Snapshotter:
         count: Callable[[int], None],
     ) -> float:
         """Freeze the writers, bring all snapshots to the same instant, and return the seconds spent frozen."""
-        helper = self._disk.helper
-        locate = self._disk.locate
-        source_digests = dict[_VolumeSnapshot, str]()
 
-        async def capture(part: _VolumeSnapshot, is_thorough: bool) -> None:
+        async def capture(part: _VolumeSnapshot) -> None:
             if part.data.is_btrfs:
                 await self._disk.clone(part.ref.id, part.data, part.tree)
-                return
-            # Hash the source while it is frozen, so that the copy can be compared with it after the thaw.
-            source_digests[part], _ = await run_all(
-                read_digest(helper, locate(part.ref.id, part.data), is_final=True),
-                self._run_rsync(part, count, is_thorough=is_thorough),
-            )
+            else:
+                await self._mirrors.run_pass(part.mirror_trees, count, is_final=True)
 
-        async def capture_all(is_thorough: bool) -> None:
-            await run_all(*(capture(part, is_thorough) for part in parts))
+        async def capture_all() -> None:
+            await run_all(*map(capture, parts))
 
-        pause_s = 0.0
-        # A quick rsync run misses writes that change neither a file's size nor its time. If the digests then differ, a
-        # thorough run follows, which copies every file.
-        is_thorough = False
-        for _ in range(CAPTURES_MAX if barrier else 2):
-            for part in parts:  # leaves little to write during the freeze
-                await helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=locate(part.ref.id, part.data))
-            work: Work = partial(capture_all, is_thorough)
-            if barrier:
-                await barrier.wait(Stage.COPIED)
-                work = partial(barrier.run_frozen, work)
-            began = time.monotonic()
-            await freeze(work, FREEZE_LIMIT_MAX_S if is_thorough else limit_s)
-            pause_s += time.monotonic() - began
+        for part in parts:
+            if part.data.is_btrfs:  # its snapshot would otherwise write the cached data during the freeze
+                tree = self._disk.locate(part.ref.id, part.data)
+                await self._disk.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=tree)
+        work: Work = capture_all
+        if barrier:
+            await barrier.wait(Stage.COPIED)
+            work = partial(barrier.run_frozen, work)
+        began = time.monotonic()
+        await freeze(work, limit_s)
+        pause_s = time.monotonic() - began
+        await self._mirrors.sync(_list_mirror_trees(parts))
+        return pause_s
 
-            # The copies no longer change, so they are verified after the writers have been thawed.
-            copy_digests = []
-            for part in source_digests:
-                copy_digests.append(
-                    await read_digest(helper, locate(part.ref.id, part.tree), is_final=True, syncs=True)
-                )
-            is_verified = copy_digests == list(source_digests.values())
-            is_thorough = is_thorough or not is_verified
-            # If any node has to capture its data again, all do, since they need a new common instant.
-            if barrier:
-                is_verified = await barrier.wait(Stage.VERIFIED, is_ok=is_verified)
-            if is_verified:
-                return pause_s
-        raise TransferFailed("the copy differs from its source: check that no program of the host writes to the volume")
 
-    async def _run_rsync(self, part: _VolumeSnapshot, count: Callable[[int], None], *, is_thorough: bool) -> None:
-        """Copy a volume's live data into its snapshot, by running both sides of rsync on this node."""
+def _list_mirror_trees(parts: Sequence[_VolumeSnapshot]) -> list[MirrorTrees]:
+    return [part.mirror_trees for part in parts if not part.data.is_btrfs]
 
-        async def run(tree: Tree, channel: Channel) -> None:
-            name = self._disk.locate(part.ref.id, tree)
-            is_sender = tree is part.data
-            async with open_link(channel, self._stall_timeout_s) as link:
-                await run_rsync(
-                    link, self._disk.helper, name, count if is_sender else _ignore, is_sender, is_thorough=is_thorough
-                )
 
-        await connect(partial(run, part.data), partial(run, part.tree))
+def _track_progress(cost: Cost, progress: Progress) -> Callable[[int], None]:
+    """Return a function that counts the bytes which passes have read, and reports their sum."""
+    read_bytes = 0
+
+    def count(size_bytes: int) -> None:
+        nonlocal read_bytes
+        read_bytes += size_bytes
+        progress(read_bytes, max(cost.read_bytes, read_bytes))
+
+    return count
 
 
 def _complete(tree: Tree, fields: Mapping[str, object], marker: Marker) -> Marker:
     return marker.with_completed(tree, **fields)
-
-
-def _ignore(_size_bytes: int) -> None:
-    pass

@@ -18,8 +18,9 @@ import asyncio
 import json
 import shutil
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -32,13 +33,15 @@ from swarmlet.features.volumes.storage.copies import CREATE, Copy, Incoming, Syn
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
 from swarmlet.features.volumes.storage.errors import CopyMismatch, CopyMissing, StorageError
 from swarmlet.features.volumes.storage.freezing import Freeze, Freezer, Work, run_unfrozen
+from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.helper.merge import Step
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient, Job
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S, connect, open_link
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
+from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.features.volumes.storage.replication import Replicator
 from swarmlet.features.volumes.storage.rsync import Progress, ignore_progress, receive_tree, send_tree
-from swarmlet.features.volumes.storage.snapshots import SnapshotRequest, Snapshotter
+from swarmlet.features.volumes.storage.snapshots import MakeRoom, SnapshotRequest, Snapshotter
 from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.backups import Manifest
 from swarmlet.model.ids import NodeId, VolumeId
@@ -66,13 +69,14 @@ class VolumeStore:
         pool_size_bytes: int = POOL_SIZE_BYTES,
         is_rootless_podman: bool = False,
         stall_timeout_s: float = STALL_TIMEOUT_S,
+        make_room: MakeRoom | None = None,
     ) -> None:
         self.directory = directory
         # Files of rootless containers belong to subordinate user ids, which only Podman's user namespace can access.
         self.helper = HelperClient(directory, ("podman", "unshare") if is_rootless_podman else ())
         self._disk = Disk(directory, self.helper, pool_size_bytes)
         self._replicator = Replicator(self._disk)
-        self._snapshotter = Snapshotter(self._disk, stall_timeout_s)
+        self._snapshotter = Snapshotter(self._disk, make_room)
         self.freezer = Freezer(directory, self.helper)
         self._stall_timeout_s = stall_timeout_s
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()
@@ -124,6 +128,10 @@ class VolumeStore:
         directory = self._disk.directory_for(is_btrfs=volume_class is VolumeClass.BTRFS)
         space = await self._disk.call(shutil.disk_usage, directory)
         return space.free, space.total
+
+    async def release_space(self, volume_class: VolumeClass) -> None:
+        """Wait until the disk for a class of volumes counts deleted snapshots as free, as far as it can be made to."""
+        await self._disk.call(sync_file_system, self._disk.directory_for(is_btrfs=volume_class is VolumeClass.BTRFS))
 
     async def limit_size(self, ref: VolumeRef, size_bytes: int) -> None:
         """Set the quota of a btrfs volume's data, or remove it with 0."""
@@ -334,7 +342,7 @@ class VolumeStore:
         """Stream a snapshot, or the data if nothing writes to it, as a tar archive. Use `contextlib.aclosing`."""
         async with (
             self._open_for_reading(ref, snapshot) as tree,
-            self.helper.start("tar-create", tree=self._disk.locate(ref.id, tree)) as job,
+            self.helper.start("tar-create", tree=self._disk.locate(ref.id, tree), is_snapshot=bool(snapshot)) as job,
         ):
             while chunk := await archive.read_chunk(job, self._stall_timeout_s):
                 yield chunk
@@ -351,6 +359,36 @@ class VolumeStore:
         """Take a named snapshot of volumes at one instant. Do nothing if an earlier attempt has completed it."""
         async with self._lock_all(refs, TreeKind.SNAPSHOT):
             await self._snapshotter.take(refs, request, self._excluding_merges(refs, freeze), progress)
+
+    async def forecast_snapshots(self, refs: Sequence[VolumeRef]) -> Forecast:
+        """Measure what a new snapshot of volumes would take. This visits every file, but reads none."""
+        return await self._snapshotter.forecast(refs)
+
+    async def list_snapshots(self, volume_class: VolumeClass) -> dict[VolumeId, list[SnapshotInfo]]:
+        """List the complete snapshots on the disk of a class of volumes. Damaged copies are left out."""
+        is_btrfs = volume_class is VolumeClass.BTRFS
+        is_one_disk = await self._disk.is_pool_on_same_disk()
+        snapshots = defaultdict[VolumeId, list[SnapshotInfo]](list)
+        for volume in await self._disk.list_ids():
+            with suppress(CopyMissing):
+                for tree in (await self._disk.read(volume)).trees:
+                    is_on_disk = is_one_disk or tree.is_btrfs == is_btrfs
+                    if tree.kind is TreeKind.SNAPSHOT and tree.is_complete and is_on_disk:
+                        snapshots[volume].append(_describe_snapshot(tree))
+        return dict(snapshots)
+
+    async def measure_snapshots(self, snapshots: Iterable[tuple[VolumeId, str]]) -> int:
+        """Return the bytes that deleting plain snapshots would free. Each is given by its volume and name."""
+        names_by_volume = defaultdict[VolumeId, list[str]](list)
+        for volume, name in snapshots:
+            names_by_volume[volume].append(name)
+        size_bytes = 0
+        for volume, names in names_by_volume.items():
+            marker = await self._disk.read(volume)
+            trees = [tree for tree in marker.trees if tree.name in names and not tree.is_btrfs]
+            paths = [self._disk.locate(volume, tree) for tree in trees]
+            size_bytes += int(await self.helper.run("measure-unshared", timeout_s=JOB_TIMEOUT_S, trees=paths))
+        return size_bytes
 
     async def describe_snapshot(self, volume: VolumeId, name: str) -> Tree:
         """Return the record of a complete snapshot."""
@@ -604,6 +642,10 @@ def _find_current(marker: Marker) -> Tree | None:
     return marker.sync_snapshots[-1] if marker.role is CopyRole.REPLICA else marker.find(TreeKind.DATA)
 
 
+def _describe_snapshot(tree: Tree) -> SnapshotInfo:
+    return SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
+
+
 def _describe(marker: Marker) -> Copy:
     """Convert a marker that has at least one tree into the public description of the copy."""
     incoming = marker.find(TreeKind.INCOMING)
@@ -613,9 +655,7 @@ def _describe(marker: Marker) -> Copy:
         if tree.kind is not TreeKind.SNAPSHOT:
             continue
         if tree.is_complete:
-            snapshots.append(
-                SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
-            )
+            snapshots.append(_describe_snapshot(tree))
         else:
             partial_snapshots.append(tree.name)
 

@@ -184,7 +184,7 @@ async def test_the_helper_accepts_only_its_operations_on_its_trees(store: Volume
         ("sh", {}, "no such operation"),
         *(("remove", {"tree": name}, "not the name of a tree") for name in ("../outside", str(outside), ID, "v1/..")),
         ("remove", {"tree": "linked/outside"}, "symbolic link"),
-        ("tar-create", {"tree": f"{ID}/swapped"}, "symbolic link"),
+        ("tar-create", {"tree": f"{ID}/swapped", "is_snapshot": False}, "symbolic link"),
         ("btrfs-receive", {"tree": tree}, "not the name of a tree"),
         ("rsync-send", {"tree": tree, "is_thorough": False, "options": ["-L"]}, "unexpected keyword"),
         ("restic-backup", restic | {"arguments": ["backup", "--password-command=id"]}, "does not run restic"),

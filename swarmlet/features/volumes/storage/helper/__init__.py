@@ -16,6 +16,8 @@ STAGING_NAME = "staged.paths"
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}"
 """Volume ids and tree names. They have no dots, so they cannot collide with the names above."""
 MESSAGE_BYTES_MAX = 128 * 1024
+PROGRESS_STEP_BYTES = 1 << 20
+"""A pass into a snapshot prints one character whenever it has read this much."""
 
 
 class Refused(Exception):

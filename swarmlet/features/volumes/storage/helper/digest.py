@@ -53,10 +53,10 @@ def compute_digest(tree: Path, *, is_final: bool) -> str:
             else:
                 fields.append(path)
         elif stat.S_ISLNK(status.st_mode):
-            fields += [os.readlink(path), _read_attributes(path)]  # noqa: PTH115 - Path would normalize the target
+            fields += [os.readlink(path), read_attributes(path)]  # noqa: PTH115 - Path would normalize the target
         else:
             device_number = 0 if stat.S_ISDIR(status.st_mode) else status.st_rdev
-            fields += [device_number, _read_attributes(path)]
+            fields += [device_number, read_attributes(path)]
         digest.update(repr(fields).encode())
     return digest.hexdigest()
 
@@ -109,7 +109,7 @@ def _cache_key(status: os.stat_result) -> str:
 
 def _describe_file(path: bytes, expected_key: str | None = None) -> str:
     """Return a regular file's content hash and extended attributes, which are cached since they are slow to read."""
-    return hash_file(path, expected_key) + "".join(map(repr, _read_attributes(path)))
+    return hash_file(path, expected_key) + "".join(map(repr, read_attributes(path)))
 
 
 def hash_file(path: bytes, expected_key: str | None = None) -> str:
@@ -129,7 +129,7 @@ def hash_file(path: bytes, expected_key: str | None = None) -> str:
         return digest.hexdigest()[:16]
 
 
-def _read_attributes(path: bytes) -> list[tuple[str, bytes]]:
+def read_attributes(path: bytes | str) -> list[tuple[str, bytes]]:
     """Return the name and value of each extended attribute that a transfer copies, sorted by name."""
     attributes = []
     for name in sorted(os.listxattr(path, follow_symlinks=False)):

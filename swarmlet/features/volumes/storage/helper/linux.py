@@ -21,6 +21,9 @@ MS_REC = 1 << 14
 MS_PRIVATE = 1 << 18
 PR_SET_PDEATHSIG = 1
 BTRFS_MAGIC = 0x9123683E
+EXT4_MAGIC = 0xEF53
+XFS_MAGIC = 0x58465342
+TMPFS_MAGIC = 0x01021994
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ENVIRONMENT = {"PATH": PATH, "LC_ALL": "C"}
 PACKAGES = {"btrfs": "btrfs-progs", "mkfs.btrfs": "btrfs-progs", "losetup": "mount", "ssh-keyscan": "openssh-client"}
@@ -60,10 +63,15 @@ def sync_file_system(path: str | Path) -> None:
 
 def is_btrfs(path: Path) -> bool:
     """Return whether a path is on a btrfs file system."""
+    return read_file_system_type(path) == BTRFS_MAGIC
+
+
+def read_file_system_type(path: Path) -> int:
+    """Return the magic number of the file system that holds a path."""
     status = (ctypes.c_long * 32)()  # struct statfs, which starts with the type
     call("statfs", os.fsencode(path), status)
     # The type is a 32-bit number in a signed field, so the mask removes any sign extension.
-    return bool(status[0] & 0xFFFFFFFF == BTRFS_MAGIC)
+    return int(status[0] & 0xFFFFFFFF)
 
 
 def fork(work: Callable[[], object]) -> int:

@@ -8,14 +8,18 @@ import fcntl
 import json
 import os
 import re
+import stat
+import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from swarmlet._util import strict_paths
-from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME, Refused
-from swarmlet.features.volumes.storage.helper.digest import compute_digest
+from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME, PROGRESS_STEP_BYTES, Refused
+from swarmlet.features.volumes.storage.helper.digest import TIMESTAMP_RESOLUTION_NS, compute_digest, walk_tree
 from swarmlet.features.volumes.storage.helper.freezer import hold_frozen, thaw
 from swarmlet.features.volumes.storage.helper.jail import (
     CAP_SYS_ADMIN,
@@ -24,9 +28,24 @@ from swarmlet.features.volumes.storage.helper.jail import (
     FILE_CAPABILITIES,
     enter_jail,
 )
-from swarmlet.features.volumes.storage.helper.linux import execute, fork, is_btrfs, run, sync_file_system
+from swarmlet.features.volumes.storage.helper.linux import (
+    BTRFS_MAGIC,
+    EXT4_MAGIC,
+    MS_RDONLY,
+    TMPFS_MAGIC,
+    XFS_MAGIC,
+    bind,
+    execute,
+    find_program,
+    fork,
+    is_btrfs,
+    read_file_system_type,
+    run,
+    sync_file_system,
+)
 from swarmlet.features.volumes.storage.helper.manifest import compute_manifest, restore_holes
 from swarmlet.features.volumes.storage.helper.merge import Merge, Step
+from swarmlet.features.volumes.storage.helper.mirror import Mirror
 from swarmlet.features.volumes.storage.helper.pool import mount_pool
 from swarmlet.features.volumes.storage.helper.restic import run_restic
 from swarmlet.features.volumes.storage.helper.sandbox import run_in_sandbox
@@ -149,9 +168,10 @@ def _empty_tree(path: Path) -> None:
     for entry in path.iterdir():
         if is_btrfs(path) and not strict_paths.is_symlink(entry):
             _delete_subvolumes(entry)
-        # Only root can delete from a directory without the permission to write to it.
+        # Only root can delete from a directory without the permission to write to it. Files keep their modes, because
+        # other snapshots may share them.
         if os.geteuid() != 0 and not strict_paths.is_symlink(entry):
-            run("chmod", "-R", "u+rwX", entry)
+            run("find", entry, "-type", "d", "!", "-perm", "-u=rwx", "-exec", "chmod", "u+rwx", "{}", ";")
         if strict_paths.lexists(entry):
             run("rm", "-rf", entry)
 
@@ -191,9 +211,14 @@ def _receive_with_rsync(directory: Path, tree: str, is_thorough: bool) -> None:
     execute("rsync", "--server", RSYNC_SERVER_FEATURES, *_rsync_options(is_thorough), ".", f"{DATA}/")
 
 
-def _create_archive(directory: Path, tree: str) -> None:
+def _create_archive(directory: Path, tree: str, is_snapshot: bool) -> None:
     _enter_tree(directory, tree, is_writable=False)
-    execute("tar", "--create", "--format=posix", "--sparse", "--blocking-factor=128", *TAR_OPTIONS, ".")
+    arguments = ("--create", "--format=posix", "--sparse", "--blocking-factor=128", *TAR_OPTIONS, ".")
+    if not is_snapshot:
+        execute("tar", *arguments)
+    # Taking or deleting another snapshot changes the ctime of the files that it shares with this one. Before version
+    # 1.35, tar takes that for a change of the file, and exits with status 1. Its real errors have status 2.
+    execute("sh", "-c", '"$0" --warning=no-file-changed "$@" || test $? = 1', find_program("tar"), *arguments)
 
 
 def _extract_archive(directory: Path, tree: str, is_gzip: bool) -> None:
@@ -221,6 +246,72 @@ def _restore(directory: Path, tree: str, **request: Any) -> None:
     data = _resolve_data(directory, tree)
     _lock(data.parent)
     run_restic(data, "restore", **request)
+
+
+# Snapshots of plain directories
+
+
+def _enter_volume(directory: Path, live: str, snapshot: str | None, base: str | None, *, is_writable: bool) -> Mirror:
+    """Continue in a jail that sees all plain trees of one volume, since a hard link cannot cross mounts."""
+    volume_directory = _resolve(directory, live).parent
+    trees = [tree for tree in (live, snapshot, base) if tree]
+    for tree in trees:
+        if _resolve_data(directory, tree).parent.parent != volume_directory or trees.count(tree) > 1:
+            raise Refused(f"{tree!r} is not another tree of the same volume")
+    if snapshot and is_writable:
+        _lock(_resolve(directory, snapshot))
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()
+    enter_jail(volume_directory, is_writable=is_writable)
+
+    def locate(tree: str) -> Path:
+        return Path(DATA, Path(tree).name)
+
+    # With the live data on a read-only mount of its own, the kernel refuses both writes and hard links to it.
+    bind(locate(live), locate(live), MS_RDONLY)
+    return Mirror(locate(live), locate(snapshot) if snapshot else None, locate(base) if base else None, boot_id)
+
+
+def _estimate_mirror(directory: Path, live: str, snapshot: str | None, base: str | None) -> str:
+    mirror = _enter_volume(directory, live, snapshot, base, is_writable=False)
+    return json.dumps(asdict(mirror.estimate()))
+
+
+def _mirror(directory: Path, live: str, snapshot: str, base: str | None, is_final: bool) -> None:
+    """Run one pass from live data into a snapshot, and print its progress."""
+    mirror = _enter_volume(directory, live, snapshot, base, is_writable=True)
+    file_system = read_file_system_type(Path(DATA))
+    # Host clock: it is compared with the files' change times.
+    settled_before_ns = time.time_ns() - TIMESTAMP_RESOLUTION_NS
+    # A write through a memory mapping sets the ctime only if the page is clean, so only a sync settles a file.
+    if file_system == TMPFS_MAGIC:
+        settled_before_ns = 0  # its pages never become clean
+    elif is_final and file_system in (EXT4_MAGIC, XFS_MAGIC, BTRFS_MAGIC):
+        # A sync would prolong the freeze. Other file systems need it, since they may set the ctime only at writeback.
+        settled_before_ns = 0
+    else:
+        sync_file_system(DATA)
+
+    unreported_bytes = 0
+
+    def count(size_bytes: int) -> None:
+        nonlocal unreported_bytes
+        steps, unreported_bytes = divmod(unreported_bytes + size_bytes, PROGRESS_STEP_BYTES)
+        if steps:
+            os.write(1, b"." * steps)
+
+    mirror.run(is_final=is_final, settled_before_ns=settled_before_ns, count=count)
+
+
+def _measure_unshared(directory: Path, trees: list[str]) -> str:
+    """Return the bytes that deleting some trees would free, which excludes the files that other trees link to."""
+    size_bytes = 0
+    link_counts = Counter[int]()
+    for tree in trees:
+        for _path, status in walk_tree(_resolve(directory, tree), is_live=True):
+            link_counts[status.st_ino] += 1
+            if stat.S_ISDIR(status.st_mode) or link_counts[status.st_ino] == status.st_nlink:
+                size_bytes += status.st_blocks * 512
+    return str(size_bytes)
 
 
 # Trees in the pool
@@ -307,6 +398,9 @@ def _check_received(directory: Path, tree: str) -> None:
 
 OPERATIONS: dict[str, Callable[..., str | None]] = {
     "measure": _measure,
+    "measure-unshared": _measure_unshared,
+    "estimate-mirror": _estimate_mirror,
+    "mirror": _mirror,
     "sync": _sync,
     "digest": _digest,
     "manifest": _compute_manifest,

@@ -1,0 +1,125 @@
+"""The agent's side of copying plain directories into snapshots: see `helper/mirror.py`."""
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from swarmlet.features.volumes.storage.disk import Disk
+from swarmlet.features.volumes.storage.errors import StorageError, TransferFailed
+from swarmlet.features.volumes.storage.helper import PROGRESS_STEP_BYTES
+from swarmlet.features.volumes.storage.helper.mirror import Cost
+from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
+from swarmlet.features.volumes.storage.marker import Tree
+from swarmlet.model.ids import VolumeId
+
+RATE_NAME = "copy.rate"
+DEFAULT_BYTES_PER_S = 64 << 20
+"""The copy rate of a node that has measured none: a slow cloud disk that reads and writes at once."""
+ENTRY_WORK_BYTES = 8 << 10
+"""Visiting and linking a file takes about as long as copying this much."""
+SAMPLE_BYTES_MIN = 128 << 20
+"""The time of a smaller copy says more about other programs' unwritten data than about the disk."""
+
+
+class MirrorTrees(NamedTuple):
+    """A volume's live data, the snapshot that it is copied into, and the earlier snapshot that may share its files."""
+
+    volume: VolumeId
+    live: Tree
+    snapshot: Tree | None
+    base: Tree | None
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """The size of some volumes, and the space and time that their next snapshot needs."""
+
+    size_bytes: int
+    copy_bytes: int
+    duration_s: float
+    bases: dict[VolumeId, str]
+    """The name of the snapshot that each plain volume would share files with."""
+
+
+class Mirrors:
+    """Runs and measures the passes into plain snapshots."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self._rate_file = disk.directory / RATE_NAME
+
+    async def estimate(self, volumes: Sequence[MirrorTrees]) -> Cost:
+        """Measure the work of the next pass. This visits every file, but reads none."""
+        total = Cost()
+        for trees in volumes:
+            output = await self._disk.helper.run("estimate-mirror", timeout_s=JOB_TIMEOUT_S, **self._locate(trees))
+            cost = Cost(**json.loads(output))
+            total.size_bytes += cost.size_bytes
+            total.copy_bytes += cost.copy_bytes
+            total.read_bytes += cost.read_bytes
+            total.entry_count += cost.entry_count
+        return total
+
+    async def run_pass(self, trees: MirrorTrees, count: Callable[[int], None], *, is_final: bool) -> None:
+        """Update a snapshot. After a final pass, during which nothing may write, it equals the live data."""
+        arguments = self._locate(trees)
+        try:
+            async with (
+                asyncio.timeout(JOB_TIMEOUT_S),
+                self._disk.helper.start("mirror", is_final=is_final, **arguments) as job,
+            ):
+                while steps := await job.read():
+                    count(len(steps) * PROGRESS_STEP_BYTES)
+                await job.wait()
+        except TimeoutError:
+            raise TransferFailed(f"the snapshot did not finish in {JOB_TIMEOUT_S:g} s: check the disk") from None
+
+    async def sync(self, volumes: Sequence[MirrorTrees]) -> None:
+        """Write snapshots to disk. They are on one file system, so one call covers them all."""
+        if not volumes:
+            return
+        try:
+            await self._disk.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._locate(volumes[0])["snapshot"])
+        except StorageError:
+            # A second sync would succeed although the data is lost, so the next attempt must not resume this one.
+            for trees in volumes:
+                if trees.snapshot:
+                    await self._disk.remove_files(trees.volume, trees.snapshot)
+            raise
+
+    async def forecast(self, volumes: Sequence[MirrorTrees], cost: Cost) -> Forecast:
+        """Convert the measured work into a time, at the rate that this node has reached before."""
+        duration_s = _count_work_bytes(cost) / await self._disk.call(self._read_rate)
+        bases = {trees.volume: trees.base.name for trees in volumes if trees.base}
+        return Forecast(cost.size_bytes, cost.copy_bytes, duration_s, bases)
+
+    async def learn_rate(self, volumes: Sequence[MirrorTrees], cost: Cost, began: float) -> None:
+        """Time a large copy that began at a monotonic time and has just ended. The rate survives a restart."""
+        if cost.copy_bytes >= SAMPLE_BYTES_MIN:
+            await self.sync(volumes)  # or else the rate would be that of the page cache
+            await self._disk.call(self._write_rate, _count_work_bytes(cost) / (time.monotonic() - began))
+
+    def _read_rate(self) -> int:
+        try:
+            return max(1, int(self._rate_file.read_text()))
+        except (FileNotFoundError, ValueError):
+            return DEFAULT_BYTES_PER_S
+
+    def _write_rate(self, bytes_per_s: float) -> None:
+        # The average keeps one copy from the page cache, or one beside a busy neighbour, from deciding alone.
+        average = (self._read_rate() + bytes_per_s) / 2
+        with suppress(OSError):
+            self._rate_file.write_text(str(int(average)))
+
+    def _locate(self, trees: MirrorTrees) -> dict[str, str | None]:
+        """Return the names by which the helper knows the trees."""
+        roles = {"live": trees.live, "snapshot": trees.snapshot, "base": trees.base}
+        return {role: self._disk.locate(trees.volume, tree) if tree else None for role, tree in roles.items()}
+
+
+def _count_work_bytes(cost: Cost) -> int:
+    return cost.read_bytes + cost.entry_count * ENTRY_WORK_BYTES
