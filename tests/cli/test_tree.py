@@ -38,7 +38,6 @@ WITHOUT_DRY_RUN = {
         "task cp",
         "task port-forward",
     },
-    "what it deploys is known only once the backup is read": {"stack restore"},
     "what it sends is known only once the layers are compressed": {"image push", "image load"},
     "it only logs a browser in": {"dashboard"},
     "it only serves tools, of which `plan` is the dry run": {"mcp"},
@@ -59,17 +58,16 @@ WITHOUT_DRY_RUN = {
     },
 }
 DESTROYING = {
-    # The top-level `cancel` is not among them: like `service rollout abort`, it rolls back and leaves the data alone.
+    # The top-level `cancel` is not among them: like `rollback`, it leaves the data alone.
     **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke|forget| cancel|unset|unmap|prune", name)},
     "node drain": "--deadline 0",
     "cluster backup recipients": "--none",
     "cluster ca rotate": "",
-    "stack restore": "",
+    "restore": "x --before 1",
     "stack unlock": "",
     "stack unfollow": "",
     "stack env unset": "",
     "volume import": "--replace",
-    "volume restore": "--snapshot x",
     "volume backup repository take-over": "",
 }
 """The destructive commands, with the options that make them destructive. See also tests/e2e for `volume promote`."""
@@ -82,7 +80,6 @@ LISTING_LOST_DATA = {
     "volume backup rm",
     "volume prune",
     "volume import",
-    "volume restore",
 }
 NODE = {"id": "x", "name": "x", "address": "", "liveness": "dead", "status": "down", "role": "voter"}
 VOLUME = NODE | {"stack": "x", "volume_class": "local", "state": "ready", "node": "x", "epoch": 1, "created_at": 0}
@@ -91,7 +88,9 @@ ANY_VIEW = VOLUME | {"ssh": "x", "revision": 1, "items": [VOLUME | {"is_prunable
 """Passes for a node, a volume and a list of volumes."""
 BACKUP = dict.fromkeys(BackupView.model_fields, "1") | {"id": "x", "test": None}
 BACKUPS = dict.fromkeys(VolumeBackupsView.model_fields, "1") | {"backups": [BACKUP], "last_test": None}
+POINT = {"id": "x", "kind": "snapshot", "taken_at": 1, "deployment": 1, "volumes": {}}
 VIEWS = {
+    "restore": {"revision": 1, "stack": "x", "number": 3, "to": 1, "summary": "", "point": POINT},
     "stack rm": {"revision": 1, "items": []},
     "volume rm": ANY_VIEW | PLAN,
     "volume backup rm": BACKUPS | {"group": [], "uncovered": [], "unrelated": [], "missing": []},

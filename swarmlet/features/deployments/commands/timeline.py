@@ -31,15 +31,15 @@ def show_timeline(stack: str, points: Sequence[RestorePointView]) -> None:
         time=lambda point: format_time(point.taken_at, "second"),
         data=describe_data,
         deployment=lambda point: point.deployment or "-",
-        command=lambda point: point.unavailable or f"swarmlet restore {stack} {format_choice(point)}",
+        command=lambda point: point.unavailable or _format_command(stack, point),
     )
     sys.stdout.flush()  # the error that follows belongs below the table, also in a pipe
 
 
-def format_choice(point: RestorePointView) -> str:
-    """Format the option of `swarmlet restore` that chooses a restore point."""
+def _format_command(stack: str, point: RestorePointView) -> str:
     if point.kind is RestorePointKind.POINT:
-        return f"--at '{format_time(point.taken_at + 1, 'second')}'"  # the shown time is rounded down
+        next_second = format_time(point.taken_at + 1, "second")  # a formatted time is rounded down
+        return f"swarmlet restore {stack} --at '{next_second}'"
     if point.before_deployment:
-        return f"--before {point.before_deployment}"
-    return f"--from {point.id}"
+        return f"swarmlet restore {stack} --before {point.before_deployment}"
+    return f"swarmlet restore {stack} --from {point.id}"

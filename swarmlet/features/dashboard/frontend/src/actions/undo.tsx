@@ -5,7 +5,7 @@ import { Facts, Notice } from "../components/layout";
 import { deploymentUrl } from "../logic/deployments";
 import { formatDate, quote } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
-import { formatChoice } from "../logic/timeline";
+import { formatRestore } from "../logic/timeline";
 import { pageUrl } from "../logic/urls";
 import type { Action, Call, Preview } from "./action";
 import { Plan } from "./Plan";
@@ -35,7 +35,13 @@ const RESTORE: Preview<api.RestoreReply> = {
       {!is_repeat && (
         <Facts facts={{ "Data as of": formatDate(point.taken_at), Code: to ? `Deployment ${to}` : "As saved then" }} />
       )}
-      <Notice tone="bad" text={losses} />
+      {losses.length > 0 && (
+        <div class="notice bad">
+          {losses.map((loss) => (
+            <p>{loss}</p>
+          ))}
+        </div>
+      )}
       <Notice text={notes} />
     </>
   ),
@@ -84,7 +90,7 @@ export const restore = (stack: string, point: api.RestorePointView, mayBeRepeat:
     method: "POST",
     path: pathOf(stack, "/restore"),
     body: { id: point.id, again: !!again } satisfies Partial<api.RestoreRequest>,
-    command: `swarmlet restore ${stack} ${formatChoice(point)}${again ? " --again" : ""}`,
+    command: `${formatRestore(stack, point)}${again ? " --again" : ""}`,
   }),
   onDone: showDeployment,
 });
@@ -101,7 +107,7 @@ export const restoreBeside = (stack: string, point: api.RestorePointView): Actio
     path: pathOf(stack, "/restore"),
     // An empty name would mean a restore in place, so it is replaced by an invalid one.
     body: { id: point.id, name: name || "-" } satisfies Partial<api.RestoreRequest>,
-    command: `swarmlet restore ${stack} ${formatChoice(point)} --as ${quote(name || "NAME")}`,
+    command: `${formatRestore(stack, point)} --as ${quote(name || "NAME")}`,
   }),
   onDone: (reply: api.RestoreReply) => void (location.hash = pageUrl("stacks", reply.stack)),
 });

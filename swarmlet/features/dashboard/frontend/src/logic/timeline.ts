@@ -30,6 +30,8 @@ export function buildTimeline(deployments: DeploymentView[], points: RestorePoin
   return entries;
 }
 
-/** Format the option of `swarmlet restore` that chooses this data. */
-export const formatChoice = ({ id, before_deployment }: RestorePointView) =>
-  before_deployment ? `--before ${before_deployment}` : `--from ${quote(id)}`;
+/** Format the command that restores this data. */
+export const formatRestore = (stack: string, { id, before_deployment }: RestorePointView) =>
+  before_deployment
+    ? `swarmlet restore ${stack} --before ${before_deployment}`
+    : `swarmlet restore ${stack} --from ${quote(id)}`;
