@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import run_with_background
-from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_REPLICA, VolumeCalls
+from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_DEPLOY_SNAPSHOT, FETCH_REPLICA, VolumeCalls
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
 from swarmlet.features.volumes.core.operations import class_after
@@ -87,6 +87,11 @@ class ActionRunner:
                 is_full_copy = _is_full_copy(action, volume, operation)
                 async with self._claim_transfer_slot(volume.stack) if is_full_copy else nullcontext():
                     await self._transfer(action, assignment, progress)
+
+    async def fetch_deploy_snapshot(self, volume: Volume, name: str) -> None:
+        """Fetch one of the primary's snapshots into this node's replica. Raises `SwarmletError`."""
+        receive = partial(self._store.receive_snapshot_as_replica, volume.ref, name=name)
+        await self._calls.connect(volume.node, FETCH_DEPLOY_SNAPSHOT, volume.ref, receive, name=name)
 
     @asynccontextmanager
     async def _claim_transfer_slot(self, stack: StackName) -> AsyncIterator[None]:

@@ -61,6 +61,7 @@ class SnapshotCost(FrozenModel):
 # A member may fetch a volume only if an operation or a replica assignment sends it there.
 FETCH_DATA = DuplexRpc("volume.fetch-data", VolumeRequest, TrustLevel.MEMBER)
 FETCH_REPLICA = DuplexRpc("volume.fetch-replica", VolumeRequest, TrustLevel.MEMBER)
+FETCH_DEPLOY_SNAPSHOT = DuplexRpc("volume.fetch-deploy-snapshot", VolumeRequest, TrustLevel.MEMBER)
 FETCH_SNAPSHOT = StreamRpc("volume.fetch-snapshot", VolumeRequest, bytes, TrustLevel.MEMBER, STALL_TIMEOUT_S)
 # A node follows these only if its committed state makes the caller the coordinator of that set.
 CAPTURE_SET = DuplexRpc("volume.capture-set", SetRequest, TrustLevel.MEMBER)

@@ -11,17 +11,17 @@ import structlog
 from msgspec import Struct, field
 
 from swarmlet._util.channel import run_with_background
-from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event, wait_until
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.actions import ActionRunner, count_bytes
 from swarmlet.features.volumes.core.assignments import Assignment
-from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, CopyFacts, CopyPlanner
+from swarmlet.features.volumes.core.copy_planner import RETRY_BACKOFF, Action, ActionKind, CopyFacts, CopyPlanner
 from swarmlet.features.volumes.storage.copies import Copy, SyncSnapshot
 from swarmlet.features.volumes.storage.errors import PermanentError, TransferFailed
 from swarmlet.features.volumes.storage.jobs import QUICK_JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.store import Usage, VolumeStore
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volumes import EXPORT_SNAPSHOT_PREFIX, CopyReport, CopyRole, OperationStep
+from swarmlet.model.volumes import EXPORT_SNAPSHOT_PREFIX, CopyReport, CopyRole, OperationStep, SnapshotInfo
 
 RECHECK_S = 30.0
 """How soon a node notices that an idle copy has vanished from its disk."""
@@ -112,7 +112,11 @@ class CopyWorker:
         """Work until there is nothing to do or report, and return the assignment at that time."""
         try:
             return await run_with_background(
-                self._work(), self._measure_periodically(), self._expire_exports(), self._watch_first_start()
+                self._work(),
+                self._measure_periodically(),
+                self._expire_exports(),
+                self._watch_first_start(),
+                self._fetch_deploy_snapshots(),
             )
         except Exception:
             # Withdraw the report, which is no longer updated, so that the leader does not rely on it.
@@ -280,6 +284,41 @@ class CopyWorker:
                 else:
                     await woken.wait()
         self.refresh()
+
+    async def _fetch_deploy_snapshots(self) -> None:
+        """On a replica, fetch the primary's snapshots from before deployments, so that they survive a failover.
+
+        This is not a planned action, because a long transfer must not delay replication.
+        """
+        # A snapshot is fetched only once, since this node may have deleted it for lack of space.
+        fetched = set[SnapshotInfo]()
+        failure_count = 0
+
+        def list_missing() -> list[SnapshotInfo]:
+            wanted = self._assignment.deploy_snapshots
+            if not (wanted and self.copy and self.copy.role is CopyRole.REPLICA):
+                return []
+            fetched.update(self.copy.snapshots)
+            fetched.intersection_update(wanted)
+            return [info for info in reversed(wanted) if info not in fetched and info.epoch == self.copy.epoch]
+
+        while True:
+            await wait_until(list_missing, self._woken, self._context.changed)
+            volume = self._assignment.volume
+            assert volume is not None
+            missing = list_missing()
+            # The newest comes first, but one that keeps failing does not block the others.
+            info = missing[failure_count % len(missing)]
+            try:
+                await self._context.runner.fetch_deploy_snapshot(volume, info.name)
+            except SwarmletError as error:
+                log.warning("deploy_snapshot_not_replicated", volume=volume.name, snapshot=info.name, error=str(error))
+                failure_count += 1
+                await asyncio.sleep(RETRY_BACKOFF.delay_s(failure_count))
+            else:
+                failure_count = 0
+                fetched.add(info)
+                self.refresh()
 
     def _set_copy(self, copy: Copy | None) -> None:
         """Store what was read from the disk, and announce any change. New data triggers a measurement."""

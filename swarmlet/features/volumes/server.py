@@ -1,6 +1,6 @@
 """The handlers of the RPCs on volumes.
 
-Any member may call the three `FETCH` methods, so each checks in committed state that an operation or a replica
+Any member may call the `FETCH` methods, so each checks in committed state that an operation or a replica
 assignment sends that volume to the caller. The other methods are for voters, which act for API users.
 """
 
@@ -15,7 +15,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.volumes import calls
 from swarmlet.features.volumes.calls import SnapshotCost, VolumeRequest
-from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_snapshot
+from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_deploy_snapshot, may_fetch_snapshot
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.storage.errors import TransferFailed
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
@@ -35,6 +35,7 @@ class VolumeServer:
         self._store = copies.context.store
         network.serve(calls.FETCH_DATA, self._send_data)
         network.serve(calls.FETCH_REPLICA, self._send_replica)
+        network.serve(calls.FETCH_DEPLOY_SNAPSHOT, self._send_deploy_snapshot)
         network.serve(calls.FETCH_SNAPSHOT, self._send_snapshot)
         network.serve(calls.UPLOAD, self._receive_upload)
         network.serve(calls.EXPORT, self._export)
@@ -69,6 +70,14 @@ class VolumeServer:
         # are never reused, because the caller measures its lag from the time of its request.
         name = request.name or await self._take_sync_snapshots(caller, request)
         await self._store.send_replica(request.ref, channel, caller, name)
+
+    async def _send_deploy_snapshot(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
+        await self._catch_up(request)
+        state = self._consensus.replica.state
+        if not may_fetch_deploy_snapshot(state, self._consensus.node_id, caller, request.ref, request.name):
+            raise _refusal(request, caller)
+        await channel.accept()
+        await self._store.send_snapshot_to_replica(request.ref, channel, request.name)
 
     async def _take_sync_snapshots(self, caller: NodeId, request: VolumeRequest) -> str:
         """Snapshot the requested volumes at one instant for replication, and return the snapshots' name."""

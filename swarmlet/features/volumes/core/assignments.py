@@ -10,10 +10,12 @@ from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes
 from swarmlet.model.volumes import (
+    DEPLOY_SNAPSHOT_PREFIX,
     MANAGED_CLASSES,
     CopyRole,
     OperationKind,
     OperationStep,
+    SnapshotInfo,
     Volume,
     VolumeClass,
     VolumeOperation,
@@ -45,6 +47,8 @@ class Assignment(Struct, frozen=True):
     """The node from which this one would fetch data is alive, and so are all nodes of its set of snapshots."""
     failed_sets: frozenset[str] = frozenset()
     """The ids of the volume's sets of snapshots that have failed. Their snapshots may be complete, but are useless."""
+    deploy_snapshots: tuple[SnapshotInfo, ...] = ()
+    """On a replica: the primary's snapshots from before deployments, which it should have too. Oldest first."""
 
 
 class Assignments:
@@ -145,7 +149,18 @@ class Assignments:
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
             is_peer_alive=all(observed.liveness(peer) is Liveness.ALIVE for peer in peers),
             failed_sets=frozenset(self._failed_sets.get(id_, ())),
+            deploy_snapshots=self._select_deploy_snapshots(volume, primary_report.snapshots if primary_report else ()),
         )
+
+    def _select_deploy_snapshots(self, volume: Volume, snapshots: Iterable[SnapshotInfo]) -> tuple[SnapshotInfo, ...]:
+        """Return those of the primary's snapshots that this node should fetch."""
+        selected = []
+        for info in snapshots:
+            # Only a snapshot of the current epoch can be sent as a difference.
+            is_usable = info.epoch == volume.epoch and info.set_id not in self._failed_sets.get(volume.id, ())
+            if is_usable and may_fetch_deploy_snapshot(self._state, volume.node, self._node, volume.ref, info.name):
+                selected.append(info)
+        return tuple(selected)
 
 
 def may_fetch_data(state: ClusterState, node: NodeId, caller: NodeId, ref: VolumeRef, *, is_final: bool) -> bool:
@@ -158,6 +173,17 @@ def may_fetch_data(state: ClusterState, node: NodeId, caller: NodeId, ref: Volum
         # The final pass is allowed only in the step in which the volume's tasks have stopped.
         return not is_final or operation.step is OperationStep.FINALIZING
     return not is_final and caller in stored.value.replica_nodes
+
+
+def may_fetch_deploy_snapshot(state: ClusterState, node: NodeId, caller: NodeId, ref: VolumeRef, name: str) -> bool:
+    """Return whether a node may send a snapshot from before a deployment to the caller, as a replica."""
+    stored = state.volumes.get(ref.name)
+    if stored is None or stored.value.ref != ref or stored.value.node != node:
+        return False
+    # Until its operation has ended, another attempt may replace the snapshot.
+    operation = state.operation_of(stored.value)
+    is_final = operation is None or operation.snapshot != name
+    return is_final and name.startswith(DEPLOY_SNAPSHOT_PREFIX) and caller in stored.value.replica_nodes
 
 
 def may_fetch_snapshot(state: ClusterState, node: NodeId, caller: NodeId, ref: VolumeRef, snapshot: str) -> bool:

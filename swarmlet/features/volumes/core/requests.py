@@ -425,6 +425,18 @@ def find_snapshot_node(inputs: ReconcileInput, volume: Volume, snapshot: str, no
     raise not_found_error("snapshot", VOLUMES + volume.name, snapshot, sorted(known_names))
 
 
+def list_snapshot_holders(inputs: ReconcileInput, ref: VolumeRef, snapshot: str, node: NodeId) -> list[NodeId]:
+    """Return the available nodes that have received a copy of a node's snapshot as replicas, and then that node."""
+
+    def find_info(holder: NodeId) -> SnapshotInfo | None:
+        report = live_report(inputs, holder, inputs.state.volumes[ref.name].value)
+        return next((info for info in report.snapshots if info.name == snapshot), None) if report else None
+
+    original = find_info(node)
+    others = [other for other in sorted(inputs.state.nodes) if other != node]
+    return [*(other for other in others if original and find_info(other) == original), node]
+
+
 def _is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
     return volume.is_provisioned and (is_lost(inputs, volume.node, grace_s=0) or is_missing(inputs, volume))
 

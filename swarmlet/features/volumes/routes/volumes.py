@@ -176,7 +176,8 @@ async def remove_snapshot(call: Call) -> WriteReply:
     for member, member_snapshot in reversed(snapshot_by_volume.items()):
         deletions.append((inputs.state.volumes[member].value.ref, member_snapshot))
     for ref, member_snapshot in deletions:
-        await agent.get(VolumeCalls).delete_snapshot(node, ref, member_snapshot)
+        for holder in builders.list_snapshot_holders(inputs, ref, member_snapshot, node):
+            await agent.get(VolumeCalls).delete_snapshot(holder, ref, member_snapshot)
     return WriteReply(revision=agent.consensus.store.revision)
 
 

@@ -6,6 +6,8 @@ snapshot (https://github.com/digint/btrbk/issues/161). Older snapshots are disca
 replica always has a complete one (https://github.com/longhorn/longhorn/issues/7425).
 
 The volumes of a placement group take their snapshots together, under one name, while their writers are frozen.
+
+A named snapshot is sent as its difference from a sync snapshot that both sides have, so it takes little space there.
 """
 
 import secrets
@@ -24,13 +26,14 @@ from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError, 
 from swarmlet.features.volumes.storage.freezing import Freeze
 from swarmlet.features.volumes.storage.link import Link
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
-from swarmlet.features.volumes.storage.rsync import Progress, Status
+from swarmlet.features.volumes.storage.rsync import Progress, Status, ignore_progress
 from swarmlet.features.volumes.storage.space import check_space, watch_space
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.volumes import VolumeRef
 
 FREEZE_LIMIT_S = 30.0
+WARNING_CHARACTERS_MAX = 2000
 
 
 class Inventory(FrozenModel):
@@ -48,6 +51,14 @@ class SyncOffer(FrozenModel):
     created_at: float = Field(allow_inf_nan=False)
     parent: str
     """The snapshot that both sides have, from which only the difference is sent. Empty for a full copy."""
+
+
+class NamedOffer(FrozenModel):
+    """The named snapshot that the sender is about to send."""
+
+    created_at: float = Field(allow_inf_nan=False)
+    set_id: str = Field(max_length=64)
+    warning: str = Field(max_length=WARNING_CHARACTERS_MAX)
 
 
 class _PendingSnapshot(NamedTuple):
@@ -166,6 +177,45 @@ class Replicator:
         await link.send(Status(is_complete=True))
         return offer.name
 
+    async def send_named(self, ref: VolumeRef, link: Link, name: str) -> None:
+        """Send a named snapshot of the current epoch to a replica."""
+        inventory = await link.receive(Inventory)
+        marker = await self._disk.read(ref.id)
+        tree = marker.require_snapshot(name)
+        # Within one epoch, both are snapshots of the same subvolume. btrfs matches files by their inode numbers, which
+        # could confuse the files of different subvolumes.
+        parents = [sync for sync in marker.sync_snapshots if sync.name in inventory.names and sync.epoch == tree.epoch]
+        if tree.epoch != ref.epoch or not parents:
+            raise CopyMissing(f"the replica of volume {ref.name} has no base for the snapshot {name!r}")
+
+        with self._disk.using(tree, parents[-1]):
+            await self._disk.require_files(ref.id, tree)
+            warning = tree.warning[:WARNING_CHARACTERS_MAX]
+            await link.send(NamedOffer(created_at=tree.created_at, set_id=tree.set_id, warning=warning))
+            locations = {"tree": self._disk.locate(ref.id, tree), "parent": self._disk.locate(ref.id, parents[-1])}
+            async with self._disk.helper.start("btrfs-send", **locations) as job:
+                await link.pump(job, _make_byte_counter(ignore_progress))
+        await link.receive(Status)
+
+    async def receive_named(self, ref: VolumeRef, link: Link, name: str) -> None:
+        """Receive a named snapshot from the primary. It replaces an earlier one of that name."""
+        marker = await self._disk.read(ref.id)
+        marker.check_accepts_replica(ref)
+        snapshots = await link.keep_alive(self._prepare_to_receive(ref.id, marker))
+        with self._disk.using(*snapshots):
+            await link.send(Inventory(names=tuple(tree.name for tree in snapshots)))
+            offer = await link.receive(NamedOffer)
+            # It is an incomplete sync snapshot until it has arrived, so that the remains of a cut stream are deleted.
+            tree = new_tree(TreeKind.SYNC, is_btrfs=True, name=name, epoch=ref.epoch, **offer.model_dump())
+
+            def record(marker: Marker) -> Marker:
+                marker.check_accepts_replica(ref)
+                marker = marker.without(marker.find(TreeKind.SNAPSHOT, name))
+                return marker.with_completed(tree, kind=TreeKind.SNAPSHOT)
+
+            await self._receive_tree(ref, link, tree, record, ignore_progress)
+        await link.send(Status(is_complete=True))
+
     async def _prepare_to_receive(self, volume: VolumeId, marker: Marker) -> list[Tree]:
         """Mount the pool, delete the remains of failed transfers, and return the sync snapshots whose files exist."""
         await self._disk.call(partial(self._disk.directory.mkdir, 0o700, parents=True, exist_ok=True))
@@ -180,8 +230,26 @@ class Replicator:
     async def _receive_snapshot(
         self, ref: VolumeRef, link: Link, offer: SyncOffer, group_snapshot_name: str, progress: Progress
     ) -> None:
-        """Receive a `btrfs send` stream into a new directory, verify it, and record it as the volume's replica."""
+        """Receive a sync snapshot, and record it as the volume's replica."""
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent"}))
+
+        def record(marker: Marker) -> Marker:
+            # Host clock: snapshots expire by it, also on a node that is cut off.
+            return marker.with_replica(ref, tree, time.time(), group_snapshot_name)
+
+        try:
+            await self._receive_tree(ref, link, tree, record, progress)
+        except StorageError as error:
+            # These errors of `btrfs receive` mean that it cannot find data to which the incremental stream refers.
+            if "parent subvol" in str(error) or "clone" in str(error):
+                self._needs_full_copy.add(ref.id)  # the same increment would fail again
+            raise
+        self._needs_full_copy.discard(ref.id)
+
+    async def _receive_tree(
+        self, ref: VolumeRef, link: Link, tree: Tree, record: Callable[[Marker], Marker], progress: Progress
+    ) -> None:
+        """Receive a `btrfs send` stream into a new tree, verify it, and then apply `record` to the marker."""
         location = self._disk.locate(ref.id, tree)
         pool = self._disk.directory_for(is_btrfs=True)
         await self._disk.call(check_space, pool)
@@ -195,18 +263,10 @@ class Replicator:
                 # Check again, because btrfs counts the used space only after a sync. If a snapshot that eats into the
                 # disk's reserve were kept, all later transfers would be refused, even one that would free the space.
                 await self._disk.call(check_space, pool)
-                await self._disk.update(
-                    ref.id,
-                    # Host clock: snapshots expire by it, also on a node that is cut off.
-                    lambda marker: marker.with_replica(ref, tree, time.time(), group_snapshot_name),
-                )
-        except StorageError as error:
-            # These errors of `btrfs receive` mean that it cannot find data to which the incremental stream refers.
-            if "parent subvol" in str(error) or "clone" in str(error):
-                self._needs_full_copy.add(ref.id)  # the same increment would fail again
+                await self._disk.update(ref.id, record)
+        except StorageError:
             await self._disk.tidy(ref.id)
             raise
-        self._needs_full_copy.discard(ref.id)
 
 
 def _make_byte_counter(progress: Progress) -> Callable[[int], None]:

@@ -430,6 +430,16 @@ class VolumeStore:
         async with open_link(channel, self._stall_timeout_s) as link:
             return await self._replicator.receive(ref, link, common.name if common else "", progress)
 
+    async def send_snapshot_to_replica(self, ref: VolumeRef, channel: Channel, name: str) -> None:
+        """Send a named snapshot of `ref`'s epoch to `receive_snapshot_as_replica`."""
+        async with open_link(channel, self._stall_timeout_s) as link:
+            await self._replicator.send_named(ref, link, name)
+
+    async def receive_snapshot_as_replica(self, ref: VolumeRef, channel: Channel, name: str) -> None:
+        """Receive a named snapshot from the primary, with its set and its time. It stays after a promotion."""
+        async with open_link(channel, self._stall_timeout_s) as link:
+            await self._replicator.receive_named(ref, link, name)
+
     async def find_common_snapshot(self, volume: VolumeId, group: Sequence[VolumeId]) -> SyncSnapshot | None:
         """Return a volume's newest sync snapshot that this node's replicas of a group have too."""
         others = []
