@@ -26,6 +26,7 @@ from swarmlet.main.features import load_features
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.objects import Drain
 from swarmlet.model.volumes import (
+    DEPLOY_SNAPSHOT_PREFIX,
     CopyRole,
     OperationStep,
     RestoreSource,
@@ -261,6 +262,28 @@ async def test_a_replicated_volume_moves_without_loss_and_keeps_what_a_failover_
         await trio.start(1)
         await trio.wait_for_role(1, CopyRole.REPLICA)
         assert await trio.export(1, "diverged-epoch-3") == b"wednesday"
+
+
+@pytest.mark.full
+@pytest.mark.skipif(os.geteuid() != 0, reason="btrfs needs root")
+async def test_the_snapshot_before_a_deployment_is_restored_after_its_node_is_lost(tmp_path: Path) -> None:
+    snapshot = f"{DEPLOY_SNAPSHOT_PREFIX}2"
+    async with three_agents(tmp_path) as trio:
+        await replicate(trio)
+        (trio.data(0) / "rows").write_bytes(b"before")
+        await trio.run(requests.build_snapshot(trio.inputs, [NAME], snapshot, is_temporary=True), primary=0)
+        (trio.data(0) / "rows").write_bytes(b"migrated")
+        await until("the replica has the snapshot", lambda: snapshot in trio.snapshots(1))
+        reports = [trio.inputs.observed.copy_report(trio.node(index), trio.volume.id) for index in (0, 1)]
+        assert reports[0] and reports[1] and set(reports[1].snapshots) < set(reports[0].snapshots)
+
+        await trio.stop(0)
+        await until("the primary is lost", lambda: is_lost(trio.inputs, trio.node(0), 0))
+        await trio.run(requests.build_promote(trio.inputs, NAME), primary=1)
+        (trio.data(1) / "rows").write_bytes(b"after the failover")
+        await trio.run(requests.build_snapshot_restore(trio.inputs, NAME, snapshot), primary=1)
+
+        assert (trio.data(1) / "rows").read_bytes() == b"before"
 
 
 @pytest.mark.full

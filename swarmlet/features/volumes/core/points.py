@@ -57,6 +57,8 @@ def plan_points(state: ClusterState, stack: StackName, usage: VolumeUsage | None
 
 def can_take_point(state: ClusterState, plan: PointPlan) -> bool:
     """Return whether all volumes of a plan are ready for a point."""
+    if state.find_unsanitized_clone(plan.stack):  # a point would keep the data that the sanitizer removes
+        return False
     # A database cannot recover from a copy that was taken during its first start.
     initializing_ids = find_initializing_volumes(state)
     for volume in plan.volumes:

@@ -52,6 +52,7 @@ from swarmlet.model.volumes import (
     Volume,
     VolumeClass,
     VolumeOptions,
+    VolumeRef,
 )
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list, not_found_error

@@ -12,6 +12,7 @@ from swarmlet.features.volumes.core.copy_planner import (
     CopyPlanner,
     find_replicated_group,
 )
+from swarmlet.features.volumes.snapshot_sets import BEGIN_TIMEOUT_S
 from swarmlet.features.volumes.storage.copies import SyncSnapshot, find_common_snapshot
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.model.exclusive import KILL_S
@@ -165,7 +166,7 @@ class Host:
                     if planner.due_at(action, assignment) > now:
                         break
                     running = self._begin(id_, action, assignment)
-                if running.ends_at > now:
+                if running.ends_at > now or self._awaits_set(running):
                     agent.running[id_] = running
                     break
                 self._finish(id_, running)
@@ -179,6 +180,26 @@ class Host:
             agent.reports[id_] = report
         else:
             agent.reports.pop(id_, None)
+
+    def _awaits_set(self, running: RunningAction) -> bool:
+        """Model the barrier: a set is captured once all its nodes wait, and each then completes on its own."""
+        sim, operation = self.sim, running.assignment.operation
+        if not (operation and operation.set_id and running.action.is_final) or running.name:
+            return False
+        parts = [(self, running)]
+        for host in (sim.hosts[node] for node in operation.set_nodes if node != self.node):
+            for other in host.agent.running.values() if self.is_reachable and host.is_reachable else ():
+                is_partner = other.assignment.operation and other.assignment.operation.set_id == operation.set_id
+                if is_partner and other.action.is_final and not other.name:
+                    parts.append((host, other))
+        if len(parts) < len(operation.set_nodes):
+            if sim.now - running.started_at > BEGIN_TIMEOUT_S:
+                raise StorageError("a node did not begin its part")
+            return True
+        instant = str(sim.next_id())
+        for host, part in parts:
+            part.name, part.files = instant, {ref: host.copy(ref.id).read(ref.epoch) for ref in part.files}
+        return False
 
     def _begin(self, id_: VolumeId, action: Action, assignment: Assignment) -> RunningAction:
         sim, volume, operation = self.sim, assignment.volume, assignment.operation
@@ -285,6 +306,7 @@ class Host:
                 taken = self.copy(ref.id)
                 taken.partial_snapshots.discard(operation.snapshot)
                 taken.snapshots[operation.snapshot], taken.snapshot_sets[operation.snapshot] = files, operation.set_id
+                sim.instants[operation.set_id, ref.id] = running.name
         elif action.kind is ActionKind.FILL or action.is_final:
             if copy.incoming is None:
                 raise StorageError("the incoming copy is gone")

@@ -9,6 +9,7 @@ Invariants:
 - The committed primary holds every acknowledged write, except those in a reported loss window.
 - A task never mounts empty or stale data, and never writes after its volume has been given to another node.
 - A failover promotes the volumes of a group as they were at one instant.
+- A set of snapshots succeeds on all its nodes at once, from one attempt. A failed one leaves no snapshot.
 - An automatic failover reports a window within `max_lag_s`.
 - Once the faults stop, every operation ends, the service runs, replicas are current, and leftovers are gone.
 """
@@ -25,7 +26,7 @@ from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.cluster import has_role, is_missing
 from swarmlet.features.volumes.core.failover import start_failovers
 from swarmlet.features.volumes.core.maintenance import maintain_volumes
-from swarmlet.features.volumes.core.operations import NewOperation
+from swarmlet.features.volumes.core.operations import NewOperation, find_set_operations
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.model.exclusive import LEASE_MIN_S, LEASE_S
 from swarmlet.model.ids import Address, NodeId, RevisionHash, ServiceId, StackName, TaskId, VolumeId
@@ -34,7 +35,7 @@ from swarmlet.model.observed import Liveness, NodeFacts, ObservedNode, ObservedS
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volume_claims import blocking_operation, volume_problem
 from swarmlet.model.volumes import (
     VOLUME_OPERATIONS,
@@ -86,6 +87,8 @@ class Simulation:
         self.hosts = {node: Host(self, node) for node in map(NodeId, "abcd"[: 3 + (is_scripted or seed % 2)])}
         self.observed = ObservedState()
         self.restored_files: dict[tuple[str, VolumeId], Files] = {}
+        self.instants: dict[tuple[str, VolumeId], str] = {}
+        """The attempt that has captured each volume of each set of snapshots."""
         self.is_ready = True
         """Whether a running container has finished its start."""
         self._written_to: dict[int, set[VolumeRef]] = {}
@@ -283,6 +286,13 @@ class Simulation:
                 return new.operation
         return None
 
+    def request_set(self, names: list[str], snapshot: str, *, is_joint: bool = False) -> list[VolumeOperation]:
+        with suppress(AdmissionError):
+            parts = requests.build_snapshot_set(self.inputs, names, snapshot, is_joint=is_joint)
+            if self.has_leader and self.commit(merge_all([part.transaction for part in parts], "snapshot set")):
+                return [part.operation for part in parts]
+        return []
+
     def change_all_nodes(self, **fields: object) -> None:
         for stored in self.state.nodes.values():
             self.commit(stored.build_update(**fields))
@@ -338,7 +348,9 @@ class Simulation:
             lambda now: requests.build_delete(now, rng.choice((SPARE, SPARE, name))),
         ]
         choice = rng.random()
-        if choice < 0.8 or not self.has_leader:
+        if choice < 0.3 and SPARE in self.state.volumes:
+            self.request_set([*self.names, SPARE], f"set{next(self._ids)}")
+        elif choice < 0.8 or not self.has_leader:
             self.request(rng.choice(builders))
         elif choice < 0.85:
             self._lease_s = rng.choice(LEASES_S)
@@ -406,11 +418,20 @@ class Simulation:
                 held = self._find_primary_files(self.volume(ref.name)) or ()
                 required = self._required[ref.id].items()
                 self._required[ref.id] = {id_: at for id_, at in required if id_ in held or not since <= at <= until}
+        if operation.set_id:
+            self._check_set(operation)
         if operation.kind is OperationKind.FAILOVER:
             self._check_one_instant([ref for ref in operation.volumes if ref.name not in operation.adopted])
         if operation.kind is OperationKind.RESTORE or operation.is_forced:
             is_lost = self.state.nodes[operation.source].value.status is not NodeStatus.UP
             self._vouched_for |= self._unleased_tasks(operation.source) if is_lost else set()
+
+    def _check_set(self, operation: VolumeOperation) -> None:
+        partners = find_set_operations(self.state, operation.set_id)
+        instants = {self.instants.get((operation.set_id, ref.id)) for partner in partners for ref in partner.volumes}
+        if any(partner.step is not OperationStep.DONE for partner in partners) or len(instants) > 1 or None in instants:
+            raise Violation("a set of snapshots has succeeded without one instant of all its volumes")
+        self.seen[f"set of {len(partners)} done"] += 1
 
     def _check_one_instant(self, refs: list[VolumeRef]) -> None:
         shared = {write for write, written in self._written_to.items() if written.issuperset(refs)}
@@ -480,8 +501,11 @@ class Simulation:
             current = [node for node in volume.replica_nodes if has_role(inputs, node, volume, CopyRole.REPLICA)]
             if not len(current) == len(volume.replica_nodes) == volume.options.replicas - 1:
                 return f"{volume.name} has the replicas {volume.replica_nodes}, of which {current} are current"
+        failed_sets = {op.set_id for op in self.operations if op.set_id and op.step is OperationStep.FAILED}
         for host in self.hosts.values():
             for id_, copy in host.disk.items():
+                if any(copy.snapshot_sets.get(name) in failed_sets for name in copy.snapshots):
+                    return f"{host.node} has a snapshot of {id_} from a failed set"
                 volume_ = self.volume(id_) if id_ in self.names else None
                 is_primary, is_replica = volume_ and volume_.node == host.node, volume_ and volume_.replica_nodes
                 is_outdated = volume_ and (
