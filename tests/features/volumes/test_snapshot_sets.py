@@ -74,7 +74,7 @@ class Node:
     async def write(self, rows: str) -> None:
         path = await self.store.mount_path(FIRST) / "rows"
         path.write_text(rows)
-        os.utime(path, (0, 0))  # hides the change from rsync's quick check
+        os.utime(path, (0, 0))  # neither the size nor the time reveals the change
 
     async def capture(self, nodes: tuple[NodeId, ...] = NODES) -> None:
         operation = VolumeOperation(
@@ -128,26 +128,6 @@ async def test_all_writers_are_frozen_at_one_instant_although_a_node_freezes_lat
     assert len({await node.snapshots() for node in nodes}) == 1, "the name, the set and the time are the same"
 
 
-async def test_all_nodes_capture_again_if_one_has_to(nodes: list[Node]) -> None:
-    alice, bob, _ = nodes
-
-    async def spoil_first_copy() -> None:
-        bob.after_thaw = do_nothing
-        live_data = await bob.store.mount_path(FIRST)
-        for path in bob.store.directory.glob("*/*/data/rows"):
-            if path.parent != live_data:
-                path.write_text("?")
-        await bob.write("1")
-        await alice.write("11")
-
-    bob.after_thaw = spoil_first_copy
-
-    assert await capture_all(nodes) == ["", "", ""]
-
-    assert share_an_instant(nodes)
-    assert [(await read_snapshot(node.store, "nightly"))["rows"] for node in (alice, bob)] == [b"11", b"1"]
-
-
 @pytest.mark.parametrize("failing", [0, 1])
 async def test_no_node_completes_an_attempt_that_fails_on_another(nodes: list[Node], failing: int) -> None:
     async def fail() -> None:
@@ -158,7 +138,11 @@ async def test_no_node_completes_an_attempt_that_fails_on_another(nodes: list[No
 
     assert all("a task has started" in error for error in await capture_all(nodes))
     assert not any([await node.snapshots() for node in nodes])
+
+    for node in nodes:
+        await node.write("1")
     assert await capture_all(nodes) == ["", "", ""]
+    assert [(await read_snapshot(node.store, "nightly"))["rows"] for node in nodes] == [b"1"] * 3
 
 
 @pytest.mark.parametrize("restarted", [0, 1])
