@@ -133,6 +133,8 @@ class Agent:
     def _gossiped_problems(self) -> list[str]:
         """Return the problems that this node gossips, so that other nodes can report them too."""
         failures = self._supervisor.problems() + [runner.failure for runner in self.duty_runners if runner.failure]
+        for component in self._components:
+            failures += component.gossiped_problems()
         return failures + self._reachability.problems() + self.cluster.settings.problems()
 
     def _problems(self) -> list[str]:

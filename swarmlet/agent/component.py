@@ -48,6 +48,10 @@ class AgentComponent:
         """Return one line for each current problem, for `swarmlet status`."""
         return []
 
+    def gossiped_problems(self) -> list[str]:
+        """Return the part of `problems` that `swarmlet status` must show on other nodes too."""
+        return []
+
     def counters(self) -> CounterGroups:
         """Return the current values of this component's counters."""
         return {}

@@ -1,7 +1,7 @@
 """This node's copies of volumes: their storage, transfers and reports."""
 
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 
 from typing_extensions import override
@@ -24,9 +24,12 @@ from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.server import VolumeServer
 from swarmlet.features.volumes.snapshot_keeper import SnapshotKeeper
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
+from swarmlet.features.volumes.snapshot_space import SnapshotSpace
+from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.task_writers import VolumeWriters
 from swarmlet.model.ids import TaskId
+from swarmlet.model.volumes import VolumeRef
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 
@@ -41,6 +44,7 @@ class VolumesComponent(AgentComponent):
             config.volumes.dir,
             pool_size_bytes=config.volumes.pool_size,
             is_rootless_podman=config.runtime.kind == "podman" and os.geteuid() != 0,
+            make_room=self._make_room,
         )
         self.calls = agent.provide(VolumeCalls(cluster.consensus, cluster.network))
         self._cluster = cluster
@@ -60,7 +64,8 @@ class VolumesComponent(AgentComponent):
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
         self._points = PointTaker(cluster.consensus, cluster.network, self.copies, sets)
         self._keeper = SnapshotKeeper(cluster.consensus, self.copies, self._points)
-        VolumeServer(cluster.consensus, cluster.network, self.copies)  # registers its RPC handlers with the network
+        self._space = SnapshotSpace(cluster.consensus, self.copies)
+        VolumeServer(cluster.consensus, cluster.network, self.copies, self._space)  # registers its RPC handlers
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
         """Build the task runner's source of volumes. `value_keys` returns the keys to a task's encrypted files."""
@@ -82,12 +87,19 @@ class VolumesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.copies.run, self._keeper.run, self._points.run, self.store.freezer.thaw_leftovers]
+        return [self.copies.run, self._keeper.run, self._space.run, self._points.run, self.store.freezer.thaw_leftovers]
 
     @override
     def problems(self) -> list[str]:
-        return self.copies.problems() + self._keeper.problems() + self._points.problems()
+        return self.copies.problems() + self._keeper.problems() + self._points.problems() + self._space.problems()
+
+    @override
+    def gossiped_problems(self) -> list[str]:
+        return self._space.problems()
 
     @override
     def counters(self) -> CounterGroups:
         return {"volumes": self.copies.context.counters}
+
+    async def _make_room(self, refs: Sequence[VolumeRef], name: str, forecast: Forecast) -> None:
+        await self._space.make_room(refs, name, forecast)

@@ -17,6 +17,7 @@ from swarmlet.features.volumes import calls
 from swarmlet.features.volumes.calls import SnapshotCost, VolumeRequest
 from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_deploy_snapshot, may_fetch_snapshot
 from swarmlet.features.volumes.local_copies import LocalCopies
+from swarmlet.features.volumes.snapshot_space import SnapshotSpace
 from swarmlet.features.volumes.storage.errors import TransferFailed
 from swarmlet.features.volumes.storage.link import STALL_TIMEOUT_S
 from swarmlet.model.ids import NodeId
@@ -29,7 +30,8 @@ CATCH_UP_TIMEOUT_S = 10.0
 class VolumeServer:
     """Serves this node's copies to other nodes."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork, copies: LocalCopies) -> None:
+    def __init__(self, consensus: Consensus, network: PeerNetwork, copies: LocalCopies, space: SnapshotSpace) -> None:
+        self._space = space
         self._consensus = consensus
         self._copies = copies
         self._store = copies.context.store
@@ -123,16 +125,7 @@ class VolumeServer:
 
     async def _estimate_snapshot(self, _caller: NodeId, request: VolumeRequest) -> SnapshotCost:
         await self._catch_up(request)
-        usages = [await self._store.measure(ref.id) for ref in (request.ref, *request.group)]
-        size_bytes = sum(usage.used_bytes for usage in usages)
-        room_bytes = min(usage.free_bytes for usage in usages)
-        return SnapshotCost(
-            size_bytes=size_bytes,
-            copy_bytes=size_bytes,
-            room_bytes=room_bytes,
-            has_room=size_bytes <= room_bytes,
-            duration_s=size_bytes / 50e6,
-        )
+        return await self._space.estimate((request.ref, *request.group))
 
     async def _receive_upload(self, _caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)

@@ -21,11 +21,11 @@ class SnapshotEstimate:
     node: NodeId
     volumes: tuple[str, ...]
     size_bytes: int = 0
-    """The size of the live data."""
+    """The size of the live data, without btrfs volumes that have too many files to measure quickly."""
     copy_bytes: int = 0
     """The data that the snapshot cannot share with the previous one. A btrfs volume adds nothing."""
     room_bytes: int = 0
-    """The free space above the reserve, plus the space that dropping older automatic snapshots would free."""
+    """The free space above the reserve. If that is too little, it includes what older automatic snapshots can free."""
     has_room: bool = False
     """Whether the snapshot fits. A full btrfs pool has no room even for a snapshot that copies nothing."""
     duration_s: float = 0.0

@@ -15,7 +15,7 @@ from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.copy_worker import CopyWorker
-from swarmlet.features.volumes.core.retention import select_expired, select_for_space
+from swarmlet.features.volumes.core.retention import find_undo_names, list_snapshots_in_use, select_expired
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.points import PointTaker
 from swarmlet.model.ids import VolumeId
@@ -30,11 +30,7 @@ from swarmlet.model.volumes import (
 
 ROUND_S = 2.0
 RETRY_S = 15.0
-FREEING_S = 30.0
-"""The wait after deleting snapshots for space before deleting more. btrfs frees space only with its next commit."""
 LIMIT_RENEWAL_S = 3600.0
-DROP_SHOWN_S = 3600.0
-"""For how long a problem is reported after snapshots were deleted for lack of space."""
 
 log = structlog.get_logger()
 
@@ -49,8 +45,6 @@ class SnapshotKeeper:
         self._store = copies.context.store
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
-        self._dropped_at: dict[VolumeId, float] = {}
-        """The monotonic time at which each volume last lost snapshots for lack of space."""
         self._limits: dict[VolumeId, tuple[VolumeRef, int, float]] = {}
         """The last quota set on each volume: the volume and its epoch, the size in bytes, and the monotonic time."""
 
@@ -69,17 +63,12 @@ class SnapshotKeeper:
             await asyncio.sleep(ROUND_S)
 
     def problems(self) -> list[str]:
-        """Return the reasons for which volumes lose snapshots or lack their size limit."""
+        """Return the reasons for which volumes keep expired snapshots or lack their size limit."""
         workers = self._copies.workers
         problems = []
         for (id_, _purpose), (_failed_at, message) in self._errors.items():
             if id_ in workers and message:  # the message stays empty until the step fails twice in a row
                 problems.append(message)
-
-        for id_, worker in workers.items():
-            volume = worker.assignment.volume
-            if volume and time.monotonic() - self._dropped_at.get(id_, -inf) < DROP_SHOWN_S:
-                problems.append(f"volume {volume.name} has lost old snapshots to free space: raise volumes.pool_size")
         return problems
 
     async def _maintain_volume(self, worker: CopyWorker, volume: Volume) -> None:
@@ -110,14 +99,14 @@ class SnapshotKeeper:
             self._errors.pop(key, None)
 
     async def _expire(self, worker: CopyWorker, volume: Volume) -> None:
-        """Delete a copy's snapshots that are too old, are left over, or must make room on a full disk."""
+        """Delete a copy's snapshots that are too old or left over."""
         copy = worker.copy
-        counters = self._copies.context.counters
         if copy is None or copy.role is CopyRole.MISSING:
             return
 
+        undo_names = find_undo_names(self._consensus.replica.state, volume.stack) if copy.snapshots else ()
         # Host clock: this node's disk records the times of its snapshots.
-        names_to_delete = select_expired(copy.snapshots, self._points.find_retention(volume), time.time())
+        names_to_delete = select_expired(copy.snapshots, self._points.find_retention(volume), time.time(), undo_names)
         # Also delete leftovers: the temporary snapshots for clones, and an interrupted point in time, whose name is
         # still the bare prefix.
         for name in copy.partial_snapshots:
@@ -130,13 +119,6 @@ class SnapshotKeeper:
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             free_bytes, capacity_bytes = await self._store.read_space(copy.volume_class)
             worker.record_space(free_bytes, capacity_bytes)
-            # btrfs frees space with a delay, so wait for the effect of the last deletion before deleting more.
-            may_drop_more = time.monotonic() - self._dropped_at.get(volume.id, -inf) >= FREEING_S
-            if may_drop_more and (dropped := select_for_space(copy.snapshots, free_bytes, capacity_bytes)):
-                log.warning("snapshots_dropped_for_space", volume=volume.name, snapshots=dropped)
-                counters["snapshots_dropped"] += len(dropped)
-                self._dropped_at[volume.id] = time.monotonic()
-                names_to_delete = names_to_delete + dropped
 
         in_use = self._list_snapshots_in_use() if names_to_delete else ()
         for name in set(names_to_delete).difference(in_use):
@@ -147,9 +129,7 @@ class SnapshotKeeper:
         """Yield the names of the snapshots that unfinished restores are reading, or that are being taken."""
         if self._points.stacks_in_progress:
             yield POINT_SNAPSHOT_PREFIX
-        for stored in self._consensus.replica.state.volume_operations.values():
-            if stored.value.restore_from and not stored.value.is_finished:
-                yield from stored.value.restore_from.names.values()
+        yield from list_snapshots_in_use(self._consensus.replica.state)
 
     async def _limit_size(self, volume: Volume) -> None:
         """Set a volume's btrfs quota if its size or epoch has changed, and renew a quota periodically."""

@@ -1,19 +1,28 @@
 """The retention of automatic snapshots: periodic ones ("points in time"), and those taken before a deploy.
 
-Named snapshots and the snapshots of replaced data never expire.
+Named snapshots and the snapshots of replaced data never expire, and are never dropped for space. The snapshots that
+can undo a stack's latest deployments ("undo snapshots") do not expire either, and go only when the disk is full.
 
 Points in time are thinned as they age: all for `RECENT_POINTS` intervals, then every tenth for `MEDIUM_POINTS` such
 steps, and finally `OLD_POINTS` for the whole period. With the defaults, that is one per minute for 15 minutes, one per
 ten minutes for two hours, and then one per hour.
 """
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from msgspec import Struct
+
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import (
+    CLONE_SNAPSHOT_PREFIX,
     DEPLOY_SNAPSHOT_PREFIX,
     POINT_SNAPSHOT_PREFIX,
     SnapshotInfo,
     VolumeOptions,
+    VolumeRef,
     compute_reserve_bytes,
 )
 
@@ -29,6 +38,18 @@ DEPLOY_SNAPSHOTS_MAX = 10
 DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
 SHORT_OF_SPACE_RESERVES = 2
 """Old snapshots are dropped once the free space is less than this multiple of the disk's reserve."""
+FULL_RESERVES = 0.5
+"""The same for undo snapshots. Copies and clones are stopped at the full reserve, so they do not push these out."""
+
+
+class SnapshotSet(Struct, frozen=True):
+    """The automatic snapshots that one disk has of a stack at one instant. They are dropped together."""
+
+    stack: StackName
+    name: str
+    created_at: float
+    volumes: tuple[VolumeId, ...]
+    is_undo: bool
 
 
 def list_points(snapshots: Iterable[SnapshotInfo]) -> list[SnapshotInfo]:
@@ -36,8 +57,10 @@ def list_points(snapshots: Iterable[SnapshotInfo]) -> list[SnapshotInfo]:
     return _select(snapshots, POINT_SNAPSHOT_PREFIX)
 
 
-def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, now: float) -> list[str]:
-    """Return the names of the snapshots that are no longer kept at the Unix time `now`.
+def select_expired(
+    snapshots: Sequence[SnapshotInfo], options: VolumeOptions, now: float, undo_names: Collection[str] = ()
+) -> list[str]:
+    """Return the names of the snapshots that are no longer kept at the Unix time `now`, except for `undo_names`.
 
     The members of a group keep the same points, because the choice depends only on the times.
     """
@@ -63,26 +86,118 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
         if age_s > options.keep_snapshots_s or is_redundant:
             expired.append(info)
         periods_with_point.add(period)
-    return [info.name for info in expired]
+    return [info.name for info in expired if info.name not in undo_names]
 
 
-def select_for_space(snapshots: Sequence[SnapshotInfo], free_bytes: int, capacity_bytes: int) -> list[str]:
-    """Return the names of the snapshots to drop from a disk that is filling up. Call it again once space is freed.
+def find_undo_names(state: ClusterState, stack: StackName) -> set[str]:
+    """Return the names of a stack's undo snapshots."""
+    undo_deployments = []
+    applied = []
+    last_healthy_position = 0
+    for deployment in state.list_activated_deployments(stack):
+        if deployment.status is DeploymentStatus.HEALTHY:
+            last_healthy_position = deployment.position
+        if not _list_deploy_snapshots(deployment):
+            continue
+        if deployment.applied_at:
+            applied.append(deployment)
+        elif not deployment.ended_at:  # its snapshot is being taken
+            undo_deployments.append(deployment)
 
-    The oldest snapshots go first, since they hold the most space. The snapshot of the last deploy goes last, and only
-    if the disk is full.
+    undo_deployments += applied[-1:]
+    # After several failed deployments, only the first one's snapshot has data that none of them has converted.
+    since_healthy = [deployment for deployment in applied if deployment.position > last_healthy_position]
+    undo_deployments += since_healthy[:1]
+    names = set[str]()
+    for deployment in undo_deployments:
+        names.update(_list_deploy_snapshots(deployment))
+    return names
+
+
+def list_snapshots_in_use(state: ClusterState) -> set[str]:
+    """Return the names of the snapshots that unfinished restores are reading."""
+    names = set[str]()
+    for stored in state.volume_operations.values():
+        if stored.value.restore_from and not stored.value.is_finished:
+            names.update(stored.value.restore_from.names.values())
+    return names
+
+
+def list_droppable_sets(state: ClusterState, snapshots: Mapping[VolumeId, Sequence[SnapshotInfo]]) -> list[SnapshotSet]:
+    """Group the automatic snapshots on one disk into sets, in the order in which they are dropped.
+
+    The sets of clones go first and the undo snapshots last. Otherwise the oldest goes first, whatever its stack.
+    A volume that the cluster does not know is never touched.
     """
-    deploy_snapshots = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
+    names_in_use = list_snapshots_in_use(state)
+    members = defaultdict[tuple[StackName, str], dict[VolumeId, float]](dict)  # each volume with its snapshot's time
+    for stored in state.volumes.values():
+        volume = stored.value
+        for info in snapshots.get(volume.id, ()):
+            is_automatic = info.name.startswith((DEPLOY_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX))
+            if is_automatic and info.name not in names_in_use:
+                members[volume.stack, info.name][volume.id] = info.created_at
+
+    stacks = {stack for stack, _name in members}
+    undo_names = {stack: find_undo_names(state, stack) for stack in stacks}
+    sets = []
+    for (stack, name), times in members.items():
+        is_undo = name in undo_names[stack] and not state.is_copy(stack)
+        sets.append(SnapshotSet(stack, name, min(times.values()), tuple(times), is_undo))
+    return sorted(sets, key=lambda entry: (not state.is_copy(entry.stack), entry.is_undo, entry.created_at))
+
+
+def is_short_of_space(free_bytes: int, capacity_bytes: int) -> bool:
+    """Return whether old snapshots must go from a disk."""
+    return free_bytes < SHORT_OF_SPACE_RESERVES * compute_reserve_bytes(capacity_bytes)
+
+
+def select_for_space(
+    sets: Sequence[SnapshotSet], free_bytes: int, capacity_bytes: int, *, frees_at_once: bool
+) -> list[SnapshotSet]:
+    """Return the next of `list_droppable_sets` to drop from a disk. Call it again once their space is free.
+
+    Unless the disk `frees_at_once`, there is no time to try one set after the other.
+    """
     reserve_bytes = compute_reserve_bytes(capacity_bytes)
-    all_but_last_deploy = sorted([*list_points(snapshots), *deploy_snapshots[:-1]], key=lambda info: info.created_at)
-    names_in_drop_order = [info.name for info in (*all_but_last_deploy, *deploy_snapshots[-1:])]
-    if free_bytes < reserve_bytes:
-        # The disk is full. The last snapshot in the order is spared, unless it is the only one left to drop.
-        return names_in_drop_order[:-1] if len(names_in_drop_order) > 1 else names_in_drop_order
-    if free_bytes < SHORT_OF_SPACE_RESERVES * reserve_bytes:
-        # The disk is nearly full, so the older half goes.
-        return names_in_drop_order[: len(names_in_drop_order) // 2]
-    return []
+    old_sets = [snapshot_set for snapshot_set in sets if not snapshot_set.is_undo]
+    if not is_short_of_space(free_bytes, capacity_bytes):
+        return []
+    if not old_sets:
+        return list(sets[:1]) if free_bytes < FULL_RESERVES * reserve_bytes else []
+    if frees_at_once:
+        return old_sets[:1]
+    # The newest stays while the reserve is free. Otherwise each new point in time would go as soon as it is taken.
+    return old_sets if free_bytes < reserve_bytes else old_sets[: len(old_sets) // 2]
+
+
+def select_for_new_snapshot(
+    state: ClusterState, sets: Sequence[SnapshotSet], refs: Sequence[VolumeRef], bases: Mapping[VolumeId, str]
+) -> list[SnapshotSet]:
+    """Return those of `list_droppable_sets` that may make room for a new snapshot of volumes.
+
+    An undo snapshot never does, not even for its successor, whose deployment may still fail. Nor does a snapshot in
+    `bases`, with which the new one shares its files. A clone never takes the place of production's snapshots.
+    """
+    stored = state.volumes.get(refs[0].name)
+    is_for_production = stored is not None and not state.is_copy(stored.value.stack)
+    selected = []
+    for snapshot_set in sets:
+        is_base = any(bases.get(volume) == snapshot_set.name for volume in snapshot_set.volumes)
+        is_outranked = is_for_production or state.is_copy(snapshot_set.stack)
+        if is_outranked and not is_base and not snapshot_set.is_undo:
+            selected.append(snapshot_set)
+    return selected
+
+
+def may_make_room(name: str) -> bool:
+    """Return whether older snapshots may be dropped for a new one. They are not for the one that fills a clone."""
+    return not name.startswith(CLONE_SNAPSHOT_PREFIX)
+
+
+def _list_deploy_snapshots(deployment: Deployment) -> list[str]:
+    """Return the names of the snapshots that were taken for a deployment. A restore has replaced data instead."""
+    return [ref.name for ref in deployment.snapshots.values() if ref.name.startswith(DEPLOY_SNAPSHOT_PREFIX)]
 
 
 def _select(snapshots: Iterable[SnapshotInfo], prefix: str) -> list[SnapshotInfo]:

@@ -129,9 +129,13 @@ class VolumeStore:
         space = await self._disk.call(shutil.disk_usage, directory)
         return space.free, space.total
 
-    async def release_space(self, volume_class: VolumeClass) -> None:
-        """Wait until the disk for a class of volumes counts deleted snapshots as free, as far as it can be made to."""
-        await self._disk.call(sync_file_system, self._disk.directory_for(is_btrfs=volume_class is VolumeClass.BTRFS))
+    async def is_pool_on_same_disk(self) -> bool:
+        """Return whether btrfs and plain volumes take their space from one file system."""
+        return await self._disk.is_pool_on_same_disk()
+
+    async def release_space(self) -> None:
+        """Wait until the disk counts deleted plain snapshots as free, which it does once its journal is written."""
+        await self._disk.call(sync_file_system, self.directory)
 
     async def limit_size(self, ref: VolumeRef, size_bytes: int) -> None:
         """Set the quota of a btrfs volume's data, or remove it with 0."""
