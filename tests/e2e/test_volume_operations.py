@@ -21,6 +21,7 @@ from swarmlet.features.volumes.calls import FETCH_DATA, VolumeCalls
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.cluster import has_role, is_available, is_lost
 from swarmlet.features.volumes.core.operations import NewOperation
+from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
 from swarmlet.main.agent_process import join_if_needed
 from swarmlet.main.features import load_features
 from swarmlet.model.ids import NodeId, StackName
@@ -300,3 +301,49 @@ async def test_a_replicated_volume_fails_over_and_leaves_a_draining_node_by_itse
         await trio.agents[2].context.consensus.submit(node.build_update(cordoned=True, drain=Drain(since=time.time())))
         await trio.wait_for_role(2, CopyRole.PRIMARY)
         assert (trio.data(2) / "rows").read_bytes() == b"monday"
+
+
+@pytest.mark.full
+@pytest.mark.root
+async def test_old_snapshots_make_room_for_a_new_one_and_other_nodes_report_that(tmp_path: Path) -> None:
+    mib, disk = 1 << 20, tmp_path / "node0-volumes"
+    disk.mkdir()
+    await asyncio.to_thread(subprocess.check_call, ["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", disk])
+    try:
+        async with three_agents(tmp_path) as trio:
+            await trio.run(requests.build_create(trio.inputs, NAME, STACK, node=trio.node(0)), primary=0)
+
+            async def take(number: int) -> VolumeOperation:
+                request = requests.build_snapshot(trio.inputs, [NAME], f"before-deployment-{number}", is_temporary=True)
+                return await trio.finish(await trio.begin(request))
+
+            for number in (1, 2, 3):
+                (trio.data(0) / "rows").write_bytes(bytes([number]) * 30 * mib)
+                assert (await take(number)).error == ""
+            # This leaves 70 MiB free, of which 32 MiB are the reserve.
+            (trio.data(0) / "rows").write_bytes(b"4" * 40 * mib)
+
+            [estimate] = await estimate_snapshot(trio.agents[2].context, [trio.volume])
+            sizes = estimate.size_bytes, estimate.copy_bytes, estimate.room_bytes
+            assert estimate.has_room and [round(size / mib) for size in sizes] == [40, 40, 38 + 60]
+            assert (await take(4)).error == ""
+
+            def list_problems() -> tuple[str, ...]:
+                return trio.inputs.observed.nodes[trio.node(0)].node_problems.messages
+
+            await until("the loss is reported", lambda: "old snapshots of shop were deleted" in str(list_problems()))
+            remaining = ["before-deployment-3", "before-deployment-4"]
+            await until("twice the reserve is free", lambda: trio.snapshots(0) == remaining)
+
+            # A snapshot that cannot fit costs no other one.
+            (trio.data(0) / "rows").write_bytes(b"5" * 65 * mib)
+            [estimate] = await estimate_snapshot(trio.agents[2].context, [trio.volume])
+            assert not estimate.has_room
+            assert "are kept for the services" in (await take(5)).error
+            assert trio.snapshots(0) == remaining
+
+            outdated = trio.volume.model_copy(update={"epoch": 7})
+            [estimate] = await estimate_snapshot(trio.agents[2].context, [outdated])
+            assert "does not fit a request for epoch 7" in estimate.error
+    finally:
+        await asyncio.to_thread(subprocess.check_call, ["umount", "--lazy", disk])

@@ -14,9 +14,8 @@ from swarmlet.features.volumes.core.retention import (
 )
 from swarmlet.model.clones import Clone
 from swarmlet.model.deployments import Deployment, SnapshotRef
-from swarmlet.model.frozen import StoredModel
+from swarmlet.model.frozen import StoredModel, encode
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import encode
 from swarmlet.model.volumes import RestoreSource, SnapshotInfo, Volume, VolumeOperation, VolumeOptions
 
 HOUR_S, GIB = 3600, 1 << 30
