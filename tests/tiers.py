@@ -75,7 +75,7 @@ AREAS = {
     "backups": "backup_matrix backup_protection image_backups recovery sealed_backups volume_backups volume_recovery",
     "clones": "clones rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
-    "deployments": "clones dashboard_deployments deployments rehearsal risks",
+    "deployments": "clones dashboard_deployments deployments interrupted_restores rehearsal risks undo",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "

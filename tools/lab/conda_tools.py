@@ -23,6 +23,8 @@ VERSIONS = {
     "kubernetes-client": "1.34.3",
     "kubernetes-node": "1.34.3",
     "kubernetes-server": "1.34.3",
+    "ntfy2.17": "2.17.0",
+    "ntfy2.21": "2.21.0",
     "oras": "1.2.3",
     "python3.12": "3.12.15",
     "python3.14": "3.14.8",
@@ -35,8 +37,12 @@ PROGRAMS = {
     "kubernetes-node": "kubelet",
     "kubernetes-server": "kube-apiserver",
     "go-sops": "sops",
+    "ntfy2.17": "ntfy",
+    "ntfy2.21": "ntfy",
 }
 """The main programs of the packages that are not named after theirs."""
+PACKAGES = {"ntfy2.17": "ntfy", "ntfy2.21": "ntfy", "python3.12": "python", "python3.14": "python"}
+"""The packages of the programs that are installed in several versions."""
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet-lab"
 INSTALL_TIMEOUT_S = 900.0
 
@@ -55,7 +61,7 @@ def install(name: str) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not program.exists():
             options = ("--yes", "--prefix", str(program.parents[1]), "--channel", "conda-forge")
-            package = "python" if name.startswith("python3.") else name
+            package = PACKAGES.get(name, name)
             run("micromamba", "create", *options, f"{package}={VERSIONS[name]}", timeout_s=INSTALL_TIMEOUT_S)
     return program
 

@@ -1,0 +1,28 @@
+# Django migrates in an init service. Its uploads and PostgreSQL are on plain volumes of different nodes.
+services:
+  web:
+    image: localhost/shop:${VERSION}
+    restart: unless-stopped
+    ports: ["8000:8000"]
+    healthcheck: {test: "curl -fs localhost:8000/release", interval: 30s, start_period: 3m, start_interval: 2s}
+    deploy: {placement: {constraints: [node.hostname==node3]}}
+    environment: {POSTGRES_PASSWORD: sesame-123}
+    volumes: ["uploads:/uploads"]
+    depends_on: {migrate: {condition: service_completed_successfully}}
+  migrate:
+    image: localhost/shop:${VERSION}
+    command: python3 shop.py migrate
+    environment: {POSTGRES_PASSWORD: sesame-123}
+    volumes: ["uploads:/uploads"]
+    depends_on: {db: {condition: service_healthy}}
+    deploy: {placement: {constraints: [node.hostname==node3]}}
+  db:
+    image: postgres:17
+    restart: unless-stopped
+    environment: {POSTGRES_PASSWORD: sesame-123}
+    volumes: ["db:/var/lib/postgresql/data"]
+    healthcheck: {test: pg_isready -h localhost, interval: 30s, start_period: 3m, start_interval: 2s}
+    deploy: {placement: {constraints: [node.hostname==node2]}}
+volumes:
+  db:
+  uploads:
