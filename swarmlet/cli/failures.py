@@ -51,6 +51,7 @@ DOCKER_EQUIVALENTS = {
     **dict.fromkeys(("redeploy", "stack up", "service create", "service update"), "swarmlet deploy"),
     **dict.fromkeys(("undo", "stack rollback"), "swarmlet rollback"),
     **dict.fromkeys(("service rollback", "service rollout abort"), "swarmlet rollback STACK.SERVICE"),
+    **dict.fromkeys(("stack backup", "volume backup"), "swarmlet backup"),
     "stack restore": "swarmlet restore",
     "volume restore": "swarmlet restore --volume VOLUME",
     **dict.fromkeys(("remove", "stack down"), "swarmlet stack rm STACK"),

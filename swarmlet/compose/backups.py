@@ -1,5 +1,8 @@
 """Declare the keys of a volume's `x-swarmlet.backup` section; `key(parser, default)` declares one Compose key."""
 
+from collections.abc import Iterable
+from typing import NamedTuple
+
 from swarmlet.compose.keys import ConvertibleMapping, key
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.scalars import (
@@ -12,13 +15,14 @@ from swarmlet.compose.scalars import (
     string,
 )
 from swarmlet.compose.service.extension import read_schedule, read_time_zone
-from swarmlet.compose.yaml_nodes import Node, Scalar, is_null
+from swarmlet.compose.yaml_nodes import Mapping, Node, Scalar, is_null
 from swarmlet.model.backups import (
     EXCLUSION_PATTERN,
     EXCLUSIONS_MAX,
     HOOK_CHARACTERS_MAX,
     KEPT_MAX,
     REPOSITORY_NAME_PATTERN,
+    STACK_SETTINGS,
     BackupMethod,
     BackupPolicy,
     RestoreTestMode,
@@ -26,6 +30,15 @@ from swarmlet.model.backups import (
 )
 
 _DEFAULT_POLICY = BackupPolicy()
+
+
+class DeclaredPolicy(NamedTuple):
+    """The backup policy of one top-level volume."""
+
+    volume: str
+    node: Node
+    """The volume's declaration."""
+    policy: BackupPolicy
 
 
 def _read_repository_name(node: Node) -> str:
@@ -77,7 +90,7 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
     time_zone = key(read_time_zone, _DEFAULT_POLICY.time_zone)
     """The schedule's time zone. Default: UTC."""
     repository = key(_read_repository_name, _DEFAULT_POLICY.repository)
-    """The repository to use. Default: `default`, which is on another node unless an administrator has changed it."""
+    """The repository to use. Default: `default`."""
     method = key(one_of(*BackupMethod), _DEFAULT_POLICY.method)
     """`auto` (the default), `files`, `postgres`, `mysql` or `hook`."""
     service = key(string, "")
@@ -114,3 +127,28 @@ def read_backup(node: Node, context: ParseContext) -> BackupPolicy | bool:
     if isinstance(node, Scalar) and not is_null(node):
         return _DEFAULT_POLICY if boolean(node, context) else False
     return BackupFields.read(node, context)
+
+
+def check_stack_settings(declared_policies: Iterable[DeclaredPolicy], context: ParseContext) -> None:
+    """Report each setting of the whole stack's backups for which two volumes write different values."""
+    first_by_setting: dict[str, DeclaredPolicy] = {}
+    for declared in declared_policies:
+        for setting, compose_key in STACK_SETTINGS.items():
+            node = _find_node(declared.node, "x-swarmlet", "backup", compose_key)
+            if node is None:
+                continue
+            first = first_by_setting.setdefault(setting, declared)
+            if getattr(first.policy, setting) != getattr(declared.policy, setting):
+                cause = f"differs from that of volume {first.volume}, but a stack's volumes are backed up together"
+                context.report_error(node, f"{cause}: write it under only one of them")
+
+
+def _find_node(node: Node, *path: str) -> Node | None:
+    """Return the value at a path of keys, or None if it is absent or null."""
+    for name in path:
+        entries = node.entries if isinstance(node, Mapping) else ()
+        values = [entry.value for entry in entries if entry.key == name]
+        if not values:
+            return None
+        node = values[0]
+    return None if is_null(node) else node

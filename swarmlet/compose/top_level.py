@@ -16,7 +16,7 @@ from collections.abc import Mapping as MappingOf
 from dataclasses import replace
 from typing import Any
 
-from swarmlet.compose.backups import BackupFields, read_backup
+from swarmlet.compose.backups import BackupFields, DeclaredPolicy, check_stack_settings, read_backup
 from swarmlet.compose.ipam import Ipam
 from swarmlet.compose.keys import (
     EMPTY,
@@ -162,8 +162,8 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     keep_snapshots_s = key(duration, _DEFAULT_VOLUME_OPTIONS.keep_snapshots_s, name="keep_snapshots")
     """For how long a thinned series of them is kept. Default: 24h. `0s` takes none."""
     declared_backup = key(read_backup, None, name="backup", nested_fields=BackupFields)
-    """[Back up the volume](../guides/backups.md) on a schedule, together with the other volumes of its services. `{}`
-    uses the defaults. `false` leaves it out of the backups of those other volumes.
+    """Settings for its stack's [backups](../guides/backups.md). `schedule`, `time_zone`, `repository`, `keep`, `test`
+    and `test_interval` apply to the whole stack. `false` leaves this volume out.
     """
 
     def to_value(self) -> VolumeOptions:
@@ -247,6 +247,12 @@ def read_volumes(node: Node, context: ParseContext) -> MappingOf[str, DeclaredVo
         return DeclaredVolume(name, is_external=True)
 
     volumes = read_named_entries(node, read_volume, context)
+    declared_policies = []
+    for entry in expect_mapping(node).entries:
+        options = volumes[entry.key].options if entry.key in volumes else None
+        if options and options.backup:
+            declared_policies.append(DeclaredPolicy(entry.key, entry.value, options.backup))
+    check_stack_settings(declared_policies, context)
     # Include invalid declarations, so that the services using them do not get follow-up errors.
     return {
         entry.key: volumes.get(entry.key, DeclaredVolume(f"{context.stack}_{entry.key}"))

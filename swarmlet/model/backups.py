@@ -1,9 +1,8 @@
 """Volume backups: their policy, the repositories that hold them, and the record of each volume's backups.
 
 Invariants:
-- Volumes that must be on one node (a placement group) are backed up together, as a "set": one `Backup` for each volume,
-  all from one instant. A set is recorded only after restic has stored all of it, and is restored and deleted as a
-  whole.
+- A stack's volumes are backed up together, as a "set": one `Backup` for each volume, all from one instant unless some
+  are dumps. A set is recorded only after restic has stored all of it, and is tested, kept and deleted as a whole.
 - A volume has at most one backup in progress, and none while the leader prunes. So only one node at a time writes to
   the volume's restic repository.
 - The record outlives its volume, so that a deleted volume can be restored. If another stack's volume takes the name,
@@ -52,6 +51,15 @@ HOOK_CHARACTERS_MAX = 4096
 """The longest dump or load command that a user may write."""
 ENCRYPTED_HOOK_CHARACTERS_MAX = 6 * HOOK_CHARACTERS_MAX
 """The length of such a command after encryption: a character has up to four bytes, and base64 adds a third."""
+STACK_SETTINGS = {
+    "schedule": "schedule",
+    "time_zone": "time_zone",
+    "repository": "repository",
+    "keep": "keep",
+    "test": "test",
+    "test_interval_s": "test_interval",
+}
+"""The fields of a `BackupPolicy` that apply to all volumes of its stack, each with its Compose key."""
 EXCLUSIONS_MAX = 32
 EXCLUSION_PATTERN = r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
 """A path of up to eight components to leave out of a backup. `*` is the only wildcard; `.` and `..` are refused."""
@@ -61,7 +69,7 @@ class BackupMethod(StrEnum):
     """How a consistent copy of a volume is obtained."""
 
     AUTO = "auto"
-    """A database dump, if the service is a well-known database whose files are all on one local volume.
+    """A database dump, if a well-known database is the only writer of the stack's only volume, which is local.
 
     Otherwise the same as `FILES`.
     """
@@ -194,7 +202,7 @@ class Backup(FrozenModel):
     id: PublicName = Field(pattern=r"^[0-9a-f]{8}$")
     """The short id of its restic snapshot."""
     set_id: PublicName = Field(max_length=16)
-    """Shared by the backups of several volumes that were taken at one instant. `set_size` is their number."""
+    """Shared by the backups of several volumes that were taken together. `set_size` is their number."""
     set_size: int = Field(default=1, ge=1, le=10_000)
     is_standalone: bool = False
     """No service of its stack mounted the volume, so this is not a backup of the stack."""
@@ -228,9 +236,12 @@ class Backup(FrozenModel):
 
 
 class BackupRequest(FrozenModel):
-    """A request for a backup outside the schedule."""
+    """A request for a backup outside the schedule. It is stored in the record of each volume that it covers."""
 
     repository: PublicName = ""
+    """Empty uses the repository of the stack's policy."""
+    is_standalone: bool = False
+    """Back up only this volume, which no service mounts."""
     is_tested: bool = False
     """Follow the backup with a test restore."""
     avoids_dump: bool = False
@@ -241,7 +252,12 @@ class BackupRun(FrozenModel):
     """One volume's part of a backup in progress. Volumes that are backed up together have the same `id`."""
 
     id: PublicName
+    set_size: int = 1
+    """The number of parts."""
+    is_standalone: bool = False
     started_at: float
+    taken_at: float = 0.0
+    """When the snapshots were complete; 0 until then, and for a run that has only dumps."""
     volume_id: VolumeId
     epoch: int
     node: NodeId
@@ -254,11 +270,22 @@ class BackupRun(FrozenModel):
     service: ServiceId = ServiceId("")
     """The service in whose container the dump runs."""
     operation: PublicName = ""
-    """The snapshot operation that the run still waits for."""
+    """The snapshot operation that this part still waits for."""
+    awaits_dumps: bool = False
+    """The snapshots are taken once the run's dumps are stored, so that they have every file that a dump refers to."""
+    backup: Backup | None = None
+    """The stored backup that the node has reported. It is recorded once all parts have one."""
+    vanished: tuple[PublicName, ...] = ()
+    """The ids of the volume's earlier backups that the node did not find beside it."""
     is_tested: bool = False
     """A test restore will follow this backup."""
     is_requested: bool = False
     """A user has requested this backup, and thereby accepts a size that was reported as suspicious before."""
+
+    @property
+    def is_assigned(self) -> bool:
+        """Whether the node must store this part now."""
+        return not (self.operation or self.awaits_dumps or self.backup)
 
     @property
     def snapshot(self) -> str:
@@ -306,7 +333,7 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     request: BackupRequest | None = None
     run: BackupRun | None = None
     scheduled_at: float = 0.0
-    """When the last scheduled backup was first attempted."""
+    """When the stack's last scheduled backup was first attempted."""
     retries_left: int = 0
     finished_at: float = 0.0
     error: EncryptedText = ""
@@ -370,11 +397,6 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
         A more recent test of an older backup does not count.
         """
         return next((backup.test for backup in reversed(self.backups_of(volume)) if backup.test), None)
-
-    def latest_for(self, volume: VolumeId | None) -> Backup | None:
-        """Return the backup that `latest` means: the volume's newest, else the newest of a removed volume."""
-        newest = self.newest_of(volume) if volume else None
-        return newest or next(reversed(self.backups), None)
 
     def heirs_after_restore(self, backup: Backup, volume: VolumeId) -> dict[VolumeId, VolumeId]:
         """Return the new value of `heirs` after `backup` was restored into `volume`.

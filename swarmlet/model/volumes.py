@@ -70,7 +70,7 @@ class VolumeOptions(FrozenModel):
     """The longest that a writer may run without the leader's confirmation, and thus the wait before a failover."""
     backup: BackupPolicy | None = None
     is_left_out_of_backups: bool = False
-    """Leave this volume out when the other volumes of its services are backed up."""
+    """Leave this volume out of its stack's backups."""
     has_snapshots: bool = True
     """Whether the volume is part of its stack's snapshots before deployments, and of its points in time."""
     btrfs: bool = False

@@ -1,7 +1,9 @@
 """The leader's side of backups: it schedules them, serves the workers, deploys tests and saves the cluster state."""
 
 from base64 import b64encode
+from collections.abc import Callable, Iterable
 from functools import partial
+from typing import NamedTuple
 
 import swarmlet
 from swarmlet.cluster.audit.log import AuditLog
@@ -25,16 +27,18 @@ from swarmlet.features.backups.core.restore_tests import build_test_result, sele
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.scheduler import (
     RETRY_DELAY_S,
-    desired_repositories,
+    is_state_due,
     plan_backups,
+    wants_default_repository,
 )
 from swarmlet.features.backups.keys import build_repository, decrypt_access, new_password
 from swarmlet.features.backups.repositories import derive_access, open_repository, save_images, save_state
 from swarmlet.features.backups.stack_copies import StackCopier
 from swarmlet.features.images.backup import select_files
 from swarmlet.features.images.distribution.distributor import Distributor
+from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.requests import require_volume
-from swarmlet.features.volumes.protection.records import find_state_nodes, has_backups, records_of, repositories_of
+from swarmlet.features.volumes.protection.records import find_state_nodes, has_backups, list_set_ids, records_of, repositories_of
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     ERROR_CHARACTERS_MAX,
@@ -44,7 +48,7 @@ from swarmlet.model.backups import (
     VolumeBackups,
 )
 from swarmlet.model.encrypted_fields import decrypt_texts, list_encrypted_texts
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
@@ -56,6 +60,15 @@ from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, 
 
 VOLUME_NAME_CHARS_MAX = 256
 """The volume name in a node's request is cut to this length, since it is written to the audit log."""
+
+
+class SavedState(NamedTuple):
+    """A cluster state that is about to be stored in a repository."""
+
+    stacks: list[StackName]
+    set_ids: set[str]
+    """The sets of backups that the repository holds."""
+    encode: Callable[[], Iterable[bytes]]
 
 
 class BackupController:
@@ -164,8 +177,7 @@ class BackupController:
     async def schedule(self) -> StepResult:
         """Start the backup runs that are due, and advance the runs, restores and test restores in progress."""
         state = self._state
-        # The default repository is created on first use.
-        if DEFAULT_REPOSITORY not in repositories_of(state) and DEFAULT_REPOSITORY in desired_repositories(state):
+        if wants_default_repository(state):
             access = RepositoryAccess(url=NODES_URL, password=new_password())
             creation = build_repository(state, self._vault, DEFAULT_REPOSITORY, access, is_password_exported=False)
             return StepResult([creation])
@@ -189,11 +201,10 @@ class BackupController:
         return StepResult()
 
     async def save_states(self, term: Term) -> StepResult:
-        """Save the cluster state in each repository whose copy is outdated."""
+        """Save the cluster state in each repository whose copy is outdated, and daily in the default one."""
         for stored in list(repositories_of(self._state).values()):
             repository = stored.value
-            is_outdated = repository.state_outdated_at != 0
-            if is_outdated and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
+            if is_state_due(repository, term.now()) and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
                 await self._save_and_record(term, stored)
         return StepResult()
 
@@ -239,30 +250,51 @@ class BackupController:
             data_keys=self._vault.export_data_keys(state),
         )
 
-        nodes = find_state_nodes(self._inputs(), repository)
-        if not nodes:
-            if not has_backups(state, repository.name):
-                return  # the repository's last backup was removed, so there is no place to store the state
-            raise BackupFailed("no node that stores its backups is available")
-
-        image_files = select_files(state)
-        failure = ""
-        for node in nodes:
-            opening = open_repository(self._network, self._outbound, repository.name, access, STATE_PATH, node)
-            async with opening as restic:
-                images_id = ""
-                missing_digests = list[str]()
-                try:
-                    if image_files:
-                        images_id, missing_digests = await save_images(restic, self._cluster, self._images, image_files)
-                except SwarmletError as error:
-                    # Save the state even without the images, since restoring the volumes depends on it.
-                    failure = f"it was saved without the images: {error}"
-                if missing_digests:
-                    image = image_files[missing_digests[0]]
-                    failure = f"it was saved, but no node had all files of {image}: see 'swarmlet image ls'"
-                await save_state(
-                    restic, self._cluster, stacks, encode_backup(header, store_view.snapshot_chunks()), images_id
-                )
+        inputs = self._inputs()
+        set_ids = list_set_ids(state, repository.name)
+        saved = SavedState(stacks, set_ids, lambda: encode_backup(header, store_view.snapshot_chunks()))
+        if nodes := find_state_nodes(inputs, repository):
+            failures = [await self._store_state(repository.name, access, node, state, saved) for node in nodes]
+            failure = max(failures)  # any that is not empty
+        elif has_backups(state, repository.name):
+            failure = "no node that stores its backups is available"
+        else:
+            failure = await self._store_state_on_voters(inputs, repository.name, access, saved)
         if failure:
             raise BackupFailed(failure)
+
+    async def _store_state_on_voters(
+        self, inputs: ReconcileInput, repository: str, access: RepositoryAccess, saved: SavedState
+    ) -> str:
+        """Store a state in a repository on nodes that has no volume's backups. Return why no voter has all of it."""
+        failures = []
+        for voter in sorted(inputs.voters):
+            if not is_available(inputs, voter):
+                continue
+            # A directory need not exist on every voter.
+            try:
+                failures.append(await self._store_state(repository, access, voter, inputs.state, saved))
+            except SwarmletError as error:
+                failures.append(str(error))
+        return min(failures, default="no voter is available")  # empty if one has succeeded
+
+    async def _store_state(
+        self, repository: str, access: RepositoryAccess, node: NodeId, state: ClusterState, saved: SavedState
+    ) -> str:
+        """Store a state and its image files in one restic repository. Return why images are lacking, if any are."""
+        image_files = select_files(state)
+        failure = ""
+        async with open_repository(self._network, self._outbound, repository, access, STATE_PATH, node) as restic:
+            images_id = ""
+            missing_digests = list[str]()
+            try:
+                if image_files:
+                    images_id, missing_digests = await save_images(restic, self._cluster, self._images, image_files)
+            except SwarmletError as error:
+                # Save the state even without the images, since restoring the volumes depends on it.
+                failure = f"it was saved without the images: {error}"
+            if missing_digests:
+                image = image_files[missing_digests[0]]
+                failure = f"it was saved, but no node had all files of {image}: see 'swarmlet image ls'"
+            await save_state(restic, self._cluster, saved.stacks, saved.set_ids, saved.encode(), images_id)
+        return failure

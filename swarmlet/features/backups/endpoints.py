@@ -11,16 +11,19 @@ from swarmlet.features.backups.schema import (
     PasswordView,
     RepositoryRequest,
     RepositoryView,
+    StackBackupsView,
     StackRestoreReply,
     StackRestoreRequest,
     VolumeBackupsView,
 )
 from swarmlet.model.access import Permission
 
+LIST_STACK_BACKUPS = filtered_listing("/v1/stack-backups", StackBackupsView, lambda backups: backups.stack)
+GET_STACK_BACKUPS = Endpoint("GET /v1/stack-backups/{stack}", in_stack(Permission.READ), reply=StackBackupsView)
 LIST_VOLUME_BACKUPS = filtered_listing("/v1/volume-backups", VolumeBackupsView, lambda backups: backups.stack)
 GET_VOLUME_BACKUPS = Endpoint("GET /v1/volume-backups/{volume}", in_stack(Permission.READ), reply=VolumeBackupsView)
 REQUEST_BACKUP = Endpoint(
-    "POST /v1/volume-backups/{volume}",
+    "POST /v1/stack-backups/{stack}",
     in_stack(Permission.DEPLOY),
     body=BackupRunRequest,
     dry_run=DryRun.PLAN,
@@ -36,14 +39,14 @@ RESTORE_BACKUP = Endpoint(
     shown_by="swarmlet volume backup ls",
 )
 TEST_BACKUP = Endpoint(
-    "POST /v1/volume-backups/{volume}/test",
+    "POST /v1/stack-backups/{stack}/test",
     in_stack(Permission.DEPLOY),
     body=BackupTestRequest,
     dry_run=DryRun.PLAN,
     shown_by="swarmlet volume backup ls",
 )
 REMOVE_BACKUP = Endpoint(
-    "DELETE /v1/volume-backups/{volume}/backups/{backup}", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN
+    "DELETE /v1/stack-backups/{stack}/{backup}", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN
 )
 DOWNLOAD_BACKUP = Endpoint(
     "POST /v1/volume-backups/{volume}/download",

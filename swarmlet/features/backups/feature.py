@@ -18,9 +18,7 @@ def _load() -> "AgentParts":
 
 BACKUPS = Feature(
     _load,
-    subcommands={
-        "volume": "swarmlet.features.backups.commands.backup",
-        "cluster": "swarmlet.features.backups.commands.cluster",
-    },
+    commands={"backup": "swarmlet.features.backups.commands.backup"},
+    subcommands={"cluster": "swarmlet.features.backups.commands.cluster"},
     public=("commands.repository_options", "commands.volume_restore", "endpoints", "schema", "stack_copies"),
 )

@@ -32,6 +32,8 @@ def build_repository(
     # Remember the former location, where the existing backups stay if the repository moves to S3 or SFTP.
     if stored and stored.value.is_on_nodes:
         fields["url_on_nodes"] = stored.value.url
+    if stored and stored.value.url != access.url:
+        fields["state_saved_at"] = 0.0  # the new location has no saved state yet
     repository = BackupRepository.model_validate({**dict(stored.value if stored else {}), "name": name, **fields})
     return build_write(repository, stored, f"set backup repository {name} to {access.url}").merge(data_key)
 

@@ -11,7 +11,7 @@ import hashlib
 import json
 import tempfile
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Container, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
@@ -37,6 +37,8 @@ SEQUENCE_TAG = "sequence"
 
 With timestamps, a state from a leader whose clock is ahead would seem newer than the states saved after it.
 """
+SET_TAG = "set"
+"""The first state that is saved after a set of backups has the tag `set=ID`, and is kept for as long as that set."""
 # A saved state has the tag `images=ID`, and the restic snapshot with its image files has the tag `holds=ID`.
 IMAGES_FILE = "images"
 NEEDS_IMAGES_TAG = "images"
@@ -150,9 +152,17 @@ def _select_image_snapshots(snapshots: Iterable[Snapshot], cluster: str) -> list
 
 
 async def save_state(
-    restic: Restic, cluster: str, stacks: Iterable[str], chunks: Iterable[bytes], images_id: str = ""
+    restic: Restic,
+    cluster: str,
+    stacks: Iterable[str],
+    set_ids: Iterable[str],
+    chunks: Iterable[bytes],
+    images_id: str = "",
 ) -> None:
-    """Store a backup of the cluster state, tagged with the names of its stacks, and delete the expired saved states."""
+    """Store a backup of the cluster state, tagged with the names of its stacks, and delete the expired saved states.
+
+    `set_ids` are all sets of backups that the repository keeps.
+    """
 
     async def produce(write: Write) -> None:
         for chunk in chunks:
@@ -160,20 +170,24 @@ async def save_state(
             await asyncio.sleep(0)
 
     await restic.prepare()
-    sequence = 1 + max(map(_sequence_of, await restic.list_snapshots()), default=0)
+    earlier_states = await restic.list_snapshots()
+    sequence = 1 + max(map(_sequence_of, earlier_states), default=0)
     snapshot, _ = await restic.store_stream(STATE_FILE, cluster, produce)
     tags = [f"{SEQUENCE_TAG}={sequence}", f"{NEEDS_IMAGES_TAG}={images_id}"]
     for stack in stacks:
         tags.append(f"stack={stack}")
-    await restic.mark_complete(snapshot, *tags)
-    await _delete_expired_states(restic, cluster)
+    kept_set_tags = {f"{SET_TAG}={set_id}" for set_id in set_ids}
+    new_set_tags = kept_set_tags.difference(*(state.tags for state in earlier_states))
+    await restic.mark_complete(snapshot, *tags, *sorted(new_set_tags))
+    await _delete_expired_states(restic, cluster, kept_set_tags)
 
 
-async def _delete_expired_states(restic: Restic, cluster: str) -> None:
+async def _delete_expired_states(restic: Restic, cluster: str, kept_set_tags: Container[str]) -> None:
     """Delete a cluster's expired and incomplete states, and the image files that no remaining state needs."""
     snapshots = await restic.list_snapshots()
     own_states = sorted((snapshot for snapshot in snapshots if snapshot.host == cluster), key=_sequence_of)
     # Apply the default retention, but keep the newest state with each stack, so that a removed stack can be restored.
+    # Also keep the state of each kept set, which has the services, secrets and images that ran on that data.
     times_of_complete = {}
     newest_by_tag = {}
     for state in own_states:
@@ -181,7 +195,7 @@ async def _delete_expired_states(restic: Restic, cluster: str) -> None:
             times_of_complete[state.id] = state.created_at
         for tag in state.tags:
             # The remaining tags are `stack=NAME` and `complete`. The latter protects the newest state of all.
-            if not tag.startswith((SEQUENCE_TAG, NEEDS_IMAGES_TAG)):
+            if tag in kept_set_tags or not tag.startswith((SEQUENCE_TAG, NEEDS_IMAGES_TAG, f"{SET_TAG}=")):
                 newest_by_tag[tag] = state.id
     incomplete = {state.id for state in own_states} - times_of_complete.keys()
     expired = (select_expired(times_of_complete, Retention()) - set(newest_by_tag.values())) | incomplete
@@ -201,9 +215,15 @@ async def _delete_expired_states(restic: Restic, cluster: str) -> None:
         await restic.forget(expired | unneeded_image_snapshots)
 
 
-async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> Snapshot:
-    """Return the newest saved cluster state, among those with a stack or an id if one is given."""
+async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "", set_id: str = "") -> Snapshot:
+    """Return the newest saved cluster state, among those with a stack or an id if one is given.
+
+    With `set_id`, return the first state that was saved here after that set of backups. If several nodes have one, the
+    oldest is the right one, since a node that joins a repository later tags its first state with all earlier sets.
+    """
     tags = {COMPLETE, f"stack={stack}"} if stack else {COMPLETE}
+    if set_id:
+        tags.add(f"{SET_TAG}={set_id}")
     states = [snapshot for snapshot in await restic.list_snapshots() if tags.issubset(snapshot.tags)]
     candidates = [snapshot for snapshot in states if snapshot_id in ("", snapshot.id)]
     if not candidates:

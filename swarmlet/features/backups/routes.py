@@ -19,7 +19,7 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.session_transfers import run_transfer, send_output
 from swarmlet.features.backups import endpoints
 from swarmlet.features.backups.core.access import STATE_PATH
-from swarmlet.features.backups.core.methods import BackupFailed, find_members, list_uncovered_data
+from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.requests import (
     build_backup_removal,
     build_backup_request,
@@ -42,22 +42,18 @@ from swarmlet.features.backups.schema import (
     PasswordView,
     RepositoryRequest,
     RepositoryView,
+    StackBackupsView,
     StackRestoreReply,
     StackRestoreRequest,
     VolumeBackupsView,
 )
-from swarmlet.features.volumes.backup_schema import RestoreTestView
+from swarmlet.features.backups.views import build_stack_view, build_volume_view
 from swarmlet.features.volumes.core.requests import require_volume
-from swarmlet.features.volumes.protection.problems import BackupProblem, find_problems
-from swarmlet.features.volumes.protection.records import (
-    find_left_out,
-    has_backups,
-    is_being_tested,
-    record_of,
-    records_of,
-    repositories_of,
-)
-from swarmlet.features.volumes.views import build_backup_view
+from swarmlet.features.volumes.protection.problems import find_problems
+from swarmlet.features.volumes.protection.records import has_backups, list_stack_records, record_of, records_of, repositories_of
+from swarmlet.features.volumes.protection.schedules import can_store_on_nodes
+from swarmlet.model.objects import STACKS
+from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.model.backups import (
     NODES_URL,
     REPOSITORY_NAME_PATTERN,
@@ -66,7 +62,7 @@ from swarmlet.model.backups import (
     RepositoryAccess,
     VolumeBackups,
 )
-from swarmlet.model.ids import NO_NODE
+from swarmlet.model.ids import NO_NODE, StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.outbound.rules import OutboundRules
@@ -81,14 +77,39 @@ URL_FORMS = f"s3:HOST/BUCKET, s3:http://HOST:PORT/BUCKET, sftp://USER@HOST//PATH
 routes = Routes()
 
 
+@routes.view(endpoints.LIST_STACK_BACKUPS)
+def list_stack_backups(snapshot: ClusterSnapshot, _call: Call) -> list[StackBackupsView]:
+    """List the stacks that have backups, including removed ones, and the production stacks that have volumes."""
+    state = snapshot.state
+    problems = list(find_problems(state, snapshot.now))
+    stacks = {stored.value.stack for stored in state.volumes.values() if not state.is_copy(stored.value.stack)}
+    stacks.update(stored.value.stack for stored in records_of(state).values())
+    return [build_stack_view(snapshot, stack, problems) for stack in sorted(stacks)]
+
+
+@routes.view(endpoints.GET_STACK_BACKUPS)
+def get_stack_backups(snapshot: ClusterSnapshot, call: Call) -> StackBackupsView:
+    """List a stack's backups."""
+    stack = _require_known_stack(snapshot.state, call.path["stack"])
+    return build_stack_view(snapshot, stack, list(find_problems(snapshot.state, snapshot.now)))
+
+
+def _require_known_stack(state: ClusterState, name: str) -> StackName:
+    """Return the name of a stack that is deployed, or has volumes or backups."""
+    stack = StackName(name)
+    if stack not in state.stacks and not state.volumes_of_stack(stack) and not list_stack_records(state, stack):
+        raise not_found_error("stack", STACKS + stack, stack, ())
+    return stack
+
+
 @routes.view(endpoints.LIST_VOLUME_BACKUPS)
 def list_volume_backups(snapshot: ClusterSnapshot, _call: Call) -> list[VolumeBackupsView]:
-    """List the volumes that have backups or a backup policy, including removed ones."""
+    """List the volumes that have backups or are scheduled for one, including removed ones."""
     problems = list(find_problems(snapshot.state, snapshot.now))
-    views = []
-    for _, stored in sorted(records_of(snapshot.state).items()):
-        views.append(_build_view(snapshot, stored.value, problems))
-    return views
+    records = [stored.value for _, stored in sorted(records_of(snapshot.state).items())]
+    stacks = {record.stack for record in records}
+    stack_views = {stack: build_stack_view(snapshot, stack, problems) for stack in stacks}
+    return [build_volume_view(snapshot, record, problems, stack_views[record.stack]) for record in records]
 
 
 @routes.view(endpoints.GET_VOLUME_BACKUPS)
@@ -102,77 +123,19 @@ def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsVi
         record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=0)
     else:
         record = records_of(state)[name].value
-    return _build_view(snapshot, record, list(find_problems(state, snapshot.now)))
-
-
-def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list[BackupProblem]) -> VolumeBackupsView:
-    """Build the API view of one volume's backups. The volume itself may have been removed."""
-    stored = snapshot.state.volumes.get(record.name)
-    volume = stored.value if stored and stored.value.stack == record.stack else None
-    own_problems = [problem for problem in problems if problem.is_about(record.stack, record.name)]
-    usage = snapshot.volume_relations.usage
-    newest = volume and record.newest_of(volume.id)  # the newest backup of the volume that exists now
-    group_volumes = find_members(snapshot.state, volume, usage) if volume else []
-    # List the data that the newest backup lacks: unmanaged volumes, and volumes that joined the group after it.
-    uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
-    if newest:
-        for member in find_left_out(snapshot.state, newest, group_volumes):
-            uncovered.append(member.name)
-    # The backup that a user gets by asking for "latest". It may also be that of a removed volume.
-    latest = record.latest_for(volume.id if volume else None)
-    test = None
-    if volume:
-        test = record.last_test_of(volume.id)
-    elif latest:  # the volume was removed, so show the test of the volume that had the latest backup
-        test = record.last_test_of(record.owner_of(latest))
-
-    # The view shows the first state whose condition is true.
-    condition_by_state = {
-        "restoring": record.pending_restore or record.restore_operation,
-        "running": record.run,
-        "requested": record.request,
-        "testing": is_being_tested(snapshot.state, record),
-        "removed": volume is None,
-        "overdue": any(problem.is_overdue for problem in own_problems),
-        "failed": own_problems and (record.error or record.restore_error or (test and test.error)),
-        "suspect": own_problems,
-        "partial": newest and uncovered,
-        "ok": newest,
-    }
-
-    # Report whether the cluster state has been saved since the newest backup, into that backup's repository.
-    repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
-    if repository and repository.value.state_outdated_at:
-        cluster_state = "failed" if repository.value.state_error else "saving"
-    else:
-        cluster_state = "saved"
-
-    return VolumeBackupsView.from_sources(
-        record,
-        cluster_state=cluster_state,
-        group=[member.name for member in group_volumes] or [record.name],
-        uncovered=uncovered,
-        latest=latest.id if latest else "",
-        unrelated=[backup.id for backup in record.backups if volume and record.owner_of(backup) != volume.id],
-        missing=list(record.missing),
-        volume=record.name,
-        schedule=volume.options.backup.schedule if volume and volume.options.backup else "",
-        state=next((state for state, applies in condition_by_state.items() if applies), "none"),
-        problem="; ".join(problem.message for problem in own_problems),
-        backups=[build_backup_view(snapshot, backup) for backup in record.backups],
-        last_test=test and RestoreTestView.from_sources(test),
-    )
+    problems = list(find_problems(state, snapshot.now))
+    return build_volume_view(snapshot, record, problems, build_stack_view(snapshot, record.stack, problems))
 
 
 @routes.handle(endpoints.REQUEST_BACKUP)
 async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
-    """Back up a volume and its placement group as soon as possible. Their services may be frozen briefly."""
+    """Back up all of a stack's volumes as soon as possible. Their services may be frozen briefly."""
     await call.catch_up()
-    name = call.path["volume"]
-    request = call.body
+    request = BackupRequest(repository=call.body.repository, is_tested=call.body.is_tested)
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_request(state, name, BackupRequest(**dict(request)), call.now())
+        stack = _require_known_stack(state, call.path["stack"])
+        return build_backup_request(state, stack, request, call.now(), call.body.volume)
 
     return await call.commit(build)
 
@@ -208,22 +171,21 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
 async def request_test(call: Call[BackupTestRequest]) -> WriteReply:
     """Restore a backup into an isolated copy of its stack, and start the services that use it there."""
     await call.catch_up()
-    name = call.path["volume"]
-    request = call.body
+    stack = StackName(call.path["stack"])
 
     def build(state: ClusterState) -> Transaction:
-        return build_test_request(call.agent.take_snapshot().reconcile_input, name, request.backup)
+        return build_test_request(call.agent.take_snapshot().reconcile_input, stack, call.body.backup)
 
     return await call.commit(build)
 
 
 @routes.handle(endpoints.REMOVE_BACKUP)
 async def remove_backup(call: Call) -> WriteReply:
-    """Delete a backup, with those of the other volumes of its set."""
+    """Delete one backup of a stack, with all its volumes."""
     await call.catch_up()
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_removal(state, call.path["volume"], call.path["backup"], call.now())
+        return build_backup_removal(state, StackName(call.path["stack"]), call.path["backup"], call.now())
 
     return await call.commit(build)
 
@@ -297,6 +259,9 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         former_password = decrypt_access(state, agent.vault, stored.value).password if stored and is_readable else ""
         if stored is None and len(repositories_of(state)) >= REPOSITORIES_MAX:
             raise refuse(name, f"there are {REPOSITORIES_MAX} repositories already: remove one")
+
+        if requested.url == NODES_URL and not can_store_on_nodes(state):
+            raise refuse(name, "the cluster has no other node to keep backups: choose S3, SFTP or a second disk")
 
         # A repository that holds backups must keep its password. Its URL may change only to S3 or SFTP, and the backups
         # are then assumed to have been moved there.

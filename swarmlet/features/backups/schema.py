@@ -10,6 +10,60 @@ from swarmlet.model.ids import NAME_PATTERN
 LATEST = "latest"
 
 
+class BackupSetView(ApiModel):
+    """One backup of a stack: the backups of its volumes that were taken together."""
+
+    id: str
+    taken_at: float
+    repository: str
+    size_bytes: int
+    """Before deduplication and compression."""
+    backups: dict[str, BackupView]
+    """By volume."""
+    is_complete: bool
+    """Otherwise a volume's backup is lost, and the stack is never restored from the rest."""
+    is_standalone: bool
+    """It has one volume that no service mounted, so it is not a backup of the stack."""
+    is_one_instant: bool
+    """Otherwise it has dumps, which were taken before the files."""
+    warning: str
+    """Why it may not have the services' data."""
+    test: RestoreTestView | None
+
+
+class StackBackupsView(ApiModel):
+    """A stack's backups, and the outcome of the last attempt. It remains when the stack is removed."""
+
+    stack: str
+    state: str
+    """`ok`, `partial`, `suspect`, `failed`, `overdue`, `none`, `removed`; or `requested`, `running`, `testing` or
+    `restoring`.
+    """
+    schedule: str
+    """Empty if the stack is backed up only on demand."""
+    repository: str
+    """Where its next backup goes. That repository may not exist yet."""
+    problem: str
+    volumes: list[str]
+    """The volumes that its next backup covers."""
+    uncovered: list[str]
+    """The data of its services that the newest backup lacks, such as host paths. It makes the state `partial`."""
+    sets: list[BackupSetView]
+    """Oldest first."""
+    latest: str
+    """The newest complete set, preferring the present volumes' to those of removed ones."""
+    finished_at: float
+    """When the last attempt ended; 0 if there was none."""
+    error: str
+    """Why the last attempt failed."""
+    dump_error: str
+    """Why the files were backed up in place of a dump."""
+    last_test: RestoreTestView | None
+    """The result for the newest of its sets that has been tested."""
+    cluster_state: str
+    """`saved`, `saving` or `failed`. A restored cluster or stack knows the newest backup only once this is `saved`."""
+
+
 class VolumeBackupsView(ApiModel):
     """A volume's backups, and the outcome of the last attempt. It remains when the volume is removed."""
 
@@ -18,14 +72,12 @@ class VolumeBackupsView(ApiModel):
     schedule: str
     """Empty if the volume is backed up only on demand."""
     state: str
-    """`ok`, `partial`, `suspect`, `failed`, `overdue`, `none`, `removed`; or `requested`, `running`, `testing` or
-    `restoring`.
-    """
+    """The state of its stack's backups, or of its own if it is not part of them."""
     problem: str
     group: list[str]
-    """The volumes that are backed up and restored together with this one, including itself."""
+    """The volumes that are restored together with this one, including itself."""
     uncovered: list[str]
-    """The data of its services that the newest backup lacks, such as host paths. It makes the state `partial`."""
+    """The data of its stack that the newest backup lacks, such as host paths."""
     dump_error: str
     """Why the files were backed up in place of a dump."""
     backups: list[BackupView]
@@ -49,10 +101,12 @@ class VolumeBackupsView(ApiModel):
 
 
 class BackupRunRequest(RequestModel):
-    """A request to back up a volume now."""
+    """A request to back up a stack now."""
 
     repository: str = Field(default="", max_length=64)
-    """Empty uses the repository of the volume's policy."""
+    """Empty uses the repository of the stack's policy."""
+    volume: str = Field(default="", max_length=256)
+    """Back up only this volume of the stack, which no service may mount."""
     is_tested: bool = False
     """Also restore the new backup as a test."""
 
@@ -71,6 +125,7 @@ class BackupTestRequest(RequestModel):
     """A request to restore an existing backup as a test."""
 
     backup: str = Field(default=LATEST, max_length=64)
+    """The id of the set."""
 
 
 class BackupDownloadRequest(RequestModel):

@@ -141,10 +141,9 @@ class StackCopier:
         services = select_services(state, test.stack, [service.id for service in needed_services])
 
         replicas = VolumeUsage(state).group_of(volumes=tested_backups).replicas
-        # The started services may need other volumes too, which are filled from their newest backups.
-        backups = dict(find_newest_backups(state, test.stack)) if services_to_start else {}
-        backups.update(tested_backups)
-        request = CopyRequest(test.stack, test.name, backups, services, replicas, starts=bool(services_to_start))
+        request = CopyRequest(
+            test.stack, test.name, tested_backups, services, replicas, starts=bool(services_to_start)
+        )
         deploy_and_restore = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
         started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
         return deploy_and_restore.merge(

@@ -1,13 +1,13 @@
 """A node's side of backups: it carries out the runs and restores that the committed state assigns to it.
 
-A run stores every volume of its set before it marks any as complete. It is cancelled as soon as the leader ends it, and
-starts again if the agent restarts.
+A node stores all parts of a run that are assigned to it before it marks any as complete. That work is cancelled as soon
+as the leader ends it, and starts again if the agent restarts.
 """
 
 import asyncio
 import hashlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -87,20 +87,18 @@ class BackupWorker:
 
     async def run(self) -> None:
         """Keep one asyncio task for each backup run that the cluster state assigns to this node, until cancelled."""
-        running: dict[str, asyncio.Task[None]] = {}
+        running: dict[tuple[str, bool], asyncio.Task[None]] = {}
         previous_ids: set[str] | None = None  # the runs of the last round, or None in the first round
         async with asyncio.TaskGroup() as group:
             with subscribe_to_signals(self._consensus.replica.changed) as changed:
                 while True:
                     changed.clear()
                     runs = self._find_own_runs()
-                    for id_ in running.keys() - runs.keys():
-                        running.pop(id_).cancel()
-                    for id_, parts in runs.items():
-                        _, run = parts[0]  # a run has one part for each volume, and any of them shows its progress
-                        is_taking_snapshot = bool(run.operation)  # the snapshot operation that the run waits for
-                        if id_ not in running and not is_taking_snapshot:
-                            running[id_] = group.create_task(self._run_and_report(parts))
+                    assignments = _find_assignments(runs)
+                    for key in running.keys() - assignments.keys():
+                        running.pop(key).cancel()
+                    for key in assignments.keys() - running.keys():
+                        running[key] = group.create_task(self._run_and_report(assignments[key]))
                     # Clean up at startup, and whenever a run has ended.
                     needs_cleanup = previous_ids is None or not previous_ids.issubset(runs)
                     if needs_cleanup:
@@ -139,12 +137,11 @@ class BackupWorker:
         return self._consensus.replica.state
 
     def _find_own_runs(self) -> dict[str, RunParts]:
-        """Return the backup runs in progress that are assigned to this node, by run id."""
-        own_runs = {}
+        """Return this node's parts of the backup runs in progress, by run id."""
+        own_runs: dict[str, RunParts] = {}
         for id_, parts in find_runs(self._state).items():
-            _, run = parts[0]  # a run has one part for each volume, all on the same node
-            if run.node == self._network.node_id:
-                own_runs[id_] = parts
+            if own_parts := [(stored, run) for stored, run in parts if run.node == self._network.node_id]:
+                own_runs[id_] = own_parts
         return own_runs
 
     async def _request_grant(self, volume: str) -> Grant:
@@ -168,7 +165,7 @@ class BackupWorker:
     # Backups
 
     async def _run_and_report(self, parts: RunParts) -> None:
-        """Carry out a backup run, and resend its result until the leader ends the run, which cancels this task."""
+        """Store parts of a run, and resend the result until the leader has taken it, which cancels this task."""
         try:
             result = await self._back_up(parts)
         except Exception as error:  # a bug in backups must not stop the agent
@@ -185,7 +182,7 @@ class BackupWorker:
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _back_up(self, parts: RunParts) -> RunResult:
-        """Back up all volumes of a run, and return their new backups."""
+        """Back up the volumes of a run's parts, and return their new backups."""
         stored_parts = []
         backups = {}
         listed_ids_by_volume = {}
@@ -195,7 +192,7 @@ class BackupWorker:
                 record = stored.value
                 opened = self._open(record.name, record, run.repository, run.repository_node)
                 session = await sessions.enter_async_context(opened)
-                snapshot, backup = await self._store_part(session, record.name, run, len(parts))
+                snapshot, backup = await self._store_part(session, record.name, run)
                 stored_parts.append((record.name, session.restic, snapshot, backup))
 
             # Marking a snapshot changes its id, so list the repository to find the new backup.
@@ -215,9 +212,7 @@ class BackupWorker:
         _, first_run = parts[0]
         return RunResult(run=first_run.id, backups=backups, listed=listed_ids_by_volume)
 
-    async def _store_part(
-        self, session: RepositorySession, name: str, run: BackupRun, set_size: int
-    ) -> tuple[str, Backup]:
+    async def _store_part(self, session: RepositorySession, name: str, run: BackupRun) -> tuple[str, Backup]:
         """Store one volume of a run, and return the id of its not yet complete restic snapshot and its description."""
         restic, grant = session
         snapshot_details = {}
@@ -236,8 +231,9 @@ class BackupWorker:
         backup = Backup(
             id=UNKNOWN_ID,  # restic assigns the id when the snapshot is marked as complete
             set_id=run.id,
-            set_size=set_size,
-            created_at=run.started_at,
+            set_size=run.set_size,
+            is_standalone=run.is_standalone,
+            created_at=run.taken_at or run.started_at,
             method=run.method,
             manifest=manifest,
             volume_id=run.volume_id,
@@ -365,6 +361,16 @@ class _StreamManifest:
             await write(chunk)
 
         return count_and_write
+
+
+def _find_assignments(runs: Mapping[str, RunParts]) -> dict[tuple[str, bool], RunParts]:
+    """Return the parts that a node must store now, by their run's id and whether they are its dumps or its files."""
+    assignments: dict[tuple[str, bool], RunParts] = {}
+    for id_, parts in runs.items():
+        if assigned := [(stored, run) for stored, run in parts if run.is_assigned]:
+            _, first_run = assigned[0]
+            assignments[id_, first_run.method.is_dump] = assigned
+    return assignments
 
 
 async def _is_reachable(restic: Restic) -> bool:

@@ -27,7 +27,7 @@ class BackupView(ApiModel):
     node: str
     """The name of the node that stores it. Empty for S3 and SFTP."""
     set_id: str
-    """The same for the backups of a placement group that were taken together."""
+    """The id of the stack's backup that this is part of."""
     pause_s: float
     """For how long the services were frozen."""
     warning: str

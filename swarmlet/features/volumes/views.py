@@ -11,7 +11,7 @@ from swarmlet.features.volumes.core import health
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault
 from swarmlet.features.volumes.core.requests import is_prunable
-from swarmlet.features.volumes.protection.problems import find_problems
+from swarmlet.features.volumes.protection.problems import describe_missing_destination, find_problems
 from swarmlet.features.volumes.protection.records import record_of
 from swarmlet.model.access import Principal
 from swarmlet.model.backups import Backup
@@ -97,6 +97,7 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
         volume = stored.value
         if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack):
             problems += map(str, health.find_faults(inputs, volume, latest_operations.get(volume.id), usage))
+    problems += describe_missing_destination(snapshot.state, usage, principal.can_read)
     return list(dict.fromkeys(problems))  # the volumes of a group share their operation
 
 

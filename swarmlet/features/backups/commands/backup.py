@@ -1,12 +1,19 @@
-"""`swarmlet volume backup`: list and run backups, and manage their repositories."""
+"""`swarmlet backup`: back up stacks, list and test their backups, and manage their repositories."""
 
 import sys
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from swarmlet.cli.archive_output import open_archive_output
+from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.cli.arguments import build_validated_request
+from swarmlet.cli.completion import complete_names
+from swarmlet.features.projects.commands.compose_files import ProjectArgument, StackArgument
+from swarmlet.features.projects.commands.names import require_project
+from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -27,7 +34,8 @@ from swarmlet.features.backups.endpoints import (
     EXPORT_REPOSITORY_PASSWORD,
     GET_VOLUME_BACKUPS,
     LIST_REPOSITORIES,
-    LIST_VOLUME_BACKUPS,
+    GET_STACK_BACKUPS,
+    LIST_STACK_BACKUPS,
     REMOVE_BACKUP,
     REMOVE_REPOSITORY,
     REQUEST_BACKUP,
@@ -41,7 +49,9 @@ from swarmlet.features.backups.schema import (
     BackupDownloadRequest,
     BackupRestoreRequest,
     BackupRunRequest,
+    BackupSetView,
     BackupTestRequest,
+    StackBackupsView,
     RepositoryRequest,
     VolumeBackupsView,
 )
@@ -57,43 +67,116 @@ from swarmlet.features.volumes.commands.transfers import ExportResult
 from swarmlet.features.volumes.endpoints import GET_VOLUME, GET_VOLUME_OPERATION
 from swarmlet.model.quantities import format_size
 
-app = typer.Typer(name="backup", no_args_is_help=True, help="Back up volumes to another node or disk, S3 or SFTP.")
+
+
+class _BackupGroup(TyperGroup):
+    """A group that runs its subcommand `run` unless another one is named."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse `backup [STACK]` as `backup run [STACK]`."""
+        names_subcommand = bool(args) and args[0] in (*self.commands, *ctx.help_option_names)
+        is_shell_completion = ctx.resilient_parsing
+        if not names_subcommand and not is_shell_completion:
+            args = ["run", *args]
+        return super().parse_args(ctx, args)
+
+
+app = typer.Typer(
+    name="backup",
+    cls=_BackupGroup,
+    help="Back up a stack now, and manage backups.\n\n'swarmlet backup [STACK]' is short for 'swarmlet backup run'.",
+)
 repository_app = typer.Typer(name="repository", no_args_is_help=True, help="Manage the places that hold backups.")
 app.add_typer(repository_app)
 RepositoryArgument = Annotated[str, typer.Argument(metavar="NAME", help="The repository's name, such as default.")]
 BackupOption = Annotated[str, typer.Option("--backup", metavar="ID", help="The backup, or 'latest'.")]
 
 
+@app.command("run")
+def run_backup(
+    stack: ProjectArgument = None,
+    volume: Annotated[
+        str, typer.Option(show_default=False, help="Back up only this volume, which no service may mount.")
+    ] = "",
+    repository: Annotated[str, typer.Option(show_default=False, help="Use this repository instead of the stack's.")] = "",
+    test: Annotated[bool, typer.Option("--test", help="Also restore the new backup as a test.")] = False,
+    detach: DetachOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Back up all volumes of a stack now, from one instant.
+
+    Its services are frozen briefly, unless its only volume is on btrfs or holds a database that can be dumped.
+    """
+    client = connect()
+    if stack is None:
+        stack = client.latest.call(GET_VOLUME, volume).stack if volume else require_project()
+    request = build_validated_request(BackupRunRequest, repository=repository, volume=volume, is_tested=test)
+    reply = client.call(REQUEST_BACKUP, stack, body=request)
+    if detach:
+        print_result(reply, f"{stack}: backup requested, see 'swarmlet backup ls'")
+        return
+
+    view = _wait_until_idle(client, stack)
+    if view.error or not view.sets:
+        raise ActionFailed("BackupFailed", f"the backup of {stack} failed: {view.error or 'it was interrupted'}")
+    new_set = view.sets[-1]
+    if new_set.warning:
+        raise ActionFailed("BackupFailed", f"backup {new_set.id} of {stack} is stored, but suspect: {new_set.warning}")
+    _require_passed_test(new_set.test)
+
+    if view.dump_error:
+        print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
+    state_warning = "the cluster state is not saved: see 'swarmlet status'" if view.cluster_state == "failed" else ""
+    _print_warnings(state_warning, view.problem, "" if volume else _describe_uncovered(view))
+    lines = [f"{stack}: backup {new_set.id} is in repository {new_set.repository}"]
+    for name, backup in new_set.backups.items():
+        lines.append(f"  {name} {_describe_backup(backup)}")
+    if not new_set.is_one_instant:
+        lines.append("Its volumes are not from one instant. The dumps were taken first, and any files afterwards.")
+    print_result(view, lines)
+
+
+def _describe_backup(backup: BackupView) -> str:
+    pause = f", frozen for {backup.pause_s:.1f} s" if backup.pause_s else ""
+    place = f", stored on {backup.node}" if backup.node else ""
+    return f"({backup.method}, {format_size(backup.size_bytes)}{pause}{place})"
+
+
 @app.command("ls")
 @listing_command
 def list_backups(
-    volume: Annotated[str | None, typer.Argument(metavar="VOLUME", help="List this volume's backups.")] = None,
+    stack: Annotated[
+        str | None,
+        typer.Argument(metavar="STACK", help="List this stack's backups.", autocompletion=complete_names(LIST_STACKS)),
+    ] = None,
 ) -> None:
-    """Show each volume's last backup, or list one volume's backups."""
+    """Show each stack's last backup, or list one stack's backups."""
     client = connect()
-    if volume is None:
+    if stack is None:
         show_table(
-            client.call(LIST_VOLUME_BACKUPS),
-            "volume state last backups tested schedule problem | stack",
-            empty="no volume has backups: declare 'x-swarmlet: {backup: {}}', or use 'swarmlet volume backup run'",
+            client.call(LIST_STACK_BACKUPS),
+            "stack state last backups tested schedule problem | repository volumes",
+            empty="no stack has volumes or backups",
             last=_describe_newest_backup_age,
-            backups=lambda view: len(view.backups),
+            backups=lambda view: len(view.sets),
             tested=lambda view: _describe_test(view.last_test),
             problem=lambda view: view.problem or _describe_uncovered(view),
+            volumes=lambda view: ", ".join(view.volumes),
         )
         return
 
-    view = client.call(GET_VOLUME_BACKUPS, volume)
+    view = client.call(GET_STACK_BACKUPS, stack)
     show_table(
-        view.backups,
-        "id created=created_at method size=size_bytes repository node volume=volume_id tested=test warning",
-        empty=f"volume {volume} has no backups yet",
+        view.sets,
+        "id taken=taken_at volumes size=size_bytes repository tested=test warning | nodes",
+        empty=f"stack {stack} has no backups yet",
         whole=view,
-        created=lambda backup: format_time(backup.created_at),
-        volume=lambda backup: backup.volume_id + (" (removed)" if backup.id in view.unrelated else ""),
-        size=lambda backup: format_size(backup.size_bytes),
-        tested=lambda backup: _describe_test(backup.test),
-        warning=lambda backup: "its repository no longer has it" if backup.id in view.missing else backup.warning,
+        taken=lambda backup_set: format_time(backup_set.taken_at),
+        volumes=_describe_volumes,
+        size=lambda backup_set: format_size(backup_set.size_bytes),
+        tested=lambda backup_set: _describe_test(backup_set.test),
+        warning=_describe_limits,
+        nodes=lambda backup_set: ", ".join(sorted({backup.node for backup in backup_set.backups.values()})),
     )
     _print_warnings(view.problem, _describe_uncovered(view))
 
@@ -103,15 +186,28 @@ def _print_warnings(*warnings: str) -> None:
         print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
 
 
-def _describe_uncovered(view: VolumeBackupsView) -> str:
-    """Return a warning about the data that a volume's services write but its backups lack, or ""."""
+def _describe_uncovered(view: StackBackupsView) -> str:
+    """Return a warning about the data that a stack's services write but its backups lack, or ""."""
     return f"its backups do not include {', '.join(view.uncovered)}" if view.uncovered else ""
 
 
-def _describe_newest_backup_age(view: VolumeBackupsView) -> str:
-    """Return the age of a volume's newest backup, ignoring lost backups and those of a removed volume."""
-    own_backups = [backup for backup in view.backups if backup.id not in (*view.unrelated, *view.missing)]
-    return format_age(own_backups[-1].created_at) if own_backups else "never"
+def _describe_newest_backup_age(view: StackBackupsView) -> str:
+    return format_age(_find_set(view, LATEST).taken_at) if view.latest else "never"
+
+
+def _describe_volumes(backup_set: BackupSetView) -> str:
+    return ", ".join(f"{name} ({backup.method})" for name, backup in backup_set.backups.items())
+
+
+def _describe_limits(backup_set: BackupSetView) -> str:
+    """Return why a set is less than the stack's data at one instant, for a table cell."""
+    applies_by_remark = {
+        "it has lost a volume": not backup_set.is_complete,
+        "only a volume that no service mounted": backup_set.is_standalone,
+        "not from one instant": not backup_set.is_one_instant,
+        backup_set.warning: bool(backup_set.warning),
+    }
+    return "; ".join(remark for remark, applies in applies_by_remark.items() if applies)
 
 
 def _describe_test(test: RestoreTestView | None) -> str:
@@ -124,72 +220,15 @@ def _describe_test(test: RestoreTestView | None) -> str:
     return age if test.has_started_services else f"{age}, data only"
 
 
-@app.command("run")
-def run_backup(
-    volume: VolumeArgument,
-    repository: Annotated[str, typer.Option(help="Use this repository instead of the policy's.")] = "",
-    test: Annotated[bool, typer.Option("--test", help="Also restore the new backup as a test.")] = False,
-    detach: DetachOption = False,
-    _dry_run: DryRunOption = False,
-) -> None:
-    """Back up a volume now, together with the other volumes of its services.
-
-    Unless it holds a database that can be dumped, or is their only volume and replicated, they are frozen briefly.
-    """
-    client = connect()
-    reply = client.call(REQUEST_BACKUP, volume, body=BackupRunRequest(repository=repository, is_tested=test))
-    if detach:
-        print_result(reply, f"{volume}: backup requested, see 'swarmlet volume backup ls'")
-        return
-
-    view = _wait_until_idle(client, volume)
-    if view.error or not view.backups:
-        raise ActionFailed("BackupFailed", f"the backup of {volume} failed: {view.error or 'it was interrupted'}")
-
-    # The volumes of a service are backed up together, so check and report the new backup of each.
-    backup_by_volume = _fetch_newest_backup_set(client, view)
-    for name, backup in backup_by_volume.items():
-        if backup.warning:
-            raise ActionFailed("BackupFailed", f"backup {backup.id} of {name} is stored, but suspect: {backup.warning}")
-    _require_passed_test(view.backups[-1].test)
-
-    if view.dump_error:
-        print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
-    state_warning = "the cluster state is not saved: see 'swarmlet status'" if view.cluster_state == "failed" else ""
-    _print_warnings(state_warning, view.problem, _describe_uncovered(view))
-    print_result(view, [f"{name}: {_describe_backup(backup)}" for name, backup in backup_by_volume.items()])
-
-
-def _fetch_newest_backup_set(client: ApiClient, view: VolumeBackupsView) -> dict[str, BackupView]:
-    """Return by volume name a volume's newest backup, and the backups of other volumes that were taken with it."""
-    volume_views = [view]
-    for name in view.group[1:]:  # the first entry is the volume itself
-        volume_views.append(client.latest.call(GET_VOLUME_BACKUPS, name))
-
-    set_id = view.backups[-1].set_id
-    backup_by_volume = {}
-    for volume_view in volume_views:
-        for backup in volume_view.backups:
-            if backup.set_id == set_id:
-                backup_by_volume[volume_view.volume] = backup
-    return backup_by_volume
-
-
-def _describe_backup(backup: BackupView) -> str:
-    pause = f", frozen for {backup.pause_s:.1f} s" if backup.pause_s else ""
-    place = f"repository {backup.repository}" + (f" on {backup.node}" if backup.node else "")
-    return f"backup {backup.id} ({backup.method}, {format_size(backup.size_bytes)}{pause}) is in {place}"
-
-
-def _wait_until_idle(client: ApiClient, volume: str) -> VolumeBackupsView:
-    """Show progress until the volume has no backup, test or restore under way and the cluster state is saved."""
+def _wait_until_idle(client: ApiClient, stack: str) -> StackBackupsView:
+    """Show progress until the stack has no backup, test or restore under way and the cluster state is saved."""
     progress = ProgressPrinter()
     # Without a timeout (None), the polling ends only at the `break`.
-    for view in poll_until_timeout(partial(client.latest.call, GET_VOLUME_BACKUPS, volume), None, progress):
+    for view in poll_until_timeout(partial(client.latest.call, GET_STACK_BACKUPS, stack), None, progress):
         if view.state in ("requested", "running", "testing", "restoring"):
-            progress.update(f"{volume}: {view.state}")
+            progress.update(f"{stack}: {view.state}")
         elif view.cluster_state == "saving":
-            progress.update(f"{volume}: saving the cluster state")
+            progress.update(f"{stack}: saving the cluster state")
         else:
             break
     return view
@@ -202,24 +241,28 @@ def _require_passed_test(test: RestoreTestView | None) -> None:
 
 @app.command("test")
 def test_backup(
-    volume: VolumeArgument, backup: BackupOption = LATEST, detach: DetachOption = False, _dry_run: DryRunOption = False
+    stack: ProjectArgument = None,
+    backup: BackupOption = LATEST,
+    detach: DetachOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Restore a backup into an isolated copy of its stack, and wait until the services that use it are healthy."""
+    stack = stack or require_project()
     client = connect()
-    tested_backup = _find_backup(client.latest.call(GET_VOLUME_BACKUPS, volume), backup)
-    reply = client.call(TEST_BACKUP, volume, body=BackupTestRequest(backup=tested_backup.id))
+    tested_set = _find_set(client.latest.call(GET_STACK_BACKUPS, stack), backup)
+    reply = client.call(TEST_BACKUP, stack, body=BackupTestRequest(backup=tested_set.id))
     if detach:
-        print_result(reply, f"{volume}: test requested, see 'swarmlet volume backup ls'")
+        print_result(reply, f"{stack}: test requested, see 'swarmlet backup ls'")
         return
 
-    view = _wait_until_idle(client, volume)
-    test = _find_backup(view, tested_backup.id).test
+    view = _wait_until_idle(client, stack)
+    test = _find_set(view, tested_set.id).test
     # No new result means that the queued test was replaced before it began.
-    if test is None or test == tested_backup.test:
-        raise ActionFailed("BackupFailed", f"the test of backup {tested_backup.id} gave way to that of a newer backup")
+    if test is None or test == tested_set.test:
+        raise ActionFailed("BackupFailed", f"the test of backup {tested_set.id} gave way to that of a newer backup")
     _require_passed_test(test)
     service_outcome = "its services have started on it" if test.has_started_services else "no service was started"
-    print_result(view, f"{volume}: backup {tested_backup.id} matches its source, and {service_outcome}")
+    print_result(view, f"{stack}: backup {tested_set.id} matches its source, and {service_outcome}")
 
 
 @app.command("download")
@@ -229,11 +272,11 @@ def download_backup(
     backup: BackupOption = LATEST,
     path: Annotated[str, typer.Option(show_default=False, help="Only this file or directory of the volume.")] = "",
 ) -> None:
-    """Write a backup to a local file: a dump or a single file as it is, and a directory as a tar archive."""
+    """Write one volume of a backup to a local file: a dump or a single file as it is, and a directory as a tar archive."""
     client = connect()
     received = ByteCounter(ProgressPrinter(), f"{volume}: received")
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
-    request = BackupDownloadRequest(backup=_find_backup(view, backup).id, path=path)
+    request = BackupDownloadRequest(backup=_find_backup(view, backup).set_id, path=path)
     with (
         open_archive_output(file) as output,
         heartbeat(f"receiving {volume}"),
@@ -247,37 +290,45 @@ def download_backup(
 
 @app.command("rm")
 def remove_backups(
-    volume: VolumeArgument,
+    stack: StackArgument,
     backups: Annotated[list[str], typer.Argument(metavar="ID...", help="The backups to delete.")],
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
-    """Delete backups of a volume, with those that its services' other volumes got at the same time."""
+    """Delete backups of a stack, each with all its volumes."""
     client = connect()
-    view = client.latest.call(GET_VOLUME_BACKUPS, volume)
-    chosen = [_find_backup(view, backup) for backup in dict.fromkeys(backups)]
-    group = ", ".join(view.group)
+    view = client.latest.call(GET_STACK_BACKUPS, stack)
+    chosen = [_find_set(view, backup) for backup in dict.fromkeys(backups)]
     losses = []
-    for backup in chosen:
-        losses.append(f"backup {backup.id} of {group}, from {format_time(backup.created_at)}, will be deleted")
+    for backup_set in chosen:
+        volumes = ", ".join(backup_set.backups)
+        losses.append(f"backup {backup_set.id} of {volumes}, from {format_time(backup_set.taken_at)}, will be deleted")
     confirm_data_loss(losses, f"Permanently delete {format_count(len(chosen), 'backup')}?", yes)
 
     replies = []
     lines = []
-    for backup in chosen:
-        replies.append(client.call(REMOVE_BACKUP, volume, backup.id))
-        lines.append(f"{volume}: backup {backup.id} removed")
+    for backup_set in chosen:
+        replies.append(client.call(REMOVE_BACKUP, stack, backup_set.id))
+        lines.append(f"{stack}: backup {backup_set.id} removed")
     print_result(replies, lines)
 
 
+def _find_set(view: StackBackupsView, set_id: str) -> BackupSetView:
+    """Return the stack's backup with an id, which may be `latest`. Raises `ActionFailed`."""
+    id_ = view.latest if set_id == LATEST else set_id
+    for backup_set in view.sets:
+        if backup_set.id == id_:
+            return backup_set
+    raise ActionFailed("NoBackup", f"{view.stack} has no backup {set_id!r}: see 'swarmlet backup ls {view.stack}'")
+
+
 def _find_backup(view: VolumeBackupsView, backup_id: str) -> BackupView:
-    """Return the volume's backup with an id, which may be `latest`. Raises `ActionFailed`."""
+    """Return a volume's backup by the id of its set, by its own id, or as `latest`. Raises `ActionFailed`."""
     id_ = view.latest if backup_id == LATEST else backup_id
     for backup in view.backups:
-        if backup.id == id_:
+        if id_ in (backup.id, backup.set_id):
             return backup
-    remedy = f"see 'swarmlet volume backup ls {view.volume}'"
-    raise ActionFailed("NoBackup", f"{view.volume} has no backup {backup_id!r}: {remedy}")
+    raise ActionFailed("NoBackup", f"{view.volume} has no backup {backup_id!r}: see 'swarmlet backup ls {view.stack}'")
 
 
 def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest, *, detach: bool, yes: bool) -> None:
@@ -285,10 +336,10 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
     backup = _find_backup(view, request.backup)
     if not request.name:  # a restore under a new name replaces nothing
-        confirm_data_loss(_describe_restore(client, view, backup), f"Restore the backup {backup.id}?", yes)
+        confirm_data_loss(_describe_restore(client, view, backup), f"Restore the backup {backup.set_id}?", yes)
     reply = client.call(RESTORE_BACKUP, volume, body=request.model_copy(update={"backup": backup.id}))
     started = client.latest.call(GET_VOLUME_OPERATION, reply.operation)
-    finish_operation(client, started, f"backup {backup.id} restored on {started.target}", detach=detach)
+    finish_operation(client, started, f"backup {backup.set_id} restored on {started.target}", detach=detach)
 
 
 def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: BackupView) -> list[str]:
@@ -296,9 +347,9 @@ def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: Backup
     volume = view.volume
     # `view.unrelated` lists the backups of earlier, removed volumes that had the same name.
     origin = f"{'the REMOVED ' if backup.id in view.unrelated else ''}volume {volume} (id {backup.volume_id})"
-    lines = [f"Backup {backup.id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."]
+    lines = [f"Backup {backup.set_id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."]
     if view.unrelated and backup.id not in view.unrelated:
-        lines.append(f"A removed volume of this name has other backups: see 'swarmlet volume backup ls {volume}'.")
+        lines.append(f"A removed volume of this name has other backups: see 'swarmlet backup ls {view.stack}'.")
     if backup.warning:
         lines.append(f"It is suspect: {backup.warning}.")
     if backup.test and backup.test.error:
@@ -306,7 +357,7 @@ def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: Backup
     if view.state == "removed":
         return lines
 
-    # The volumes that were backed up together with this volume are restored together with it.
+    # The volumes that share a service with this volume are restored together with it.
     for name in view.group:
         member = client.latest.call(GET_VOLUME_BACKUPS, name)
         if any(other.set_id == backup.set_id for other in member.backups):
@@ -323,7 +374,7 @@ def list_repositories() -> None:
     show_table(
         connect().call(LIST_REPOSITORIES),
         "name url access=is_read_only password=is_password_exported saved=state_saved_at problem=state_error",
-        empty="no repository yet: the first backup creates 'default', on the cluster's nodes",
+        empty="no repository yet: add one with 'swarmlet backup repository set default URL'",
         access=lambda view: "READ-ONLY" if view.is_read_only else "read-write",
         password=lambda view: "exported" if view.is_password_exported else "NOT EXPORTED",
         saved=lambda view: format_age(view.state_saved_at),
@@ -344,6 +395,8 @@ def set_repository(
 ) -> None:
     """Add a repository, or change its location or credentials.
 
+    Once 'default' exists, every stack with data and the cluster state are backed up to it daily.
+
     S3 keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A new repository gets a random password, unless
     you pass one.
     """
@@ -356,6 +409,8 @@ def set_repository(
         if view.name == name and view.is_read_only:
             command = f"swarmlet volume backup repository take-over {name}"
             _print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
+        elif view.name == name == DEFAULT_REPOSITORY:
+            print("every stack with data and the cluster state are backed up to it daily", file=sys.stderr)
     if access.url.startswith(("s3:", "sftp:")):
         print(
             "every node that backs up a volume gets these credentials: enable versioning or snapshots there",

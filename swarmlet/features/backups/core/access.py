@@ -27,12 +27,9 @@ def derive_password(main_password: str, path: str) -> str:
 
 
 def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:
-    """Return the volume's backup run if it is assigned to `node` and no longer waits for its volume snapshot."""
+    """Return the volume's part of a backup run, if `node` must store it now."""
     run = record.run
-    if run is None or run.node != node:
-        return None
-    is_taking_snapshot = bool(run.operation)
-    return None if is_taking_snapshot else run
+    return run if run and run.node == node and run.is_assigned else None
 
 
 def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tuple[VolumeBackups, Backup] | None:

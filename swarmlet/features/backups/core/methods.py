@@ -1,4 +1,4 @@
-"""Decides which volumes a backup covers, whether it copies files or dumps a database, and which service dumps it."""
+"""Decides whether a backup copies a volume's files or dumps a database, and which service dumps it."""
 
 from collections.abc import Sequence
 from posixpath import normpath
@@ -10,7 +10,7 @@ from swarmlet.model.backups import BackupMethod, BackupPolicy
 from swarmlet.model.objects import Service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, claims_of, tasks_using
-from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeClass
+from swarmlet.model.volumes import Volume, VolumeClass
 
 METHODS_BY_IMAGE = {
     **dict.fromkeys(("postgres", "postgis", "pgvector"), BackupMethod.POSTGRES),
@@ -35,28 +35,13 @@ def policy_of(volume: Volume) -> BackupPolicy:
     return volume.options.backup or BackupPolicy()
 
 
-def find_members(state: ClusterState, volume: Volume, usage: VolumeUsage | None = None) -> list[Volume]:
-    """Return the volumes that are backed up together with `volume`, starting with `volume` itself.
+def list_restored_together(state: ClusterState, volume: Volume, usage: VolumeUsage | None = None) -> list[Volume]:
+    """Return a volume, and then the volumes whose backups are restored with it even if it is restored alone.
 
-    These are the volumes of its placement group (the volumes that its services keep on one node), except those that opt
-    out of backups.
+    These are the volumes of its placement group, such as a database's data and log, unless they opt out of backups.
     """
     first, *others = find_group_volumes(state, volume, usage)
     return [first, *(member for member in others if not member.options.is_left_out_of_backups)]
-
-
-def list_uncovered_data(state: ClusterState, usage: VolumeUsage, volume: Volume) -> list[str]:
-    """Describe the data that a volume's services write, but that cannot be part of its backups."""
-    uncovered = {}
-    for replica in usage.group_of(volumes=(volume.name,)).replicas:
-        for claim in usage.claims.get(replica, ()):
-            if claim.mount.read_only:
-                continue
-            # A backup cannot include a volume that swarmlet does not manage, or that belongs to another stack.
-            other = state.volumes[claim.name].value if claim.name in state.volumes else None
-            if other and (other.volume_class not in MANAGED_CLASSES or other.stack != volume.stack):
-                uncovered[claim.name] = f"{claim.mount.target} of {replica.service}"
-    return list(uncovered.values())
 
 
 def find_writers(state: ClusterState, volume: Volume) -> list[Writer]:
@@ -116,8 +101,8 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
             )
         return policy.method
 
-    # Choose a dump automatically only for a single local volume with a single writer. A btrfs volume has instant
-    # snapshots instead, and several volumes can be captured at the same instant only as files.
+    # Choose a dump automatically only for a stack's only volume, if that is local and has a single writer. A btrfs
+    # volume has instant snapshots instead, and several volumes can be captured at the same instant only as files.
     is_sole_local_volume = len(members) == len(writers) == 1 and volume.volume_class is VolumeClass.LOCAL
     needs_files = avoids_dump or bool(policy.exclusions)  # paths can be excluded only from a backup of files
     if is_sole_local_volume and not needs_files:

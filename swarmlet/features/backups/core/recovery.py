@@ -13,11 +13,15 @@ from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.protection.records import (
     IDLE,
     build_record_write,
+    find_latest,
+    find_newest_set,
     record_of,
     records_of,
     repositories_of,
     tests_of,
 )
+from swarmlet.features.volumes.protection.schedules import list_set_volumes
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.backups import BACKUPS_MAX, DEFAULT_REPOSITORY, NODES_URL, Backup, RestoreTestStep, VolumeBackups
 from swarmlet.model.ids import NodeId, StackName, VolumeId, is_test_copy
 from swarmlet.model.state import ClusterState
@@ -36,7 +40,7 @@ class ClusterRestore(NamedTuple):
 def plan_cluster_restore(
     state: ClusterState, records: Sequence[VolumeBackups], repository: str, node: NodeId, local_paths: Container[str]
 ) -> ClusterRestore:
-    """Mark every volume for a restore from its newest backup that the new cluster can reach.
+    """Mark every stack's volumes for a restore from its newest complete set that the new cluster can reach.
 
     Args:
         state: The saved state, which becomes the new cluster's.
@@ -56,26 +60,54 @@ def plan_cluster_restore(
         elif stored_volume.value.is_provisioned and stored_volume.value.node:
             backup_by_volume[stored_volume.value.name] = None
 
-    # Reduce each record to the backups that the new cluster can use, and mark the newest of them for a restore.
-    broken_sets = _find_broken_sets(records)
+    # Reduce each record to the backups that the new cluster can use.
+    reachable_records = []
     for record in records:
+        reachable = _list_reachable_backups(record, repository, node, local_paths)
+        backups = tuple(backup for backup in reachable if backup.id not in record.missing)
+        reachable_records.append(record.model_copy(update={"backups": backups}))
+    restored_volumes = [state.volumes[name].value for name in backup_by_volume]
+    backup_by_volume |= _select_backups(state, reachable_records, restored_volumes)
+
+    # Mark the selected backups for a restore.
+    for record in reachable_records:
         stored = records_of(state)[record.name]
         volume = state.volumes.get(record.name)
-        reachable = _list_reachable_backups(record, repository, node, local_paths)
-        backups = tuple(backup for backup in reachable if backup.set_id not in broken_sets)
-
-        if volume and record.name in backup_by_volume:
-            newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id)
-        else:
-            newest = None  # there is no volume to restore
-        if newest:
-            backup_by_volume[record.name] = newest
-
-        pending = {"pending_restore": newest.id if newest else "", "pending_epoch": volume.value.epoch if volume else 0}
-        usable_backups = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
+        is_own_record = volume is not None and volume.value.stack == record.stack
+        backup = backup_by_volume.get(record.name) if is_own_record else None
+        pending = {"pending_restore": backup.id if backup else "", "pending_epoch": volume.value.epoch if volume else 0}
+        usable_backups = {"backups": record.backups, "missing": (), "discarded": (), "check_error": ""}
         # `IDLE` ends the backup, restore or pruning that was in progress when the state was saved.
         transaction = transaction.merge(stored.build_update(**IDLE, **usable_backups, **pending))
     return ClusterRestore(transaction, backup_by_volume)
+
+
+def _select_backups(state: ClusterState, records: Sequence[VolumeBackups], volumes: Sequence[Volume]) -> dict[str, Backup]:
+    """Return by volume name the backups to restore: for each stack, those of its newest complete set.
+
+    A volume that no service mounts belongs with no other, so it gets its own latest backup.
+    """
+    usage = VolumeUsage(state)
+    set_by_volume = {}
+    for stack in {volume.stack for volume in volumes}:
+        if set_volumes := list_set_volumes(state, stack, usage):
+            newest_set = find_newest_set(records, set_volumes)
+            set_by_volume |= dict.fromkeys((volume.name for volume in set_volumes), newest_set)
+
+    records_by_name = {record.name: record for record in records}
+    backups = {}
+    for volume in volumes:
+        record = records_by_name.get(volume.name)
+        if record is None or record.stack != volume.stack:
+            continue
+        if volume.name in set_by_volume:
+            backup_set = set_by_volume[volume.name]
+            backup = backup_set.backups.get(volume.name) if backup_set else None
+        else:
+            backup = find_latest(records, record, volume.id)
+        if backup and record.owner_of(backup) == volume.id:
+            backups[volume.name] = backup
+    return backups
 
 
 def _list_reachable_backups(
@@ -167,7 +199,7 @@ def find_stack_volumes(
 
 def describe_suspect_backup(volume: str, backup: Backup) -> str:
     """Return the warning for the restore of a backup that may be bad, or an empty string."""
-    remedy = f"check the data, and see 'swarmlet volume backup ls {volume}' for older backups"
+    remedy = f"check the data, and see 'swarmlet backup ls' for older backups"
     if not backup.doubt:
         return ""
     return f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"

@@ -3,35 +3,41 @@
 All builders raise `AdmissionError`.
 """
 
-from swarmlet.features.backups.core.methods import find_members, policy_of
+from swarmlet.features.backups.core.methods import list_restored_together, policy_of
 from swarmlet.features.backups.core.restore_tests import build_test_start
 from swarmlet.features.volumes.core.cluster import is_available, may_hold_data, node_name
 from swarmlet.features.volumes.core.operations import NewOperation
-from swarmlet.features.volumes.core.requests import build_restore, choose_node, new_volume, require_volume
+from swarmlet.features.volumes.core.requests import build_restore, choose_node, new_volume
 from swarmlet.features.volumes.protection.records import (
     build_record_write,
     build_state_outdated,
     find_backups_in_use,
+    BackupSet,
+    find_latest,
+    find_newest_set,
     find_set,
+    list_complete_sets,
+    list_sets,
+    list_stack_records,
     is_being_tested,
     record_of,
     records_of,
     repositories_of,
 )
+from swarmlet.features.volumes.protection.schedules import advise_destination, can_store_on_nodes, lacks_destination, list_set_volumes, policy_of_set
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
-    DEFAULT_REPOSITORY,
     VOLUME_BACKUPS,
     Backup,
     BackupRepository,
     BackupRequest,
     VolumeBackups,
 )
-from swarmlet.model.ids import NO_NODE, NodeId
+from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
-from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import RestoreSource, RestoreSourceKind, Volume
+from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes
+from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, RestoreSourceKind, Volume
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list, not_found_error
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -46,28 +52,79 @@ def require_repository(state: ClusterState, name: str) -> Versioned[BackupReposi
     return repositories_of(state)[name]
 
 
-def build_backup_request(state: ClusterState, name: str, request: BackupRequest, now: float) -> Transaction:
-    """Ask the leader to back up a volume as soon as it and its node are idle."""
-    volume = require_volume(state, name)
-    if request.repository not in ("", DEFAULT_REPOSITORY):
-        require_repository(state, request.repository)
-    record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=now)
+def build_backup_request(
+    state: ClusterState, stack: StackName, request: BackupRequest, now: float, volume_name: str = ""
+) -> Transaction:
+    """Ask the leader to back up a stack as soon as its volumes and their nodes are idle.
+
+    With `volume_name`, back up only that volume of the stack, which no service may mount.
+    """
+    volumes = [_require_standalone(state, stack, volume_name)] if volume_name else list_set_volumes(state, stack)
+    if not volumes:
+        message = f"stack {stack} has no data to back up: its services mount no volume, or only with 'backup: false'"
+        raise refuse(stack, message)
+
+    repository = request.repository or policy_of_set(volumes).repository
+    if not lacks_destination(state, repository):
+        if require_repository(state, repository).value.is_read_only:
+            raise refuse(stack, f"repository {repository} is read-only: see 'swarmlet backup repository take-over --help'")
+    elif not can_store_on_nodes(state):
+        raise refuse(stack, f"The cluster has no place for backups. {advise_destination(state)}")
+
+    request = request.model_copy(update={"repository": repository, "is_standalone": bool(volume_name)})
+    writes = []
+    for volume in volumes:
+        record = record_of(state, volume) or VolumeBackups(name=volume.name, stack=stack, created_at=now)
+        if record.request or record.pending_restore:
+            waiting = "backup" if record.request else "restore"
+            raise refuse(stack, f"a {waiting} of {stack} is pending: see 'swarmlet backup ls {stack}'")
+        writes.append(build_record_write(state, record.model_copy(update={"request": request})))
+    return merge_all(writes, f"request a backup of {volume_name or stack}")
+
+
+def _require_standalone(state: ClusterState, stack: StackName, name: str) -> Volume:
+    """Return a stack's volume that can be backed up alone."""
+    volume = next((volume for volume in state.volumes_of_stack(stack) if volume.name == name), None)
+    if volume is None:
+        raise refuse(name, f"stack {stack} has no volume {name!r}: see 'swarmlet volume ls'", RefusalKind.UNKNOWN)
+    if volume.volume_class not in MANAGED_CLASSES:
+        raise refuse(name, f"{name} is a {volume.volume_class} volume, whose data swarmlet does not manage")
     if not volume.is_provisioned:
         raise refuse(name, f"volume {name} has no data yet, because no task has mounted it")
-    if record.request or record.pending_restore:
-        waiting = "backup" if record.request else "restore"
-        raise refuse(name, f"a {waiting} of volume {name} is pending: see 'swarmlet volume backup ls {name}'")
-    repository = repositories_of(state).get(request.repository or policy_of(volume).repository)
-    if repository and repository.value.is_read_only:
-        remedy = "see 'swarmlet volume backup repository take-over --help'"
-        raise refuse(name, f"repository {repository.value.name} is read-only: {remedy}")
+    if volume not in list_stack_volumes(state, stack):
+        return volume
+    if volume.options.is_left_out_of_backups:
+        raise refuse(name, f"volume {name} has 'backup: false': remove that, or use 'swarmlet volume export'")
+    raise refuse(name, f"volume {name} is backed up only with its stack: use 'swarmlet backup run {stack}'")
 
-    record = record.model_copy(update={"request": request})
-    return build_record_write(state, record, f"request a backup of volume {name}")
+
+def require_set(state: ClusterState, stack: StackName, set_id: str) -> BackupSet:
+    """Return one of a stack's sets, with any backups that are lost. `latest` is the newest complete set."""
+    records = list_stack_records(state, stack)
+    if set_id == LATEST:
+        backup_set = find_latest_set(state, stack)
+    else:
+        sets = list_sets(records, stack, with_lost=True)
+        backup_set = next((backup_set for backup_set in sets if backup_set.id == set_id), None)
+    if backup_set is None:
+        message = f"stack {stack} has no backup {set_id!r}: see 'swarmlet backup ls {stack}'"
+        raise refuse(stack, message, RefusalKind.UNKNOWN)
+    return backup_set
+
+
+def find_latest_set(state: ClusterState, stack: StackName, usage: VolumeUsage | None = None) -> BackupSet | None:
+    """Return the newest complete set of a stack's present volumes, or else of removed ones."""
+    records = list_stack_records(state, stack)
+    volumes = list_set_volumes(state, stack, usage)
+    own_set = find_newest_set(records, volumes) if volumes else None
+    return own_set or next(reversed(list_complete_sets(records, stack)), None)
 
 
 def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[VolumeBackups, Backup]:
-    """Return a backup of a volume, which may have been removed, with its record. `backup_id` may be `latest`."""
+    """Return a backup of a volume, which may have been removed, with its record.
+
+    `backup_id` is the id of its set, its own id, or `latest`.
+    """
     stored = records_of(state).get(name)
     volume = state.volumes.get(name)
     if volume:
@@ -80,9 +137,12 @@ def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[Volu
         raise refuse(name, f"volume {name} has no backups: see 'swarmlet volume backup ls'", RefusalKind.UNKNOWN)
 
     volume_id = volume.value.id if volume else None
-    backup = record.latest_for(volume_id) if backup_id == LATEST else record.find(backup_id)
+    if backup_id == LATEST:
+        backup = find_latest(list_stack_records(state, record.stack), record, volume_id)
+    else:
+        backup = record.find(backup_id) or record.find_in_set(backup_id)
     if backup is None:
-        message = f"volume {record.name} has no backup {backup_id!r}: see 'swarmlet volume backup ls {record.name}'"
+        message = f"volume {record.name} has no backup {backup_id!r}: see 'swarmlet backup ls {record.stack}'"
         raise refuse(record.name, message, RefusalKind.UNKNOWN)
     return record, backup
 
@@ -96,7 +156,7 @@ def check_readable(inputs: ReconcileInput, name: str, backup: Backup) -> None:
 
 
 def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node: NodeId = NO_NODE) -> NewOperation:
-    """Build the operation that restores a backup in place, together with the backups that were taken with it.
+    """Build the operation that restores a backup in place, with those of its set that belong to its placement group.
 
     Volumes that were removed are created again.
     """
@@ -134,7 +194,7 @@ def _select_backups_to_restore(
 ) -> list[tuple[VolumeBackups, Backup]]:
     """Return `backup` and the other backups of its set that must be restored with it, each with its volume's record.
 
-    A set consists of the backups that were taken together from the volumes of a placement group.
+    Those are the backups of its placement group. The stack's other volumes may be on other nodes, and are left alone.
     """
     backups_by_record = find_set(state, record.stack, backup.set_id)
     records_by_volume = {}
@@ -143,8 +203,8 @@ def _select_backups_to_restore(
         records_by_volume[member_record.volume_name] = member_record
 
     stored = state.volumes.get(record.volume_name)
-    # The volumes that are backed up with the requested one today. If that volume was removed, those of the set.
-    group = {member.name for member in find_members(state, stored.value)} if stored else set(records_by_volume)
+    # The volumes that share a service with the requested one today. If that volume was removed, the whole set.
+    group = {member.name for member in list_restored_together(state, stored.value)} if stored else set(records_by_volume)
     # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     if len(backups_by_record) < backup.set_size and (lost_volumes := sorted(group - records_by_volume.keys())):
         raise refuse(
@@ -160,9 +220,9 @@ def _select_backups_to_restore(
         is_already_selected = name == record.volume_name
         if is_already_selected or not is_in_same_stack:
             continue
-        # Leave a volume alone if the services no longer mount it. If no service uses the requested volume, its group is
-        # unknown, so restore the whole set.
-        if name in group or _is_unused(state, stored):
+        # If no service uses the requested volume, its group is unknown, so restore all unused volumes of the set.
+        is_in_group = _is_unused(state, volume) if _is_unused(state, stored) else name in group
+        if is_in_group:
             selected.append((member_record, backups_by_record[member_record.name]))
     return selected
 
@@ -209,45 +269,50 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
     return build_restore(inputs, [volume], source, node=choose_node(inputs, [volume], refusal_by_node, node))
 
 
-def build_test_request(inputs: ReconcileInput, name: str, backup_id: str) -> Transaction:
-    """Ask the leader to test a backup by restoring it, together with the backups that were taken with it."""
+def build_test_request(inputs: ReconcileInput, stack: StackName, set_id: str) -> Transaction:
+    """Ask the leader to test a set by restoring it."""
     state = inputs.state
-    record, backup = require_backup(state, name, backup_id)
-    check_readable(inputs, name, backup)
-    if is_being_tested(state, record):
-        raise refuse(name, f"a backup of volume {name} is being tested: see 'swarmlet volume backup ls'")
+    backup_set = require_set(state, stack, set_id)
+    records = list_stack_records(state, stack)
+    complete_ids = {other.id for other in list_sets(records, stack) if other.is_complete}
+    if backup_set.id not in complete_ids:
+        raise refuse(stack, f"backup {backup_set.id} has lost a volume: see 'swarmlet backup ls {stack}'")
+    if any(is_being_tested(state, record) for record in records):
+        raise refuse(stack, f"a backup of {stack} is being tested: see 'swarmlet backup ls'")
+    for name, backup in backup_set.backups.items():
+        check_readable(inputs, name, backup)
 
-    volumes = []
-    for member in find_set(state, record.stack, backup.set_id):
-        stored = state.volumes.get(member)
-        if stored and stored.value.stack == record.stack:
-            volumes.append(stored.value)
-    return build_test_start(state, record.stack, backup.set_id, volumes, inputs.now)
+    volumes = [volume for volume in state.volumes_of_stack(stack) if volume.name in backup_set.backups]
+    return build_test_start(state, stack, backup_set.id, volumes, inputs.now)
 
 
-def build_backup_removal(state: ClusterState, name: str, backup_id: str, now: float) -> Transaction:
-    """Discard a backup and the other volumes' backups that were taken with it. The leader deletes their data later."""
-    record, backup = require_backup(state, name, backup_id)
-    if require_repository(state, backup.repository).value.is_read_only:
-        raise refuse(name, f"repository {backup.repository} is read-only: see 'swarmlet volume backup repository ls'")
+def build_backup_removal(state: ClusterState, stack: StackName, set_id: str, now: float) -> Transaction:
+    """Discard a set. The leader deletes its data later."""
+    backup_set = require_set(state, stack, set_id)
+    repository = backup_set.repository
+    if require_repository(state, repository).value.is_read_only:
+        raise refuse(stack, f"repository {repository} is read-only: see 'swarmlet backup repository ls'")
 
-    steps = [build_state_outdated(state, backup.repository, now)]
-    for record_name, member_backup in find_set(state, record.stack, backup.set_id).items():
+    steps = [build_state_outdated(state, repository, now)]
+    for record_name, backup in find_set(state, stack, backup_set.id).items():
         stored = records_of(state)[record_name]
-        if member_backup.id in find_backups_in_use(state, stored.value):
-            raise refuse(name, f"backup {backup.id} is being restored or tested: try again afterwards")
+        if backup.id in find_backups_in_use(state, stored.value):
+            raise refuse(stack, f"backup {backup_set.id} is being restored or tested: try again afterwards")
         fields = {
-            "backups": tuple(other for other in stored.value.backups if other != member_backup),
-            "discarded": (*stored.value.discarded, member_backup),
-            "missing": tuple(id_ for id_ in stored.value.missing if id_ != member_backup.id),
+            "backups": tuple(other for other in stored.value.backups if other != backup),
+            "discarded": (*stored.value.discarded, backup),
+            "missing": tuple(id_ for id_ in stored.value.missing if id_ != backup.id),
         }
         steps.append(stored.build_update(**fields))
-    return merge_all(steps, f"remove backup {backup.id} of volume {name}")
+    return merge_all(steps, f"remove backup {backup_set.id} of {stack}")
 
 
 def interrupt_run(record: VolumeBackups) -> dict[str, object]:
     """Return the field updates that abort a volume's running backup, which would supersede the restored backup."""
-    return {"run": None, "error": "it was interrupted by a restore"} if record.run else {}
+    if record.run is None:
+        return {}
+    stored_parts = (record.run.backup,) if record.run.backup else ()
+    return {"run": None, "error": "it was interrupted by a restore", "discarded": (*record.discarded, *stored_parts)}
 
 
 def build_repository_removal(state: ClusterState, name: str) -> Transaction:
@@ -283,5 +348,5 @@ def build_repository_removal(state: ClusterState, name: str) -> Transaction:
 
 
 def refuse(name: str, message: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:
-    """Build the error for a request about a volume's backups."""
+    """Build the error for a request about the backups of a stack or a volume."""
     return AdmissionError(AdmissionRefusal("volume-backup", VOLUME_BACKUPS + name, message, kind))

@@ -11,6 +11,7 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.methods import policy_of
 from swarmlet.features.volumes.core.requests import build_volume_removals
 from swarmlet.features.volumes.protection.records import build_state_outdated, find_set, records_of, tests_of
+from swarmlet.features.volumes.protection.schedules import policy_of_set
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
     BackupMethod,
@@ -41,13 +42,6 @@ START_TIMEOUT_S = 600.0
 PULL_TIMEOUT_S = 3600.0
 
 
-def choose_test_mode(volumes: Sequence[Volume]) -> RestoreTestMode:
-    """Return the test mode for volumes that are backed up together: the least thorough mode among their policies."""
-    least_thorough_first = (RestoreTestMode.NONE, RestoreTestMode.FILES, RestoreTestMode.START)
-    modes = [policy_of(volume).test for volume in volumes]
-    return min(modes, key=least_thorough_first.index, default=RestoreTestMode.FILES)
-
-
 def build_test_start(
     state: ClusterState, stack: StackName, set_id: str, volumes: Sequence[Volume], now: float
 ) -> Transaction:
@@ -55,7 +49,8 @@ def build_test_start(
     digest = hashlib.sha256(f"{set_id} {state.revision}".encode()).hexdigest()[:6]
     name = StackName(f"{TEST_COPY_PREFIX}{identify_original(stack)}-{digest}")
     # A test that a user has requested checks at least the files, even if the policy asks for no tests.
-    mode = RestoreTestMode.START if choose_test_mode(volumes) is RestoreTestMode.START else RestoreTestMode.FILES
+    starts_services = bool(volumes) and policy_of_set(volumes).test is RestoreTestMode.START
+    mode = RestoreTestMode.START if starts_services else RestoreTestMode.FILES
     test = RestoreTestRun(name=name, stack=stack, set_id=set_id, mode=mode, step_since=now)
     steps = [build_write(test, None)]
 

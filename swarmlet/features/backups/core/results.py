@@ -1,29 +1,32 @@
-"""Record the result of a backup run, which backs up several volumes together as one *set* of backups."""
+"""Collect the nodes' reports on a backup run, and record its backups as one *set* once all volumes are stored."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Annotated
 
 from pydantic import Field
 
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.restore_tests import build_test_start
-from swarmlet.features.backups.core.retention import find_suspect_since, merge_retention, select_expired_backups
-from swarmlet.features.volumes.protection.records import build_state_outdated, find_backups_in_use, records_of
+from swarmlet.features.backups.core.retention import find_suspect_since, select_expired_sets
+from swarmlet.features.volumes.protection.records import BackupSet, build_state_outdated, find_backups_in_use, list_stack_records, records_of
+from swarmlet.features.volumes.protection.schedules import policy_of_set
 from swarmlet.model.backups import (
     BACKUPS_MAX,
     ERROR_CHARACTERS_MAX,
     Backup,
     BackupRequest,
     BackupRun,
+    Retention,
     VolumeBackups,
 )
 from swarmlet.model.databases import identify_image
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.ids import NodeId, ServiceId, VolumeId
+from swarmlet.model.ids import NodeId, ServiceId, StackName, VolumeId
 from swarmlet.model.quantities import format_size
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, Versioned, merge_all
+from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import writes_to
+from swarmlet.model.volumes import Volume
 
 SHRINK_FACTOR = 3
 """A backup is suspect if the previous one was this many times as large."""
@@ -36,7 +39,7 @@ RunParts = Sequence[tuple[Versioned[VolumeBackups], BackupRun]]
 
 
 class RunResult(FrozenModel):
-    """A node's report on a finished run."""
+    """A node's report on the parts of a run that were assigned to it."""
 
     run: str
     error: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
@@ -56,117 +59,149 @@ def find_runs(state: ClusterState) -> Mapping[str, RunParts]:
 
 
 def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: float) -> Transaction | None:
-    """Return the transaction that ends a run with its node's result, or None if that node has no such run."""
-    parts = find_runs(state).get(result.run)
-    # Only the run's own node may report a result, and not while the run still waits for its snapshot `operation`.
-    if not parts or any(run.node != caller or run.operation for _, run in parts):
+    """Return the transaction that stores a node's report in the run, or None if the node has no such work."""
+    parts = find_runs(state).get(result.run, ())
+    assigned = [(stored, run) for stored, run in parts if run.node == caller and run.is_assigned]
+    # A node may still be resending the report on its dumps when its files are assigned to it.
+    is_repeated = any(run.backup and stored.value.name in result.backups for stored, run in parts)
+    if not assigned or is_repeated:
         return None
 
-    stored, run = parts[0]
-    names = [record.value.name for record, _ in parts]
+    stored, run = assigned[0]
     # If a dump that swarmlet chose by itself has failed, fall back on a backup of the volume's files.
     if result.error and run.is_automatic and run.method.is_dump:
         request = BackupRequest(repository=run.repository, is_tested=run.is_tested, avoids_dump=True)
-        reason = f"volume {names[0]} is backed up as files, because its dump failed"
+        reason = f"volume {stored.value.name} is backed up as files, because its dump failed"
         return stored.build_update(reason, run=None, request=request, dump_error=_sanitize_message(result.error))
     # The volumes are restored together, so a run that missed a volume counts as failed. If it were recorded, retention
     # would delete older, complete sets in its favour.
-    if result.error or result.backups.keys() != set(names):
+    if result.error or result.backups.keys() != {stored.value.name for stored, _ in assigned}:
         return build_run_failure(parts, now, result.error or "the node reported no backup")
-    if any(backup.set_size != len(parts) for backup in result.backups.values()):
-        return build_run_failure(parts, now, "a volume left the set during the backup")
-    return _build_success(state, parts, result, now)
+
+    updates = []
+    for stored, run in assigned:
+        record = stored.value
+        backup = _apply_run_fields(result.backups[record.name], run)
+        vanished = _list_vanished(record, backup, result.listed.get(record.name, ()))
+        updates.append(stored.build_update(run=run.model_copy(update={"backup": backup, "vanished": vanished})))
+    return merge_all(updates)
 
 
 def build_run_failure(parts: RunParts, now: float, error: str) -> Transaction:
-    """End a run without a backup."""
-    # Clearing `unusable_dumps_of` allows dumps again after one has failed its test restore. If the fallback to files
-    # fails too, for example on a full disk, then such a dump is better than no backup.
-    return build_failure([stored for stored, _ in parts], now, error, unusable_dumps_of="")
+    """End a run without a backup, and discard the parts that were stored."""
+    failures = []
+    for stored, run in parts:
+        discarded = (*stored.value.discarded, run.backup) if run.backup else stored.value.discarded
+        # Clearing `unusable_dumps_of` allows dumps again after one has failed its test restore. If the fallback to
+        # files fails too, for example on a full disk, then such a dump is better than no backup.
+        failures.append(build_failure(stored, now, error, unusable_dumps_of="", discarded=discarded[-BACKUPS_MAX:]))
+    first_record, _ = parts[0]
+    return merge_all(failures, describe_failure(first_record.value.stack, error))
 
 
-def build_failure(records: Sequence[Versioned[VolumeBackups]], now: float, error: str, **fields: object) -> Transaction:
-    """Record that an attempt to back up volumes has failed."""
-    updates = []
-    for stored in records:
-        updates.append(stored.build_update(run=None, finished_at=now, error=_sanitize_message(error), **fields))
-    return merge_all(updates, f"backup of volume {records[0].value.name} failed: {_sanitize_message(error)}")
+def build_failure(stored: Versioned[VolumeBackups], now: float, error: str, **fields: object) -> Transaction:
+    """Record for one volume that an attempt to back it up has failed."""
+    return stored.build_update(run=None, finished_at=now, error=_sanitize_message(error), **fields)
 
 
-def _build_success(state: ClusterState, parts: RunParts, result: RunResult, now: float) -> Transaction:
-    """Record a run's new backups, discard the backups that expire, and queue a test restore if one is due."""
+def describe_failure(stack: StackName, error: str) -> str:
+    """Return the reason of a transaction that records a failed backup."""
+    return f"backup of {stack} failed: {_sanitize_message(error)}"
+
+
+def build_success(state: ClusterState, parts: RunParts, now: float) -> Transaction:
+    """Record the set of a run whose parts are all stored, discard the sets that expire, and queue a due test."""
     first_record, run = parts[0]
-    # Add the new backup to each volume's record.
+    stack = first_record.value.stack
+    taken_at = run.taken_at or run.started_at
     backups = {}
-    sizes = {}
-    for stored, volume_run in parts:
-        new_backup = _apply_run_fields(result.backups[stored.value.name], volume_run)
-        backups[stored.value.name] = new_backup
-        sizes[new_backup.volume_id] = new_backup.size_bytes
-    empty_volumes = _find_suspiciously_empty(state, sizes)
-    records = [_add_backup(stored.value, volume_run, backups, result, empty_volumes) for stored, volume_run in parts]
+    for stored, part in parts:
+        assert part.backup is not None, "the run is complete"
+        backups[stored.value.name] = part.backup.model_copy(update={"created_at": taken_at})
+    empty_volumes = _find_suspiciously_empty(state, {backup.volume_id: backup.size_bytes for backup in backups.values()})
 
-    volumes = []
-    retentions = []
-    for record in records:
-        if stored_volume := state.volumes.get(record.name):
-            volumes.append(stored_volume.value)
-            if policy := stored_volume.value.options.backup:
-                retentions.append(policy.keep)
-    retention = merge_retention(retentions)
-    # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
-    suspect_times = [since for since in map(find_suspect_since, records) if since]
-    suspect_since = min(suspect_times, default=0.0)  # 0 protects no backup
+    # Add the new backup to each volume's record.
+    records = {record.name: record for record in list_stack_records(state, stack)}
+    for stored, part in parts:
+        name = stored.value.name
+        records[name] = _add_backup(stored.value, part, backups[name], empty_volumes, now)
 
+    volumes = [state.volumes[name].value for name in backups]
+    expired_ids = _select_expired_ids(state, records, BackupSet(run.id, stack, taken_at, backups), volumes)
     steps = [build_state_outdated(state, run.repository, now)]
-    for (stored, _), record in zip(parts, records, strict=True):
-        # Retention counts within one repository, so a backup to one place never deletes those in another.
-        same_repository_backups = [backup for backup in record.backups if backup.repository == run.repository]
-        in_use = find_backups_in_use(state, record)
-        newest_backup = record.backups[-1]
-        expired = select_expired_backups(record, same_repository_backups, newest_backup, retention, suspect_since)
-        expired = [backup for backup in expired if backup.id not in in_use]
+    for name, record in records.items():
+        expired = [backup for backup in record.backups if backup.set_id in expired_ids]
+        if name not in backups and not expired:
+            continue
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
             "discarded": (*record.discarded, *expired)[-BACKUPS_MAX:],  # the leader deletes their data later
-            "missing": (),  # `_add_backup` has removed the backups that were listed as missing
         }
-        steps.append(stored.build_update(run=None, finished_at=now, error="", restore_error="", **fields))
+        steps.append(build_write(record.model_copy(update=fields), records_of(state)[name]))
 
     if run.is_tested:
-        steps.append(build_test_start(state, first_record.value.stack, run.id, volumes, now))
-    return merge_all(steps, f"backup of volume {', '.join(backups)} finished")
+        steps.append(build_test_start(state, stack, run.id, volumes, now))
+    return merge_all(steps, f"backup {run.id} of {stack} finished")
+
+
+def _select_expired_ids(
+    state: ClusterState, records: Mapping[str, VolumeBackups], new: BackupSet, volumes: Sequence[Volume]
+) -> set[str]:
+    """Return the ids of the sets that the new one makes unnecessary, except those that are being read."""
+    keep = _find_retention(new, volumes)
+    if keep is None:
+        return set()
+    # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
+    suspect_times = [find_suspect_since(records[name]) for name in new.backups]
+    suspect_since = min(filter(None, suspect_times), default=0.0)  # 0 protects no backup
+    expired_sets = select_expired_sets(list(records.values()), new, keep, suspect_since)
+
+    expired_ids = {backup_set.id for backup_set in expired_sets}
+    for record in records.values():
+        ids_in_use = find_backups_in_use(state, record)
+        expired_ids -= {backup.set_id for backup in record.backups if backup.id in ids_in_use}
+    return expired_ids
+
+
+def _find_retention(new: BackupSet, volumes: Sequence[Volume]) -> Retention | None:
+    """Return the rules by which older sets expire. None do for a volume that is backed up alone, without a policy."""
+    if new.is_standalone and volumes[0].options.backup is None:
+        return None
+    return policy_of_set(volumes).keep
 
 
 def _apply_run_fields(backup: Backup, run: BackupRun) -> Backup:
     """Return a backup that a node reported, with the fields that the leader decided overwritten from the run."""
-    fields = {"set_id": run.id, "created_at": run.started_at, "method": run.method, "volume_id": run.volume_id}
-    return backup.model_copy(update={**fields, "repository": run.repository, "node": run.repository_node, "test": None})
+    fields = {
+        "set_id": run.id,
+        "set_size": run.set_size,
+        "is_standalone": run.is_standalone,
+        "method": run.method,
+        "volume_id": run.volume_id,
+        "repository": run.repository,
+        "node": run.repository_node,
+        "test": None,
+    }
+    return backup.model_copy(update=fields)
+
+
+def _list_vanished(record: VolumeBackups, new_backup: Backup, listed_ids: Collection[str]) -> tuple[str, ...]:
+    """Return the ids of a volume's recorded backups that the listing of the new backup's restic repository lacks."""
+    vanished_ids = []
+    for old_backup in record.backups:
+        is_in_same_place = (old_backup.repository, old_backup.node) == (new_backup.repository, new_backup.node)
+        if is_in_same_place and old_backup.id not in listed_ids:
+            vanished_ids.append(old_backup.id)
+    return tuple(vanished_ids)
 
 
 def _add_backup(
-    record: VolumeBackups,
-    run: BackupRun,
-    backups: Mapping[str, Backup],
-    result: RunResult,
-    empty_volumes: Mapping[VolumeId, ServiceId],
+    record: VolumeBackups, run: BackupRun, new_backup: Backup, empty_volumes: Mapping[VolumeId, ServiceId], now: float
 ) -> VolumeBackups:
-    """Return a volume's record with its new backup added, and without the backups that its repository has lost.
+    """Return a volume's record after its run, with the new backup and without those that its repository has lost.
 
     The new backup gets a warning if it is empty, if it has shrunk, or if earlier backups have vanished.
     """
-    new_backup = backups[record.name]
-    listed_ids = result.listed.get(record.name, ())
-    # The node listed only the restic repository of this run, so backups stored elsewhere cannot count as vanished.
-    vanished_ids = set()
-    for old_backup in record.backups:
-        if (
-            old_backup.repository == new_backup.repository
-            and old_backup.node == new_backup.node
-            and old_backup.id not in listed_ids
-        ):
-            vanished_ids.add(old_backup.id)
-
     # Find the backup to compare the size with. Suspect backups are skipped, since otherwise a second small backup would
     # clear the warning. A run that a user requested does not skip them, and thereby confirms the new size.
     previous = None
@@ -181,18 +216,16 @@ def _add_backup(
         warnings.append(f"it is empty, although {writer} runs: if that has written any data, check where")
     elif previous and previous.method is new_backup.method and _has_shrunk(previous.size_bytes, new_backup.size_bytes):
         sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
-        warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet volume backup run'")
+        warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet backup run {record.stack}'")
     # `record.missing` has the backups that an earlier check of the repository has already found to be gone.
-    if newly_vanished_ids := vanished_ids.difference(record.missing):
+    if newly_vanished_ids := set(run.vanished).difference(record.missing):
         warnings.append(f"{len(newly_vanished_ids)} earlier backups had vanished from the repository")
 
-    remaining = (
-        old_backup
-        for old_backup in record.backups
-        if old_backup.id not in vanished_ids and old_backup.id not in record.missing
-    )
+    lost_ids = {*run.vanished, *record.missing}
+    remaining = [old_backup for old_backup in record.backups if old_backup.id not in lost_ids]
     new_backup = new_backup.model_copy(update={"warning": _sanitize_message("; ".join(warnings))})
-    return record.model_copy(update={"backups": (*remaining, new_backup)})
+    outcome = {"run": None, "finished_at": now, "error": "", "restore_error": "", "missing": ()}
+    return record.model_copy(update={"backups": (*remaining, new_backup), **outcome})
 
 
 def _has_shrunk(before_bytes: int, after_bytes: int) -> bool:

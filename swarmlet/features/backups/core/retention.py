@@ -3,10 +3,11 @@
 restic cannot apply the rules itself, because a volume's backups are in several restic repositories once it has moved.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 
-from swarmlet.model.backups import Backup, Retention, VolumeBackups
+from swarmlet.features.volumes.protection.records import BackupSet, list_sets
+from swarmlet.model.backups import Retention, VolumeBackups
 
 
 def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
@@ -21,17 +22,6 @@ def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
             newest_by_period.setdefault(datetime.fromtimestamp(times[backup], UTC).strftime(period), backup)
         kept_ids.update(list(newest_by_period.values())[:count])
     return times.keys() - kept_ids
-
-
-def merge_retention(rules: Iterable[Retention]) -> Retention | None:
-    """Combine the retention rules of volumes that are backed up together by keeping the most. None without rules."""
-    policies = [dict(keep) for keep in rules]
-    if not policies:
-        return None
-    counts = {}
-    for name in policies[0]:
-        counts[name] = max(policy[name] for policy in policies)
-    return Retention(**counts)
 
 
 def find_suspect_since(record: VolumeBackups) -> float | None:
@@ -55,32 +45,46 @@ def find_suspect_since(record: VolumeBackups) -> float | None:
     return since
 
 
-def select_expired_backups(
-    record: VolumeBackups, backups: Collection[Backup], new: Backup, keep: Retention | None, suspect_since: float = 0.0
-) -> list[Backup]:
-    """Return the backups that expire now that the backup `new` exists.
+def select_expired_sets(
+    records: Sequence[VolumeBackups], new: BackupSet, keep: Retention, suspect_since: float = 0.0
+) -> list[BackupSet]:
+    """Return the sets that expire now that the set `new` is in its stack's `records`.
 
-    Nothing expires without a policy (`keep`), since an earlier policy may have kept more. Backups of an unrelated
-    volume with the same name are neither counted nor deleted. Nor are backups that a wrong clock has dated after the
-    new backup.
+    Retention counts within one repository, so a backup to one place never deletes those in another. Sets that share no
+    volume with the new one are neither counted nor deleted, even if their volumes had the same names. Nor are sets that
+    a wrong clock has dated after the new one.
 
-    The last backup that passed a test restore is kept, because all newer backups may be unusable. For the same reason,
-    all backups from before `suspect_since` are kept. Later backups expire as usual, since otherwise a test that can
-    never pass would fill the repository.
+    The last set that passed a test restore is kept, because all newer sets may be unusable. For the same reason, all
+    sets from before `suspect_since` are kept. Later sets expire as usual, since otherwise a test that can never pass
+    would fill the repository. The last set of each volume that has left the stack is kept too.
     """
-    times_of_expirable = {}
-    tested_good_ids = []
-    for backup in backups:
-        if record.owner_of(backup) != new.volume_id:
+    records_by_volume = {record.volume_name: record for record in records}
+    present_volumes = {backup.volume_id for backup in new.backups.values()}
+    expirable = {}
+    complete_times = {}
+    tested_ids = []
+    last_set_by_former_volume = {}
+    for backup_set in list_sets(records, new.stack):
+        backups = backup_set.backups
+        owners = {records_by_volume[name].owner_of(backup) for name, backup in backups.items()}
+        is_same_series = (backup_set.repository, backup_set.is_standalone) == (new.repository, new.is_standalone)
+        if not is_same_series or owners.isdisjoint(present_volumes):
             continue
-        # Backups from before the suspect ones are kept, and so are those that a wrong clock has dated after `new`.
-        if suspect_since <= backup.created_at <= new.created_at:
-            times_of_expirable[backup.id] = backup.created_at
-        has_passed_test = backup.test is not None and not backup.doubt
-        if has_passed_test:
-            tested_good_ids.append(backup.id)
+        for owner in owners - present_volumes:
+            last_set_by_former_volume[owner] = backup_set.id
+        if backup_set.is_complete and all(backup.test and not backup.doubt for backup in backups.values()):
+            tested_ids.append(backup_set.id)
+        if suspect_since <= backup_set.taken_at <= new.taken_at:
+            expirable[backup_set.id] = backup_set
+            if backup_set.is_complete:
+                complete_times[backup_set.id] = backup_set.taken_at
 
-    expired = select_expired(times_of_expirable, keep) if keep else set()
-    # Always keep the new backup, and the last one that passed a test restore.
-    expired -= {new.id, *tested_good_ids[-1:]}
-    return [backup for backup in backups if backup.id in expired]
+    # The rest of an incomplete set takes no complete set's place, and goes when it is older than all that are kept.
+    kept_ids = complete_times.keys() - select_expired(complete_times, keep)
+    oldest_kept_at = min((complete_times[id_] for id_ in kept_ids), default=0.0)
+    kept_ids |= {new.id, *tested_ids[-1:], *last_set_by_former_volume.values()}
+    expired = []
+    for backup_set in expirable.values():
+        if backup_set.id not in kept_ids and (backup_set.is_complete or backup_set.taken_at < oldest_kept_at):
+            expired.append(backup_set)
+    return expired

@@ -1,27 +1,26 @@
 """The leader's decisions: start and abandon backup runs, and start pending restores.
 
-A run covers a volume's whole placement group, whichever of its volumes is due. A scheduled time that was missed, for
-example while the cluster was down, causes one backup as soon as possible.
+A run covers all of a stack's volumes, whatever has made it due. It has a part for each, which that volume's node stores:
+first the dumps, then the files from one set of snapshots. A scheduled time that was missed, for example while the
+cluster was down, causes one backup as soon as possible.
 """
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.backups.core.methods import (
     BackupFailed,
     choose_method,
-    find_members,
     policy_of,
     require_writer,
 )
 from swarmlet.features.backups.core.requests import build_backup_restore
-from swarmlet.features.backups.core.restore_tests import advance_test, choose_test_mode
-from swarmlet.features.backups.core.results import RunParts, build_failure, build_run_failure, find_runs
+from swarmlet.features.backups.core.restore_tests import advance_test
+from swarmlet.features.backups.core.results import RunParts, build_failure, build_run_failure, build_success, describe_failure, find_runs
 from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
-from swarmlet.features.volumes.core.requests import build_snapshot
+from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.features.volumes.protection.records import (
     build_record_write,
     find_left_out,
@@ -31,10 +30,13 @@ from swarmlet.features.volumes.protection.records import (
     record_of,
     records_of,
     repositories_of,
-    scheduled_volumes,
+    find_newest_set,
+    list_stack_records,
     tests_of,
 )
+from swarmlet.features.volumes.protection.schedules import can_store_on_nodes, find_schedules, lacks_destination, list_set_volumes, list_stacks_with_data, policy_of_set
 from swarmlet.model.backups import (
+    DEFAULT_REPOSITORY,
     NODES_URL,
     BackupMethod,
     BackupPolicy,
@@ -50,7 +52,7 @@ from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes
-from swarmlet.model.volumes import MANAGED_CLASSES, OperationStep, Volume
+from swarmlet.model.volumes import OperationStep, Volume
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -60,11 +62,12 @@ RETRIES = 3
 RETRY_DELAY_S = 600.0
 RUN_TIMEOUT_S = 24 * 3600.0
 NODE_RUNS_MAX = 2
-"""The number of slots for concurrent backup runs on a node. Each stack has at most one run on a node at a time."""
+"""The number of slots for concurrent backup runs on a node. Each stack has at most one run at a time."""
 SLOT_TIMEOUT_S = 300.0
 """A run that lasts longer gives up its slot, so that it does not block the backups of other stacks."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
+STATE_INTERVAL_S = 24 * 3600.0
 TEST_POLL_S = 1.0
 NEVER = float("inf")
 
@@ -77,7 +80,7 @@ class BackupPlan(NamedTuple):
     wake_at: float
     """The Unix time at which the next pass is due, even if the cluster state does not change."""
     faults: Mapping[str, Exception]
-    """The unexpected errors, by the volume or test whose planning raised them."""
+    """The unexpected errors, by the stack, volume or test whose planning raised them."""
 
 
 def plan_backups(inputs: ReconcileInput) -> BackupPlan:
@@ -85,36 +88,66 @@ def plan_backups(inputs: ReconcileInput) -> BackupPlan:
     return _SchedulingPass(inputs).plan()
 
 
-def desired_repositories(state: ClusterState) -> Iterator[str]:
-    """Yield the names of the repositories that policies and requests refer to."""
-    for name, stored in state.volumes.items():
-        record = records_of(state).get(name)
-        if record and record.value.request:
-            yield record.value.request.repository or policy_of(stored.value).repository
-        if stored.value.options.backup:
-            yield stored.value.options.backup.repository
+def wants_default_repository(state: ClusterState) -> bool:
+    """Return whether to create `default` on the cluster's nodes, because a policy or a request asks for backups."""
+    if not lacks_destination(state, DEFAULT_REPOSITORY) or not can_store_on_nodes(state):
+        return False
+    for stored in records_of(state).values():
+        if stored.value.request and stored.value.request.repository == DEFAULT_REPOSITORY:
+            return True
+    for _, volumes, policy in list_stacks_with_data(state):
+        if policy.repository == DEFAULT_REPOSITORY and any(volume.options.backup for volume in volumes):
+            return True
+    return False
+
+
+def is_state_due(repository: BackupRepository, now: float) -> bool:
+    """Return whether the cluster state must be saved in a repository: after each backup, and daily in `default`."""
+    if repository.is_read_only:
+        return False
+    # A time far in the future comes from a wrong clock.
+    is_recent = -CLOCK_SKEW_MAX_S <= now - repository.state_saved_at < STATE_INTERVAL_S
+    return repository.state_outdated_at != 0 or (repository.name == DEFAULT_REPOSITORY and not is_recent)
+
+
+class _Attempt(NamedTuple):
+    """A backup that is due."""
+
+    volumes: Sequence[Volume]
+    request: BackupRequest | None
+    record_updates: Mapping[str, object]
+    """The field updates for each volume's record, whether or not the run can start."""
+    is_standalone: bool = False
+
+    @property
+    def repository(self) -> str:
+        """The requested repository, or else the policy's."""
+        return (self.request and self.request.repository) or policy_of_set(self.volumes).repository
 
 
 class _SchedulingPass:
-    """One pass of the scheduler over the backup records (`VolumeBackups`), of which each volume has one."""
+    """One pass of the scheduler over the stacks, and the backup records (`VolumeBackups`) of their volumes."""
 
     def __init__(self, inputs: ReconcileInput) -> None:
         self._inputs = inputs
         self._state = inputs.state
         self._now = inputs.now
-        self._policies = {volume.name: policy for volume, policy in scheduled_volumes(self._state)}
+        self._usage = VolumeUsage(self._state)
+        self._schedules = find_schedules(self._state, self._usage)
         self._runs = find_runs(self._state)
-        self._active_runs: list[tuple[StackName, BackupRun]] = []
-        """Each run with its stack, including those that this pass starts."""
+        self._busy_stacks = set[StackName]()
+        self._active_parts: list[BackupRun] = []
+        """The parts of all runs, including those that this pass starts."""
         self._wake_times: list[float] = []
         """The future times at which something becomes due."""
         for parts in self._runs.values():
-            stored, run = parts[0]  # a run has a part for each of its volumes, all with the same node and start time
-            self._active_runs.append((stored.value.stack, run))
-            self._wake_times.append(run.started_at + RUN_TIMEOUT_S)
+            for stored, part in parts:
+                self._busy_stacks.add(stored.value.stack)
+                self._active_parts.append(part)
+                self._wake_times.append(part.started_at + RUN_TIMEOUT_S)
 
     def plan(self) -> BackupPlan:
-        """Plan the next step of each test restore, run and record. An error in one does not stop the others."""
+        """Plan the next step of each test restore, run, record and stack. An error in one does not stop the others."""
         inputs = self._inputs
         steps = list(self._create_records())
         faults = dict[str, Exception]()
@@ -123,7 +156,7 @@ class _SchedulingPass:
                 steps += advance_test(inputs, test)
         for parts in self._runs.values():
             first_record, _ = parts[0]
-            with isolate_object(f"volume {first_record.value.name}", steps, faults):
+            with isolate_object(f"stack {first_record.value.stack}", steps, faults):
                 if step := _supervise_run(inputs, parts):
                     steps.append(step)
         for name, stored in sorted(records_of(self._state).items()):
@@ -131,21 +164,24 @@ class _SchedulingPass:
                 if step := self._plan_record(stored):
                     steps.append(step)
 
+        requesting_stacks = {stored.value.stack for stored in records_of(self._state).values() if stored.value.request}
+        for stack in sorted((requesting_stacks | self._schedules.keys()) - self._busy_stacks):
+            with isolate_object(f"stack {stack}", steps, faults):
+                if step := self._plan_stack(stack):
+                    steps.append(step)
+
         if tests_of(self._state):
             self._wake_times.append(self._now + TEST_POLL_S)
         return BackupPlan(steps, min(self._wake_times, default=NEVER), faults)
 
-    @cached_property
-    def _usage(self) -> VolumeUsage:
-        return VolumeUsage(self._state)
-
     def _create_records(self) -> Iterator[Transaction]:
         """Create a backup record for each volume that has a backup schedule but no record yet."""
-        for name in sorted(self._policies):
-            volume = self._state.volumes[name].value
-            current = records_of(self._state).get(name)
-            if current is None or current.value.stack != volume.stack:
-                yield build_record_write(self._state, self._record_of(volume), f"schedule backups of volume {name}")
+        for schedule in self._schedules.values():
+            for volume in schedule.volumes:
+                current = records_of(self._state).get(volume.name)
+                if current is None or current.value.stack != volume.stack:
+                    reason = f"schedule backups of volume {volume.name}"
+                    yield build_record_write(self._state, self._record_of(volume), reason)
 
     def _record_of(self, volume: Volume) -> VolumeBackups:
         """Return a volume's backup record, or a new empty record."""
@@ -153,7 +189,7 @@ class _SchedulingPass:
         return record_of(self._state, volume) or new
 
     def _plan_record(self, stored: Versioned[VolumeBackups]) -> Transaction | None:
-        """Return the next step for one volume: continue its restore, clean up after its removal, or start a backup."""
+        """Return the next step for one volume: continue its restore, or clean up after it has left its stack."""
         record = stored.value
         stored_volume = self._state.volumes.get(stored.value.name)
         # A volume of another stack may now have this name. That volume must not get this record's backups or restores.
@@ -163,304 +199,368 @@ class _SchedulingPass:
         if record.restore_operation or record.pending_restore:
             return _continue_restore(self._inputs, stored, volume)
         if volume is None and record.request:
-            return build_failure([stored], self._now, "the volume was removed", request=None)
+            return build_failure(stored, self._now, "the volume was removed", request=None)
         if volume is None:
             # The record outlives its volume, so that the backups can still be restored and deleted.
             return None if record.backups or record.discarded else stored.build_delete()
 
-        # Start a backup if one is due. A read-only repository silently suspends the schedule, but not a user's request.
-        repository = repositories_of(self._state).get(self._repository_name(record, volume))
-        if record.request is None and repository and repository.value.is_read_only:
-            return None
-        record_updates = self._plan_due_attempt(record, volume)
-        if record_updates is None:
-            return None
-        group_volumes = find_members(self._state, volume, self._usage)
-        if not self._may_start_run(record.stack, group_volumes):
+        is_stack_requested = record.request is not None and not record.request.is_standalone
+        if is_stack_requested and volume not in list_set_volumes(self._state, record.stack, self._usage):
+            return stored.build_update(request=None)
+        return None
+
+    def _plan_stack(self, stack: StackName) -> Transaction | None:
+        """Start a stack's backup if one is due, or record why it cannot start."""
+        attempt = self._find_requested_attempt(stack) or self._find_scheduled_attempt(stack)
+        if attempt is None or not self._may_start_run(attempt.volumes):
             return None
         try:
-            return self._start_run(group_volumes, record_updates)
+            return self._start_run(attempt)
         except (BackupFailed, AdmissionError) as error:
-            return build_failure([stored], self._now, str(error), **record_updates)
+            failures = []
+            for volume in attempt.volumes:
+                stored = records_of(self._state).get(volume.name)
+                if stored and stored.value.stack == stack:
+                    failures.append(build_failure(stored, self._now, str(error), **attempt.record_updates))
+            return merge_all(failures, describe_failure(stack, str(error))) if failures else None
 
-    def _repository_name(self, record: VolumeBackups, volume: Volume) -> str:
-        """Return the repository for a volume's next backup: the requested repository, or else the policy's."""
-        return (record.request and record.request.repository) or policy_of(volume).repository
+    def _find_requested_attempt(self, stack: StackName) -> _Attempt | None:
+        """Return the backup that is requested for a stack, or else for one of its volumes that no service mounts."""
+        set_volumes = list_set_volumes(self._state, stack, self._usage)
+        consumed = {"request": None}
+        # A request in any record covers the whole stack, including the volumes that have joined it since.
+        for volume in set_volumes:
+            if request := self._record_of(volume).request:
+                return _Attempt(set_volumes, request, consumed)
+        for volume in self._state.volumes_of_stack(stack):
+            request = self._record_of(volume).request
+            if request and request.is_standalone:
+                return _Attempt([volume], request, consumed, is_standalone=True)
+        return None
 
-    def _plan_due_attempt(self, record: VolumeBackups, volume: Volume) -> dict[str, object] | None:
-        """Return the record's field updates for starting the backup that is due now, or None if no backup is due."""
-        if record.request:
-            # A requested backup is due at once, and starting it consumes the request.
-            return {"request": None}
-        if (policy := self._policies.get(volume.name)) is None:
+    def _find_scheduled_attempt(self, stack: StackName) -> _Attempt | None:
+        """Return the backup that a stack's schedule or a retry makes due now."""
+        if stack not in self._schedules:
             return None
+        _, volumes, policy = self._schedules[stack]
+        repository = repositories_of(self._state).get(policy.repository)
+        if repository and repository.value.is_read_only:
+            return None  # this suspends the schedule, which is reported as a problem of the repository
 
-        # The next scheduled time follows the last scheduled attempt, restore or creation, whichever is latest.
-        times = (record.scheduled_at, record.created_at, record.restored_at, volume.created_at)
-        # A time far in the future comes from a wrong clock, and would postpone all backups.
-        plausible_times = [timestamp for timestamp in times if timestamp <= self._now + CLOCK_SKEW_MAX_S]
-        scheduled_at = next_scheduled(policy, max(plausible_times, default=0.0))
-        retry_at = record.finished_at + RETRY_DELAY_S if record.error and record.retries_left else NEVER
-        # After a failed backup, even a poorly protected volume waits for its retry or its schedule.
-        if self._now >= scheduled_at or (not record.error and self._needs_immediate_backup(record, volume, policy)):
+        # The next scheduled time follows the last scheduled attempt, restore or creation, whichever is latest. The
+        # volume that has waited longest decides, so that restoring or adding one volume does not postpone the others.
+        records = [self._record_of(volume) for volume in volumes]
+        start_times = []
+        for volume, record in zip(volumes, records, strict=True):
+            times = (record.scheduled_at, record.created_at, record.restored_at, volume.created_at)
+            # A time far in the future comes from a wrong clock, and would postpone all backups.
+            plausible_times = [timestamp for timestamp in times if timestamp <= self._now + CLOCK_SKEW_MAX_S]
+            start_times.append(max(plausible_times, default=0.0))
+        scheduled_at = next_scheduled(policy, min(start_times))
+
+        # After a failed backup, even a poorly protected stack waits for its retry or its schedule.
+        last_attempt = max(records, key=lambda record: record.finished_at)
+        if self._now >= scheduled_at or (not last_attempt.error and self._needs_immediate_backup(volumes, policy)):
             # Record the present, not the scheduled time, so that several missed times cause only one backup.
-            return {"scheduled_at": self._now, "retries_left": RETRIES}
+            return _Attempt(volumes, None, {"scheduled_at": self._now, "retries_left": RETRIES})
+        will_retry = bool(last_attempt.error) and last_attempt.retries_left > 0
+        retry_at = last_attempt.finished_at + RETRY_DELAY_S if will_retry else NEVER
         if self._now >= retry_at:
-            return {"retries_left": record.retries_left - 1}
+            return _Attempt(volumes, None, {"retries_left": last_attempt.retries_left - 1})
         self._wake_times.append(min(scheduled_at, retry_at))
         return None
 
-    def _needs_immediate_backup(self, record: VolumeBackups, volume: Volume, policy: BackupPolicy) -> bool:
-        """Return whether a volume is so poorly protected that its backup should not wait for the schedule.
+    def _needs_immediate_backup(self, volumes: Sequence[Volume], policy: BackupPolicy) -> bool:
+        """Return whether a stack is so poorly protected that its backup should not wait for the schedule.
 
-        That is the case if it has no backup yet, if it has moved to the node that stores its backups, or if another
-        volume has joined its placement group since the last backup.
+        That is the case if its newest backup is not part of one complete set of all its volumes, or if a volume has
+        moved to the node that stores its backups.
         """
-        newest = record.newest_of(volume.id)
-        group_volumes = find_members(self._state, volume, self._usage)
-        if newest is None:
-            # If the record has only backups of a removed volume of this name, the user may be about to restore the
-            # latest of them. A backup of the new, empty volume would take its place as the latest.
-            return not record.backups and self._is_stack_settled(group_volumes)
-
         repository = repositories_of(self._state).get(policy.repository)
         uses_other_nodes = repository is not None and repository.value.url == NODES_URL
-        shares_node_with_backups = (
-            uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
-        )
+        newest_set = find_newest_set(list_stack_records(self._state, volumes[0].stack), volumes)
+        is_exposed = newest_set is None or any(find_left_out(self._state, newest_set.id, volumes))
+        for volume in volumes:
+            record = self._record_of(volume)
+            newest = record.newest_of(volume.id)
+            if newest is None:
+                # If the record has only backups of a removed volume of this name, the user may be about to restore the
+                # latest of them. A backup of the new, empty volume would take its place as the latest.
+                if any(record.owner_of(backup) != volume.id for backup in record.backups):
+                    return False
+                continue
+            has_lost_rest_of_set = newest_set is not None and newest.set_id != newest_set.id
+            is_beside_backup = uses_other_nodes and (newest.repository, newest.node) == (policy.repository, volume.node)
+            if has_lost_rest_of_set or is_beside_backup:
+                is_exposed = True
+        return is_exposed and self._is_stack_settled(volumes)
 
-        has_group_grown = False
-        for member in find_left_out(self._state, newest, group_volumes):
-            member_record = self._record_of(member)
-            has_only_backups_of_removed_volume = not member_record.newest_of(member.id) and bool(member_record.backups)
-            if has_only_backups_of_removed_volume:
-                continue  # as above, the user may be about to restore one of them
-            has_group_grown = True
-            break
-        return (shares_node_with_backups or has_group_grown) and self._is_stack_settled(group_volumes)
-
-    def _is_stack_settled(self, group_volumes: Sequence[Volume]) -> bool:
+    def _is_stack_settled(self, volumes: Sequence[Volume]) -> bool:
         """Return whether the deploy of the volumes' stack is over, and their services have started."""
         state = self._state
         for stored in state.services.values():
             service = stored.value
-            if service.stack != group_volumes[0].stack or service.spec.job is not None or service.is_stopped:
+            if service.stack != volumes[0].stack or service.spec.job is not None or service.is_stopped:
                 continue
             rollout = state.rollouts.get(service.id)
             if rollout is None or rollout.value.state is RolloutState.RUNNING:
                 return False
 
-        is_restored = not any(member.is_awaiting_restore for member in group_volumes)
-        has_started = find_initializing_volumes(state).isdisjoint(member.id for member in group_volumes)
-        return is_restored and has_started and is_available(self._inputs, group_volumes[0].node)
+        is_restored = not any(volume.is_awaiting_restore for volume in volumes)
+        has_started = find_initializing_volumes(state).isdisjoint(volume.id for volume in volumes)
+        return is_restored and has_started and all(is_available(self._inputs, volume.node) for volume in volumes)
 
-    def _may_start_run(self, stack: StackName, group_volumes: Sequence[Volume]) -> bool:
-        """Return whether the volumes are idle, and their node has a free slot for another backup run."""
-        for member in group_volumes:
-            if self._state.find_unsanitized_clone(member.stack):
-                return False  # a backup would preserve the production data that the clone is about to sanitize
-            record = self._record_of(member)
-            if record.run or record.is_pruning or record.pending_restore:
+    def _may_start_run(self, volumes: Sequence[Volume]) -> bool:
+        """Return whether the volumes are idle, and each of their nodes has a free slot for another backup run."""
+        if self._state.find_unsanitized_clone(volumes[0].stack):
+            return False  # a backup would preserve the production data that the clone is about to sanitize
+        for volume in volumes:
+            record = self._record_of(volume)
+            if record.is_pruning or record.pending_restore or record.restore_operation:
                 return False
-        if any(map(self._state.operation_of, group_volumes)):
+        if any(map(self._state.operation_of, volumes)):
             return False
 
-        running_stacks = set()
-        slot_release_times = []
-        for run_stack, run in self._active_runs:
-            if run.node == group_volumes[0].node:
-                running_stacks.add(run_stack)
-                # A long run gives up its slot, so that it does not block the backups of other stacks.
-                if self._now < run.started_at + SLOT_TIMEOUT_S:
-                    slot_release_times.append(run.started_at + SLOT_TIMEOUT_S)
-        self._wake_times += slot_release_times  # plan again when a slot becomes free
-        used_slots = len(slot_release_times)
-        return used_slots < NODE_RUNS_MAX and stack not in running_stacks
+        runs_by_node: dict[NodeId, set[str]] = {volume.node: set() for volume in volumes}
+        for part in self._active_parts:
+            # A long run gives up its slot, so that it does not block the backups of other stacks.
+            release_at = part.started_at + SLOT_TIMEOUT_S
+            if part.node in runs_by_node and self._now < release_at:
+                runs_by_node[part.node].add(part.id)
+                self._wake_times.append(release_at)  # plan again when a slot becomes free
+        return all(len(runs) < NODE_RUNS_MAX for runs in runs_by_node.values())
 
-    def _start_run(self, group_volumes: Sequence[Volume], record_updates: dict[str, object]) -> Transaction:
-        """Build the transaction that starts one backup run for all volumes of a placement group.
-
-        The first volume is the volume whose backup is due, and `record_updates` are the field updates for its record.
-        """
+    def _start_run(self, attempt: _Attempt) -> Transaction:
+        """Build the transaction that starts one backup run for all volumes of an attempt."""
         state = self._state
-        volume = group_volumes[0]
-        records = [self._record_of(member) for member in group_volumes]
-        request = records[0].request or BackupRequest()
-        repository = self._require_repository(records[0], group_volumes)
+        volumes = attempt.volumes
+        first_volume = volumes[0]
+        request = attempt.request or BackupRequest()
+        repository = self._require_repository(attempt)
 
         # Choose each volume's method. Avoid a dump if dumps of the volume have failed, or if no test would verify it.
+        # Only a stack's sole volume gets an automatic dump, so the first volume's record decides.
         replaces_failed_dump = request.avoids_dump  # only the leader makes such a request, never a user
-        has_dump_failed_test = records[0].unusable_dumps_of == volume.id
+        has_dump_failed_test = self._record_of(first_volume).unusable_dumps_of == first_volume.id
         has_dump_failed = replaces_failed_dump or has_dump_failed_test
-        avoids_dump = has_dump_failed or choose_test_mode(group_volumes) is RestoreTestMode.NONE
-        methods = [choose_method(state, member, group_volumes, avoids_dump=avoids_dump) for member in group_volumes]
-        if not has_dump_failed:
-            record_updates = {**record_updates, "dump_error": ""}
+        avoids_dump = has_dump_failed or policy_of_set(volumes).test is RestoreTestMode.NONE
+        methods = [choose_method(state, volume, volumes, avoids_dump=avoids_dump) for volume in volumes]
+        record_updates = attempt.record_updates if has_dump_failed else {**attempt.record_updates, "dump_error": ""}
 
         run = BackupRun(
-            id=hashlib.sha256(f"{volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
+            id=hashlib.sha256(f"{first_volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
+            set_size=len(volumes),
+            is_standalone=attempt.is_standalone,
             started_at=self._now,
-            volume_id=volume.id,
-            epoch=volume.epoch,
-            node=volume.node,
+            volume_id=first_volume.id,
+            epoch=first_volume.epoch,
+            node=first_volume.node,
             repository=repository.value.name,
-            repository_node=self._choose_storage_node(repository.value, records[0], volume),
             method=methods[0],
-            is_tested=request.is_tested or self._is_test_due(group_volumes, methods, repository.value.name),
-            is_requested=records[0].request is not None and not replaces_failed_dump,
+            is_tested=request.is_tested or self._is_test_due(volumes, methods, repository.value.name),
+            is_requested=attempt.request is not None and not replaces_failed_dump,
         )
+        storage_nodes = self._choose_storage_nodes(repository.value, volumes)
+        parts = {}
+        for volume, method in zip(volumes, methods, strict=True):
+            parts[volume.name] = self._build_part(run, volume, method, storage_nodes[volume.name])
 
-        # Files are backed up from a snapshot, which the run must wait for. A dump reads from the running database.
+        # A dump reads from the running database. Files are read from snapshots, which wait for the dumps.
         steps = []
-        file_backup_names = []
-        for member, method in zip(group_volumes, methods, strict=True):
-            if not method.is_dump:
-                file_backup_names.append(member.name)
-        if file_backup_names:
-            snapshot = build_snapshot(self._inputs, file_backup_names, run.snapshot, is_temporary=True)
-            run = run.model_copy(update={"operation": snapshot.operation.id})
-            steps = [snapshot.transaction]
+        if not any(method.is_dump for method in methods):
+            snapshots, parts = _start_snapshots(self._inputs, parts)
+            steps.append(snapshots)
+        for volume in volumes:
+            record = self._record_of(volume).model_copy(update={"run": parts[volume.name], **record_updates})
+            is_volume_unchanged = state.volumes[volume.name].unchanged_precondition
+            steps.append(build_record_write(state, record).with_preconditions(is_volume_unchanged))
 
-        # Store the run in the record of each volume.
-        for member, record, method in zip(group_volumes, records, methods, strict=True):
-            member_updates = record_updates if member is volume else self._plan_shared_attempt(record, member, run)
-            updated_record = record.model_copy(update={"run": self._build_part(run, member, method), **member_updates})
-            steps.append(
-                build_record_write(state, updated_record).with_preconditions(
-                    state.volumes[member.name].unchanged_precondition
-                )
-            )
-
-        self._active_runs.append((volume.stack, run))
-        volume_names = ", ".join(member.name for member in group_volumes)
-        reason = f"back up volume {volume_names} ({', '.join(dict.fromkeys(methods))})"
+        self._active_parts += parts.values()
+        subject = f"volume {first_volume.name}" if attempt.is_standalone else f"stack {first_volume.stack}"
+        reason = f"back up {subject} ({', '.join(dict.fromkeys(methods))})"
         return merge_all(steps, reason).with_preconditions(repository.unchanged_precondition)
 
-    def _plan_shared_attempt(self, record: VolumeBackups, member: Volume, run: BackupRun) -> dict[str, object]:
-        """Return the record updates for another volume of the group, if the run also satisfies its own due backup."""
-        is_same_repository = self._repository_name(record, member) == run.repository
-        lacks_requested_test = record.request is not None and record.request.is_tested and not run.is_tested
-        if not is_same_repository or lacks_requested_test:
-            return {}
-        return self._plan_due_attempt(record, member) or {}
+    def _build_part(self, run: BackupRun, volume: Volume, method: BackupMethod, storage_node: NodeId) -> BackupRun:
+        """Return the run as it is stored in one volume's record, before any snapshot has been started."""
+        policy = policy_of(volume)
+        fields = {
+            "volume_id": volume.id,
+            "epoch": volume.epoch,
+            "node": volume.node,
+            "repository_node": storage_node,
+            "method": method,
+            "is_automatic": policy.method is BackupMethod.AUTO,
+            "service": require_writer(self._state, volume, policy).service.id if method.is_dump else ServiceId(""),
+            "awaits_dumps": not method.is_dump,
+        }
+        return run.model_copy(update=fields)
 
-    def _build_part(self, run: BackupRun, member: Volume, method: BackupMethod) -> BackupRun:
-        """Return the run as it is stored in one volume's record, with that volume's id, method and dumping service."""
-        policy = policy_of(member)
-        fields = {"volume_id": member.id, "epoch": member.epoch, "method": method}
-        service = require_writer(self._state, member, policy).service.id if method.is_dump else ServiceId("")
-        return run.model_copy(update={**fields, "service": service, "is_automatic": policy.method is BackupMethod.AUTO})
-
-    def _require_repository(
-        self, record: VolumeBackups, group_volumes: Sequence[Volume]
-    ) -> Versioned[BackupRepository]:
+    def _require_repository(self, attempt: _Attempt) -> Versioned[BackupRepository]:
         """Return the repository of a run that can start now. Raises `BackupFailed`."""
-        volume = group_volumes[0]
-        name = self._repository_name(record, volume)
-        if volume.volume_class not in MANAGED_CLASSES:
-            raise BackupFailed(f"it is a {volume.volume_class} volume, whose data swarmlet does not manage")
-        # A backup of a half-restored stack would become the newest, and the next restore would choose it.
-        if any(member.is_awaiting_restore for member in group_volumes):
-            raise BackupFailed(f"the restore of its stack has failed: repeat 'swarmlet restore {volume.stack}'")
-        if not is_available(self._inputs, volume.node):
-            raise BackupFailed(f"its node {node_name(self._state, volume.node)} is not available")
+        for volume in attempt.volumes:
+            # A backup of a half-restored stack would become the newest, and the next restore would choose it.
+            if volume.is_awaiting_restore:
+                raise BackupFailed(f"the restore of its stack has failed: repeat 'swarmlet restore {volume.stack}'")
+            if not is_available(self._inputs, volume.node):
+                node = node_name(self._state, volume.node)
+                raise BackupFailed(f"node {node}, which has volume {volume.name}, is not available")
+
+        name = attempt.repository
         if (repository := repositories_of(self._state).get(name)) is None:
-            raise BackupFailed(f"repository {name} does not exist: add it with 'swarmlet volume backup repository set'")
+            raise BackupFailed(f"repository {name} does not exist: add it with 'swarmlet backup repository set'")
         if repository.value.is_read_only:
-            raise BackupFailed(f"repository {name} is read-only: see 'swarmlet volume backup repository take-over'")
+            raise BackupFailed(f"repository {name} is read-only: see 'swarmlet backup repository take-over'")
         return repository
 
-    def _is_test_due(self, group_volumes: Sequence[Volume], methods: Sequence[BackupMethod], repository: str) -> bool:
-        """Return whether the new backups need a test restore. A test covers only its volume, repository and method."""
-        if choose_test_mode(group_volumes) is RestoreTestMode.NONE:
+    def _is_test_due(self, volumes: Sequence[Volume], methods: Sequence[BackupMethod], repository: str) -> bool:
+        """Return whether the new set needs a test restore. A test covers only its volumes, repository and methods."""
+        policy = policy_of_set(volumes)
+        if policy.test is RestoreTestMode.NONE:
             return False
-        interval_s = policy_of(group_volumes[0]).test_interval_s
-        for member, method in zip(group_volumes, methods, strict=True):
-            record = self._record_of(member)
-            test = record.last_test_of(member.id)
-            newest = record.newest_of(member.id)
-            if method.is_dump and policy_of(member).method is BackupMethod.AUTO:
+        for volume, method in zip(volumes, methods, strict=True):
+            record = self._record_of(volume)
+            test = record.last_test_of(volume.id)
+            newest = record.newest_of(volume.id)
+            if method.is_dump and policy_of(volume).method is BackupMethod.AUTO:
                 return True  # any change to a schema can make a dump unloadable, which only a load reveals
             if newest is None or (newest.repository, newest.method) != (repository, method):
                 return True
             # A test that is dated far in the future had a wrong clock, and does not count.
-            is_recent = test and not test.error and -CLOCK_SKEW_MAX_S <= self._now - test.finished_at < interval_s
-            if not is_recent and not is_being_tested(self._state, record):
+            has_passed = test is not None and not test.error
+            is_recent = test is not None and -CLOCK_SKEW_MAX_S <= self._now - test.finished_at < policy.test_interval_s
+            if not (has_passed and is_recent) and not is_being_tested(self._state, record):
                 return True
         return False
 
-    def _choose_storage_node(self, repository: BackupRepository, record: VolumeBackups, volume: Volume) -> NodeId:
-        """Return the node that stores a volume's next backup, or `NO_NODE` if the repository is on S3 or SFTP."""
+    def _choose_storage_nodes(self, repository: BackupRepository, volumes: Sequence[Volume]) -> dict[str, NodeId]:
+        """Return by volume name the node that stores its next backup, or `NO_NODE` if that is on S3 or SFTP."""
         if not repository.is_on_nodes:
-            return NO_NODE
+            return {volume.name: NO_NODE for volume in volumes}
         is_local_directory = repository.url != NODES_URL
         if is_local_directory:
-            return volume.node  # the URL is a path on the volume's own node, such as a second disk
+            # The URL is a path on each volume's own node, such as a second disk.
+            return {volume.name: volume.node for volume in volumes}
 
         # The URL `nodes` lets the cluster choose any node but the volume's own.
-        state = self._state
-        candidates = find_storage_nodes(self._inputs, self._usage.group_of(volumes=(volume.name,)), volume.node)
-        if not candidates:
-            raise BackupFailed(
-                "no other node that its placement constraints allow is available to store it: add one, or use S3, SFTP "
-                "or a second disk with 'swarmlet volume backup repository set'"
-            )
+        storage_nodes: dict[str, NodeId] = {}
+        for volume in volumes:
+            candidates = find_storage_nodes(self._inputs, self._usage.group_of(volumes=(volume.name,)), volume.node)
+            if not candidates:
+                raise BackupFailed(
+                    f"no other node that its placement constraints allow is available to store {volume.name}: add one, "
+                    "or use S3, SFTP or a second disk with 'swarmlet backup repository set'"
+                )
+            storage_nodes[volume.name] = self._select_storage_node(candidates, volume, volumes, storage_nodes.values())
+        return storage_nodes
 
+    def _select_storage_node(
+        self, candidates: Sequence[NodeId], volume: Volume, volumes: Sequence[Volume], chosen_nodes: Collection[NodeId]
+    ) -> NodeId:
+        """Return the best node for one volume's backup, given the nodes that are chosen for others of `volumes`."""
+        state = self._state
         # Avoid the machines of node pools, since stored backups would keep a pool from deleting its node.
         autoscaled_nodes = {stored.value.node for stored in state.machines.values()}
-        last_backup_at_by_node = {backup.node: backup.created_at for backup in record.backups}
+        primaries = {member.node for member in volumes}
+        last_backup_at_by_node = {backup.node: backup.created_at for backup in self._record_of(volume).backups}
         stored_bytes = Counter[NodeId]()
         for other in records_of(state).values():
             if other.value.backups:
                 newest = other.value.backups[-1]
                 stored_bytes[newest.node] += newest.size_bytes
 
-        def rank(node: NodeId) -> tuple[bool, bool, float, bool, int]:
-            """Return a sort key, lowest best. Reusing the previous node keeps the backup incremental."""
-            is_draining = state.nodes[node].value.drain is not None
-            # A node with a replica is avoided, since losing it would lose two copies of the data.
-            has_replica = node in volume.replica_nodes
+        def rank(node: NodeId) -> tuple[bool, bool, bool, bool, float, bool, int]:
+            """Return a sort key, lowest best."""
             return (
-                is_draining,
+                state.nodes[node].value.drain is not None,
                 node in autoscaled_nodes,
-                -last_backup_at_by_node.get(node, 0),
-                has_replica,
+                node in primaries,  # losing that node would lose a part of the set just when the set is needed
+                node not in chosen_nodes,
+                -last_backup_at_by_node.get(node, 0),  # reusing the previous node keeps the backup incremental
+                node in volume.replica_nodes,  # losing that node would lose two copies of the data
                 stored_bytes[node],
             )
 
         return min(candidates, key=rank)
 
 
+def _start_snapshots(inputs: ReconcileInput, parts: Mapping[str, BackupRun]) -> tuple[Transaction, dict[str, BackupRun]]:
+    """Start one set of snapshots for a run's parts, and return it with the parts that now wait for it, by volume."""
+    snapshot_name = next(iter(parts.values())).snapshot
+    snapshots = build_snapshot_set(inputs, list(parts), snapshot_name)
+    waiting_parts = {}
+    for snapshot in snapshots:
+        for ref in snapshot.operation.volumes:
+            fields = {"operation": snapshot.operation.id, "awaits_dumps": False}
+            waiting_parts[ref.name] = parts[ref.name].model_copy(update=fields)
+    return merge_all(snapshot.transaction for snapshot in snapshots), waiting_parts
+
+
 def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | None:
-    """Fail a backup run that cannot complete, or let its node begin once the volume snapshot has been taken."""
+    """Fail a backup run that cannot complete, take it to its next stage, or record its set."""
+    if error := _find_run_error(inputs, parts):
+        return build_run_failure(parts, inputs.now, error)
+    runs = [part for _, part in parts]
+    if all(part.backup for part in runs):
+        return build_success(inputs.state, parts, inputs.now)
+    if any(part.operation for part in runs):
+        return _await_snapshots(inputs, parts)
+    if all(part.backup or part.awaits_dumps for part in runs):
+        return _follow_dumps(inputs, parts)
+    return None
+
+
+def _find_run_error(inputs: ReconcileInput, parts: RunParts) -> str:
+    """Return why a run cannot complete, or an empty string."""
     state = inputs.state
-    now = inputs.now
-    _, run = parts[0]  # a run has a part for each of its volumes, all with the same node and start time
     for stored, part in parts:
-        volume = state.volumes.get(stored.value.name)
+        name = stored.value.name
+        volume = state.volumes.get(name)
+        if len(parts) != part.set_size:
+            return "it was interrupted by a restore"
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
-            return build_run_failure(parts, now, "the volume was moved, restored or removed during the backup")
+            return f"volume {name} was moved, restored or removed during the backup"
+        if part.backup:
+            continue
+        # If only the node's agent is away, it may return and repeat its parts, so wait for the run's whole timeout. If
+        # the whole host is down, `is_lost` waits only until the node's tasks are replaced.
+        if is_lost(inputs, part.node, RUN_TIMEOUT_S):
+            return f"node {node_name(state, part.node)} was lost during the backup"
+        if inputs.now >= part.started_at + RUN_TIMEOUT_S:
+            return f"it did not finish within {format_duration(RUN_TIMEOUT_S)}"
+    return ""
 
-    # If only the node's agent is away, it may return and repeat the run, so wait for the run's whole timeout. If the
-    # whole host is down, `is_lost` waits only until the node's tasks are replaced.
-    if is_lost(inputs, run.node, RUN_TIMEOUT_S):
-        return build_run_failure(parts, now, f"its node {node_name(state, run.node)} was lost during the backup")
-    if now >= run.started_at + RUN_TIMEOUT_S:
-        return build_run_failure(parts, now, f"it did not finish within {format_duration(RUN_TIMEOUT_S)}")
 
-    # `run.operation` is the snapshot operation that the run waits for. Clearing it tells the node to begin.
-    if not run.operation:
+def _follow_dumps(inputs: ReconcileInput, parts: RunParts) -> Transaction | None:
+    """Start the snapshots of a run whose dumps are stored, once no other operation uses their volumes."""
+    state = inputs.state
+    file_parts = {stored.value.name: part for stored, part in parts if part.awaits_dumps}
+    if any(state.operation_of(state.volumes[name].value) for name in file_parts):
         return None
-    operation = state.volume_operations.get(run.operation)
-    if operation is None or operation.value.step is OperationStep.FAILED:
-        cause = operation.value.error if operation else "it was lost"
-        return build_run_failure(parts, now, f"no snapshot was taken: {cause}")
-    if not operation.value.is_finished:
+    try:
+        snapshots, waiting_parts = _start_snapshots(inputs, file_parts)
+    except AdmissionError as refusal:
+        return build_run_failure(parts, inputs.now, f"no snapshot was taken: {refusal}")
+    updates = [records_of(state)[name].build_update(run=part) for name, part in waiting_parts.items()]
+    return merge_all([snapshots, *updates])
+
+
+def _await_snapshots(inputs: ReconcileInput, parts: RunParts) -> Transaction | None:
+    """Let the nodes store the files once all snapshots of the run have been taken."""
+    operations = []
+    for _, part in parts:
+        if not part.operation:
+            continue
+        operation = inputs.state.volume_operations.get(part.operation)
+        if operation is None or operation.value.step is OperationStep.FAILED:
+            cause = operation.value.error if operation else "it was lost"
+            return build_run_failure(parts, inputs.now, f"no snapshot was taken: {cause}")
+        operations.append(operation.value)
+    if not all(operation.is_finished for operation in operations):
         return None
-    steps = []
-    for stored, part in parts:
-        steps.append(stored.build_update(run=part.model_copy(update={"operation": ""})))
-    return merge_all(steps)
+
+    # The set is dated by the end of its snapshots, so that it never has a write from after its time.
+    fields = {"operation": "", "taken_at": max(operation.step_since for operation in operations)}
+    return merge_all(stored.build_update(run=part.model_copy(update=fields)) for stored, part in parts)
 
 
 def _continue_restore(

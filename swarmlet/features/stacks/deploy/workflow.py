@@ -360,7 +360,7 @@ class StackUpdate:
         from swarmlet.features.volumes.protection.warnings import find_protection_warnings
 
         inputs = replace(snapshot.reconcile_input, state=after)
-        return find_protection_warnings(snapshot.state, inputs, self._stack, services)
+        return find_protection_warnings(inputs, self._stack, services)
 
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
         """Return the writes that let services start on volumes whose restore has failed."""

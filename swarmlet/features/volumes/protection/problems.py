@@ -1,6 +1,7 @@
 """The problems of backups, in the words that `status`, alerts and `volume backup ls` share."""
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import node_name
@@ -9,10 +10,13 @@ from swarmlet.features.volumes.protection.records import (
     record_of,
     records_of,
     repositories_of,
-    scheduled_volumes,
+    find_newest_set,
+    list_stack_records,
 )
-from swarmlet.model.backups import BackupRepository, VolumeBackups
-from swarmlet.model.ids import NO_NODE
+from swarmlet.features.volumes.protection.schedules import advise_destination, find_schedules, lacks_destination, list_stacks_with_data
+from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.model.backups import DEFAULT_REPOSITORY, BackupRepository, VolumeBackups
+from swarmlet.model.ids import NO_NODE, StackName
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import Volume
@@ -27,30 +31,47 @@ class BackupProblem(NamedTuple):
     """A reason not to rely on some backups."""
 
     subject: str
-    """The name of the volume or repository."""
+    """The name of the stack or repository."""
     stack: str
     message: str
     next_command: str
     is_overdue: bool = False
+    volumes: tuple[str, ...] = ()
+    """The stack's volumes that it concerns."""
 
     def __str__(self) -> str:
         return f"{self.message}: see '{self.next_command}'"
 
     def is_about(self, stack: str, volume: str) -> bool:
         """Return whether the problem concerns a volume of a stack."""
-        return (self.stack, self.subject) == (stack, volume)
+        return self.stack == stack and volume in self.volumes
 
 
 def find_problems(state: ClusterState, now: float) -> Iterator[BackupProblem]:
-    """Yield the problems of the volumes' backups, and then those of the repositories."""
-    for name, stored in sorted(records_of(state).items()):
-        volume = state.volumes.get(name)
-        if volume and (faults := list(_describe_faults(state, stored.value, volume.value))):
-            message = f"volume {name}: {'; '.join(faults)}"
-            yield BackupProblem(name, stored.value.stack, message, f"swarmlet volume backup ls {name}")
+    """Yield the problems of the stacks' backups, and then those of the repositories. Each raises an alert."""
+    for stack in sorted({stored.value.stack for stored in records_of(state).values()}):
+        yield from _check_stack(state, stack)
     yield from _find_overdue(state, now)
     for _, repository in sorted(repositories_of(state).items()):
         yield from _check_repository(repository.value, now)
+
+
+def describe_missing_destination(state: ClusterState, usage: VolumeUsage, is_shown: Callable[[str], bool]) -> list[str]:
+    """Return the line for `swarmlet status` about the stacks whose data has no place to be backed up to, if any.
+
+    It raises no alert, because nothing has failed.
+    """
+    if not lacks_destination(state, DEFAULT_REPOSITORY):
+        return []
+    schedules = [schedule for schedule in list_stacks_with_data(state, usage) if is_shown(schedule.stack)]
+    stacks = [schedule.stack for schedule in schedules if lacks_destination(state, schedule.policy.repository)]
+    if not stacks:
+        return []
+    if repositories_of(state):
+        summary = f"The data of {format_name_list(stacks)} is not backed up."
+    else:
+        summary = f"Nothing is backed up, including the data of {format_name_list(stacks)}."
+    return [f"{summary} {advise_destination(state)}"]
 
 
 def describe_problems(state: ClusterState, now: float) -> list[str]:
@@ -63,6 +84,28 @@ def describe_problems(state: ClusterState, now: float) -> list[str]:
                 f"of 'swarmlet volume backup repository password {name}' in a safe place"
             )
     return lines
+
+
+def _check_stack(state: ClusterState, stack: StackName) -> Iterator[BackupProblem]:
+    """Yield one problem with all faults of a stack's backups, if there are any."""
+    volumes_by_fault = defaultdict[str, list[str]](list)
+    for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
+        record = record_of(state, volume)
+        if record is None or volume.options.is_left_out_of_backups:
+            continue
+        for fault in _describe_faults(state, record, volume):
+            volumes_by_fault[fault].append(volume.name)
+
+    # A failed run or test is recorded for each of its volumes, and is reported once.
+    phrases = []
+    affected_volumes = set()
+    for fault, names in volumes_by_fault.items():
+        subject = f"volume {names[0]}" if len(names) == 1 else f"stack {stack}"
+        phrases.append(f"{subject}: {fault}")
+        affected_volumes.update(names)
+    if phrases:
+        volumes = tuple(sorted(affected_volumes))
+        yield BackupProblem(stack, stack, "; ".join(phrases), f"swarmlet backup ls {stack}", volumes=volumes)
 
 
 def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[str]:
@@ -92,21 +135,24 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
 
 
 def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
-    """Yield a problem for each volume whose scheduled backup is more than `OVERDUE_AFTER_S` late."""
-    for volume, policy in scheduled_volumes(state):
-        record = record_of(state, volume)
-        newest = record and record.newest_of(volume.id)
-        # Count from the newest backup. Without one, count from when both the volume and its backup record existed.
-        record_created_at = record.created_at if record else now
-        since = newest.created_at if newest else max(record_created_at, volume.created_at)
-        # A restore starts the schedule anew.
-        restored_at = record.restored_at if record else 0
-        due_at = next_scheduled(policy, max(since, restored_at))
+    """Yield a problem for each stack whose scheduled backup is more than `OVERDUE_AFTER_S` late."""
+    for stack, volumes, policy in find_schedules(state).values():
+        newest = find_newest_set(list_stack_records(state, stack), volumes)
+        protected_times = []
+        restore_times = []
+        for volume in volumes:
+            record = record_of(state, volume)
+            protected_times.append(max(record.created_at, volume.created_at) if record else now)
+            restore_times.append(record.restored_at if record else 0.0)
+
+        # Count from the newest set. Without one, count from when a volume and its backup record first existed.
+        since = newest.taken_at if newest else min(protected_times)
+        # A restore of all volumes starts the schedule anew.
+        due_at = next_scheduled(policy, max(since, min(restore_times)))
         if now > due_at + OVERDUE_AFTER_S:
-            message = f"volume {volume.name} has had no backup since {format_time(since)}"
-            yield BackupProblem(
-                volume.name, volume.stack, message, f"swarmlet volume backup run {volume.name}", is_overdue=True
-            )
+            message = f"stack {stack} has had no backup since {format_time(since)}"
+            names = tuple(volume.name for volume in volumes)
+            yield BackupProblem(stack, stack, message, f"swarmlet backup run {stack}", is_overdue=True, volumes=names)
 
 
 def _check_repository(repository: BackupRepository, now: float) -> Iterator[BackupProblem]:

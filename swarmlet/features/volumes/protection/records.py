@@ -1,6 +1,6 @@
 """Lookups and writes of the backup records."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import is_available, may_hold_data
@@ -15,11 +15,11 @@ from swarmlet.model.backups import (
     RestoreTestStep,
     VolumeBackups,
 )
-from swarmlet.model.ids import NO_NODE, NodeId, StackName
+from swarmlet.model.ids import NO_NODE, NodeId, StackName, VolumeId
 from swarmlet.model.service.schedule import parse_schedule
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
-from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage
+from swarmlet.model.volume_claims import PlacementGroup
 from swarmlet.model.volumes import VOLUMES, Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
@@ -36,6 +36,43 @@ class BackupSet(NamedTuple):
     backups: dict[str, Backup]
     """By volume name."""
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the set has every backup that was taken with it."""
+        return all(backup.set_size == len(self.backups) for backup in self.backups.values())
+
+    @property
+    def is_standalone(self) -> bool:
+        """Whether this is the backup of one volume that its stack did not mount."""
+        return any(backup.is_standalone for backup in self.backups.values())
+
+    @property
+    def is_one_instant(self) -> bool:
+        """Whether all volumes are from the same instant. A dump is older than the files beside it."""
+        return len(self.backups) == 1 or not any(backup.method.is_dump for backup in self.backups.values())
+
+    @property
+    def repository(self) -> str:
+        """The repository that holds all of the set."""
+        return next(iter(self.backups.values())).repository
+
+
+def list_sets(records: Iterable[VolumeBackups], stack: StackName, *, with_lost: bool = False) -> list[BackupSet]:
+    """Return all sets of a stack, oldest first. `with_lost` includes the backups that their repository has lost."""
+    backups_by_set: dict[str, dict[str, Backup]] = {}
+    for record in records:
+        if record.stack != stack:
+            continue
+        for backup in record.backups:
+            if with_lost or backup.id not in record.missing:
+                backups_by_set.setdefault(backup.set_id, {})[record.volume_name] = backup
+
+    sets = []
+    for set_id, backups in backups_by_set.items():
+        taken_at = max(backup.created_at for backup in backups.values())
+        sets.append(BackupSet(set_id, stack, taken_at, dict(sorted(backups.items()))))
+    return sorted(sets, key=lambda backup_set: backup_set.taken_at)
+
 
 def list_complete_sets(records: Iterable[VolumeBackups], stack: StackName) -> list[BackupSet]:
     """Return a stack's sets of which the records have every backup, oldest first.
@@ -43,20 +80,40 @@ def list_complete_sets(records: Iterable[VolumeBackups], stack: StackName) -> li
     The rest of a set that has lost a backup is never the stack's data, since it matches no other backup of that volume.
     Nor is the backup of a volume that the stack did not mount.
     """
-    backups_by_set: dict[str, dict[str, Backup]] = {}
-    for record in records:
-        if record.stack != stack:
-            continue
-        for backup in record.backups:
-            if backup.id not in record.missing and not backup.is_standalone:
-                backups_by_set.setdefault(backup.set_id, {})[record.volume_name] = backup
+    sets = list_sets(records, stack)
+    return [backup_set for backup_set in sets if backup_set.is_complete and not backup_set.is_standalone]
 
-    complete_sets = []
-    for set_id, backups in backups_by_set.items():
-        first = next(iter(backups.values()))
-        if len(backups) == first.set_size:
-            complete_sets.append(BackupSet(set_id, stack, first.created_at, dict(sorted(backups.items()))))
-    return sorted(complete_sets, key=lambda backup_set: backup_set.taken_at)
+
+def find_newest_set(records: Sequence[VolumeBackups], volumes: Sequence[Volume]) -> BackupSet | None:
+    """Return the newest complete set of a stack's volumes, ignoring sets of only removed volumes with their names."""
+    ids = {volume.name: volume.id for volume in volumes}
+    stack = volumes[0].stack
+    complete_sets = {backup_set.id: backup_set for backup_set in list_complete_sets(records, stack)}
+    newest_of_each_volume = []
+    for record in records:
+        if record.stack != stack or record.volume_name not in ids:
+            continue
+        # The order in a record is right even if a clock was wrong.
+        own_backups = record.backups_of(ids[record.volume_name])
+        own_sets = [complete_sets[backup.set_id] for backup in own_backups if backup.set_id in complete_sets]
+        newest_of_each_volume += own_sets[-1:]
+    return max(newest_of_each_volume, key=lambda backup_set: backup_set.taken_at, default=None)
+
+
+def find_latest(records: Iterable[VolumeBackups], record: VolumeBackups, volume: VolumeId | None) -> Backup | None:
+    """Return the backup that `latest` means for one volume: its newest, else the newest of a removed volume.
+
+    The rest of an incomplete set is skipped.
+    """
+    complete_ids = {backup_set.id for backup_set in list_sets(records, record.stack) if backup_set.is_complete}
+    usable_backups = [backup for backup in record.backups if backup.set_id in complete_ids]
+    own_backups = [backup for backup in usable_backups if record.owner_of(backup) == volume]
+    return next(reversed(own_backups or usable_backups), None)
+
+
+def list_stack_records(state: ClusterState, stack: StackName) -> list[VolumeBackups]:
+    """Return the backup records of a stack's present and removed volumes, sorted by name."""
+    return [stored.value for _, stored in sorted(records_of(state).items()) if stored.value.stack == stack]
 
 
 def records_of(state: ClusterState) -> Mapping[str, Versioned[VolumeBackups]]:
@@ -84,12 +141,12 @@ def find_set(state: ClusterState, stack: StackName, set_id: str) -> dict[str, Ba
     return backups
 
 
-def find_left_out(state: ClusterState, backup: Backup, members: Iterable[Volume]) -> Iterator[Volume]:
-    """Yield the volumes of a group that have no backup from the same set (instant) as the given backup."""
+def find_left_out(state: ClusterState, set_id: str, members: Iterable[Volume]) -> Iterator[Volume]:
+    """Yield the volumes that a set has no backup of."""
     for member in members:
         record = record_of(state, member)
         backups = record.backups_of(member.id) if record else ()
-        if all(part.set_id != backup.set_id for part in backups):
+        if all(part.set_id != set_id for part in backups):
             yield member
 
 
@@ -102,6 +159,14 @@ def has_backups(state: ClusterState, repository: str) -> bool:
         if record.run and record.run.repository == repository:
             return True
     return False
+
+
+def list_set_ids(state: ClusterState, repository: str) -> set[str]:
+    """Return the ids of the recorded sets of all stacks in a repository."""
+    ids = set[str]()
+    for stored in records_of(state).values():
+        ids.update(backup.set_id for backup in stored.value.backups if backup.repository == repository)
+    return ids
 
 
 def is_being_tested(state: ClusterState, record: VolumeBackups) -> bool:
@@ -188,18 +253,6 @@ def next_scheduled(policy: BackupPolicy, after: float) -> float:
     """Return the policy's first scheduled Unix time after the given one."""
     # Infinity stands for a schedule that never matches again.
     return parse_schedule(policy.schedule, policy.time_zone).next_after(after) or float("inf")
-
-
-def scheduled_volumes(state: ClusterState) -> list[tuple[Volume, BackupPolicy]]:
-    """Return the volumes that are backed up on a schedule. Unmounted volumes do not change, so they are left out."""
-    declared = []
-    for _, stored in sorted(state.volumes.items()):
-        if policy := stored.value.options.backup:
-            declared.append((stored.value, policy))
-    if not declared:
-        return []
-    usage = VolumeUsage(state)
-    return [(volume, policy) for volume, policy in declared if volume.is_provisioned and usage.services_of(volume)]
 
 
 def find_state_nodes(inputs: ReconcileInput, repository: BackupRepository) -> list[NodeId]:

@@ -9,43 +9,39 @@ from swarmlet.model.databases import DatabaseKind, identify_server, list_command
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NO_NODE, StackName, service_id
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.model.state import ClusterState
+from swarmlet.features.volumes.protection.schedules import merge_policies
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import VolumeClass, VolumeOptions
 from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
-def find_protection_warnings(
-    before: ClusterState, after: ReconcileInput, stack: StackName, services: Mapping[str, ServiceSpec]
-) -> list[str]:
+def find_protection_warnings(after: ReconcileInput, stack: StackName, services: Mapping[str, ServiceSpec]) -> list[str]:
     """Return the warnings for a deploy. `services` are its specs with their commands in plaintext."""
     usage = VolumeUsage(after.state)
+    declared_options = list[VolumeOptions]()
+    for spec in services.values():
+        declared_options += spec.volume_options.values()
+    has_backup_policy = any(options.backup for options in declared_options)
+    repository = merge_policies(declared_options).repository
+
     warnings = list[str]()
-    unprotected = []
     for name, spec in services.items():
         id_ = service_id(stack, name)
         # Any replica identifies the service's placement group. Use the first if none claims a volume.
         replica = next((replica for replica in usage.claims if replica.service == id_), Replica(id_, 1))
         group = _GroupProtection(after, usage, usage.group_of(replicas=[replica]))
-        warnings += (*group.check_failover(), *group.check_backups(), *group.check_earlier_backups())
+        warnings += group.check_failover()
+        if has_backup_policy:
+            warnings += group.check_backups(stack, repository)
+        warnings += group.check_earlier_backups()
 
-        # Warn about a new database unless one of its volumes says whether it needs backups.
         database_kind = identify_server(spec.template) if spec.job is None and spec.pin_to_data else None
-        has_backup_setting = any(options.backup or options.is_left_out_of_backups for options in group.options.values())
-        if database_kind and id_ not in before.services and not has_backup_setting:
-            unprotected.append(id_)
         if database_kind is DatabaseKind.REDIS and group.replicated and not _has_append_only_file(spec):
             warnings.append(
                 f"{id_} is replicated, but without '--appendonly yes' it writes to disk only now and then: a failover "
                 "may lose an hour of its writes"
             )
-
-    if unprotected:
-        warnings.append(
-            f"the data of {format_name_list(unprotected)} has no backup: write 'x-swarmlet: {{backup: {{}}}}' under "
-            "its named volume, or 'backup: false' if it needs none"
-        )
     return list(dict.fromkeys(warnings))
 
 
@@ -101,20 +97,22 @@ class _GroupProtection:
                 "are up and satisfy the placement constraints of its services"
             )
 
-    def check_backups(self) -> Iterator[str]:
-        """Yield warnings about data that the group's backups omit, and about problems with their repositories."""
-        policies = {name: options.backup for name, options in self.options.items() if options.backup}
-        claims = self._claims.values()
-        # A mount's class ignores replication, so `LOCAL` covers every volume that swarmlet manages.
-        omitted = [claim.mount.target for claim in claims if claim.mount.volume_class is not VolumeClass.LOCAL]
-        if policies and omitted:
+    def check_backups(self, stack: StackName, repository: str) -> Iterator[str]:
+        """Yield warnings about the group's data that its stack's backups omit, and about their repository."""
+        omitted = []
+        for name, claim in self._claims.items():
+            # A mount's class ignores replication, so `LOCAL` covers every volume that swarmlet manages.
+            if claim.mount.volume_class is not VolumeClass.LOCAL:
+                omitted.append(claim.mount.target)
+                continue
+            is_included = not self.options[name].is_left_out_of_backups
+            if is_included and (problem := self._check_repository(name, repository)):
+                yield f"the stack {stack} {problem}"
+        if omitted:
             yield (
-                f"the backups of {format_name_list(list(policies))} do NOT include {format_name_list(omitted)}, which "
-                "its services also write to: host paths and network shares are never backed up"
+                f"the backups of {stack} do NOT include {format_name_list(omitted)}, which its services also write to: "
+                "host paths and network shares are never backed up"
             )
-        for name, policy in policies.items():
-            if problem := self._check_repository(name, policy.repository):
-                yield f"the volume {name} {problem}"
 
     def check_earlier_backups(self) -> Iterator[str]:
         """Yield a warning for each new volume that has the name of a removed volume with backups."""
@@ -146,7 +144,7 @@ class _GroupProtection:
         is_volume_on_allowed_node = volume not in state.volumes or state.volumes[volume].value.node in allowed
         other_node_count = len(allowed) - 1 if is_volume_on_allowed_node else len(allowed)
         if url == NODES_URL and other_node_count < 1:
-            cause = "no other node that its placement constraints allow can store them"
+            cause = f"no other node that the placement constraints of {volume} allow can store them"
             return f"gets NO BACKUPS, because {cause}: choose S3, SFTP or a second disk with {set_command}"
         if url.startswith(("s3:", "sftp:")) and any(state.role_of(node) is not NodeRole.VOTER for node in allowed):
             risk = f"gets credentials that can delete all backups in repository {repository}"
