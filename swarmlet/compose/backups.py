@@ -42,7 +42,7 @@ class DeclaredPolicy(NamedTuple):
 
 
 def _read_repository_name(node: Node) -> str:
-    remedy = "is not a repository's name, write one that 'swarmlet volume backup repository ls' shows"
+    remedy = "is not a repository's name, write one that 'swarmlet backup repository ls' shows"
     check_pattern(node, string(node), REPOSITORY_NAME_PATTERN, remedy)
     return string(node)
 

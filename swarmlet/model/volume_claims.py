@@ -179,7 +179,7 @@ def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
         # While any volume of a stack awaits its restore, no task may use any of the stack's volumes.
         unrestored_names = [other for other in awaiting_restore if awaiting_restore[other].value.stack == volume.stack]
         if unrestored_names:
-            return f"volume {min(unrestored_names)} is not restored yet (see 'swarmlet volume backup ls')"
+            return f"volume {min(unrestored_names)} is not restored yet (see 'swarmlet backup ls')"
         operation = state.operation_of(volume)
         # Early steps of an operation let tasks run, unless the volume has no copy yet that they could mount.
         if operation and (operation.blocks_tasks or not volume.is_provisioned):

@@ -213,7 +213,7 @@ async def _add_bank(cluster: PopulatedCluster) -> None:
     operation = VolumeOperation(
         id=OPERATION, kind=OperationKind.MOVE, stack="bank", volumes=(busy.ref,), source=NODE, target="node2", **times
     )
-    backups = VolumeBackups(name="ledger", stack="bank", created_at=0, backups=(a_backup("ledger", 1),))
+    backups = VolumeBackups(name="ledger", stack="bank", created_at=0, backups=(a_backup("ledger", 1, set_id=BACKUP),))
     await cluster.store(ledger, unused, locked, replicated, busy, operation, backups)
 
     await cluster.store(

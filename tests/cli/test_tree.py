@@ -15,8 +15,7 @@ from swarmlet.api.schema import DRY_RUN_PREFIX
 from swarmlet.cli.options import CONTEXT, confirm
 from swarmlet.cli.shared_options import WITHOUT_CONTEXT, WITHOUT_OUTPUT
 from swarmlet.errors import ActionFailed
-from swarmlet.features.backups.schema import VolumeBackupsView
-from swarmlet.features.volumes.backup_schema import BackupView
+from swarmlet.features.backups.schema import BackupSetView, StackBackupsView
 from swarmlet.main import cli as main
 from tests.cli.cli_builders import RawPeer, all_commands, an_http_response
 
@@ -25,7 +24,7 @@ ONLY_READ = {
     *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "status")),
     "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
     "auth roots", "auth whoami", "cluster backup verify", "agent check-config",
-    "agent example-config", "volume backup repository password", "image sbom", "cluster metrics", "stack config",
+    "agent example-config", "backup repository password", "image sbom", "cluster metrics", "stack config",
     "stack diff", "stack source", "stack git",
 }  # fmt: skip
 """The read-only commands other than listings."""
@@ -54,7 +53,7 @@ WITHOUT_DRY_RUN = {
         "auth logout",
         "cluster backup save",
         "image save",
-        "volume backup download",
+        "backup download",
     },
 }
 DESTROYING = {
@@ -68,7 +67,7 @@ DESTROYING = {
     "stack unfollow": "",
     "stack env unset": "",
     "volume import": "--replace",
-    "volume backup repository take-over": "",
+    "backup repository take-over": "",
 }
 """The destructive commands, with the options that make them destructive. See also tests/e2e for `volume promote`."""
 LISTING_LOST_DATA = {
@@ -77,7 +76,7 @@ LISTING_LOST_DATA = {
     "node forget",
     "stack rm",
     "volume rm",
-    "volume backup rm",
+    "backup rm",
     "volume prune",
     "volume import",
 }
@@ -86,14 +85,14 @@ VOLUME = NODE | {"stack": "x", "volume_class": "local", "state": "ready", "node"
 PLAN = {"changes": True, "settled": True, "services": [], "tasks": [], "other_stacks": [], "images": []}
 ANY_VIEW = VOLUME | {"ssh": "x", "revision": 1, "items": [VOLUME | {"is_prunable": True}]}
 """Passes for a node, a volume and a list of volumes."""
-BACKUP = dict.fromkeys(BackupView.model_fields, "1") | {"id": "x", "test": None}
-BACKUPS = dict.fromkeys(VolumeBackupsView.model_fields, "1") | {"backups": [BACKUP], "last_test": None}
+BACKUP_SET = dict.fromkeys(BackupSetView.model_fields, "1") | {"id": "x", "backups": {}, "test": None}
+BACKUPS = dict.fromkeys(StackBackupsView.model_fields, "1") | {"sets": [BACKUP_SET], "last_test": None}
 POINT = {"id": "x", "kind": "snapshot", "taken_at": 1, "deployment": 1, "volumes": {}}
 VIEWS = {
     "restore": {"revision": 1, "stack": "x", "number": 3, "to": 1, "summary": "", "point": POINT},
     "stack rm": {"revision": 1, "items": []},
     "volume rm": ANY_VIEW | PLAN,
-    "volume backup rm": BACKUPS | {"group": [], "uncovered": [], "unrelated": [], "missing": []},
+    "backup rm": BACKUPS | {"volumes": [], "uncovered": []},
 }
 
 

@@ -44,3 +44,26 @@ def test_a_volume_can_be_left_out_of_its_group_s_backups() -> None:
     options = parse(a_file_with("false")).spec.services["web"].volume_options["shop_data"]
 
     assert (options.backup, options.is_left_out_of_backups) == (None, True)
+
+
+def a_file_with_two(first: str, second: str) -> str:
+    volumes = f"a: {{x-swarmlet: {{backup: {first}}}}}, b: {{x-swarmlet: {{backup: {second}}}}}"
+    return f"services: {{web: {{image: app, volumes: [a:/a, b:/b]}}}}\nvolumes: {{{volumes}}}"
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("{schedule: '@daily'}", "{schedule: '@yearly'}"),
+        ("{repository: nas}", "{repository: usb}"),
+        ("{keep: {last: 1}}", "{keep: {daily: 1}}"),
+    ],
+)
+def test_volumes_may_not_disagree_on_a_setting_of_the_stack(first: str, second: str) -> None:
+    assert "differs from that of volume a" in str(parse_error(a_file_with_two(first, second)))
+
+
+def test_volumes_may_repeat_or_omit_a_setting_of_the_stack() -> None:
+    parsed = parse(a_file_with_two("{repository: nas, schedule: '@hourly'}", "{repository: nas, exclude: [tmp]}"))
+
+    assert not parsed.errors

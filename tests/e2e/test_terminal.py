@@ -34,7 +34,7 @@ SPARE_SERVICE = "services: {spare: {image: 'swarmlet-demo:latest', entrypoint: [
 LISTINGS = having("--watch")
 WITHOUT_ARGUMENTS = (
     "plan, ps, status, diagnose, stack ls, stack check, stack config, service ls, task crashes, job ls, image ls, "
-    "image logins, image scan, image db inspect, volume ls, volume backup ls, volume backup repository ls, secret ls, "
+    "image logins, image scan, image db inspect, volume ls, backup ls, backup repository ls, secret ls, "
     "config ls, machine ls, machine pool ls, node ls, network ls, network ports, network ingress ls, network cert ls, "
     "network cert authority, alert ls, alert receiver ls, alert silence ls, cluster voters, cluster metrics, "
     "cluster join-token ls, cluster ca status, cluster settings ls, context ls, auth whoami, "
@@ -76,7 +76,7 @@ MISSING_OBJECTS = {
     "auth oidc inspect": "",
     "image inspect": "none:1",
     "image sbom": "none:1",
-    "volume backup repository password": "none",
+    "backup repository password": "none",
     "machine pool inspect": "none",
     "machine pool explain": "none",
 }

@@ -63,7 +63,7 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, rows)
 
-        assert "is in repository default on node" in await cli(trio, "volume", "backup", "run", NAME)
+        assert "is in repository default on node" in await cli(trio, "backup", "run", NAME)
 
         record = records_of(trio.inputs.state)[NAME].value
         assert record.backups[0].node != trio.node(0)
@@ -92,10 +92,10 @@ async def test_backups_on_nodes_stay_usable_when_their_repository_moves_to_a_buc
             await import_rows(trio, b"monday")
             on_node = await back_up(trio)
 
-            await cli(trio, "volume", "backup", "repository", "set", "default", bucket)
+            await cli(trio, "backup", "repository", "set", "default", bucket)
 
             (trio.data(0) / "rows").write_bytes(b"tuesday")
-            assert "is not saved" not in await cli(trio, "volume", "backup", "run", NAME)
+            assert "is not saved" not in await cli(trio, "backup", "run", NAME)
             assert await restore_rows(trio, on_node.id, primary=0) == b"monday"
 
 
@@ -104,7 +104,7 @@ def record_of(trio: Trio) -> VolumeBackups:
 
 
 async def back_up(trio: Trio) -> Backup:
-    await cli(trio, "volume", "backup", "run", NAME)
+    await cli(trio, "backup", "run", NAME)
     return record_of(trio).backups[-1]
 
 
@@ -123,7 +123,7 @@ async def test_a_planted_empty_truncated_mismatched_or_damaged_backup_fails_its_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upkeep, "RECHECK_S", 3_600.0)  # a check of the repository would correct the planted records
-    rows, test = os.urandom(4096), ("volume", "backup", "test", NAME)
+    rows, test = os.urandom(4096), ("backup", "test", NAME)
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, rows[::-1])
         mismatched = await back_up(trio)
@@ -159,7 +159,7 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
         kept, removed, lost = [await back_up(trio) for _ in range(3)]
         snapshots = repository_of(trio, kept) / "snapshots"
 
-        await cli(trio, "volume", "backup", "rm", NAME, removed.id, "--yes")
+        await cli(trio, "backup", "rm", NAME, removed.id, "--yes")
         await until("its data is deleted", lambda: not list(snapshots.glob(f"{removed.id}*")))
         next(snapshots.glob(f"{lost.id}*")).unlink()
 
@@ -179,7 +179,7 @@ async def test_exclusions_are_left_out_and_holes_are_kept(tmp_path: Path) -> Non
         assert not (await back_up(trio)).doubt
 
         await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
-        await cli(trio, "volume", "backup", "download", NAME, str(tmp_path / "app.tar"), "--path=app")
+        await cli(trio, "backup", "download", NAME, str(tmp_path / "app.tar"), "--path=app")
 
         await trio.wait_for_role(0, CopyRole.PRIMARY)
         data = trio.data(0).resolve()
@@ -200,7 +200,7 @@ async def test_a_remote_repository_is_checked_used_and_never_fails_silently(
 ) -> None:
     if reason := backup_servers.why_no_s3() if kind == "s3" else backup_servers.why_no_sftp():
         pytest.skip(reason)
-    set_default, run = ("volume", "backup", "repository", "set", "default"), ("volume", "backup", "run", NAME)
+    set_default, run = ("backup", "repository", "set", "default"), ("backup", "run", NAME)
     with ExitStack() as servers:
         async with three_agents(tmp_path) as trio:
             await import_rows(trio, b"monday")
@@ -239,7 +239,7 @@ async def test_a_remote_repository_is_checked_used_and_never_fails_silently(
             # coolify#7779: uploads that fail must not be reported as a success.
             shutil.rmtree(data.parent / "keys")
             assert "the backup of shop_data failed: restic" in await cli(trio, *run, fails=True)
-            assert "its last backup failed" in await cli(trio, "volume", "backup", "ls")
+            assert "its last backup failed" in await cli(trio, "backup", "ls")
             assert "its last backup failed" in " ".join(trio.agents[2].context.problems())
 
 
@@ -281,7 +281,7 @@ volumes:
         eventually("the state is saved", is_saved, 180)
         voter.cli("restore", "shop", "--at", "now", "--yes", timeout_s=180)
         assert voter.get(f"/v1/volumes/{NAME}")["epoch"] == 2
-        password.write_text(voter.cli("volume", "backup", "repository", "password", "default").stdout)
+        password.write_text(voter.cli("backup", "repository", "password", "default").stdout)
         volumes = Path(f"{voter.data_directory}-volumes")
         repository, path = volumes / "_backups/default", f"volumes/shop/{NAME}"
         derived = hmac.new(password.read_bytes().strip(), path.encode(), hashlib.sha256).hexdigest()
@@ -311,7 +311,7 @@ async def test_a_replicated_volume_is_backed_up_from_a_snapshot_and_restored(tmp
     async with three_agents(tmp_path) as trio:
         await replicate(trio)
 
-        assert "(files, " in await cli(trio, "volume", "backup", "run", NAME)
+        assert "(files, " in await cli(trio, "backup", "run", NAME)
         await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
 
         await trio.wait_for_role(0, CopyRole.PRIMARY)

@@ -51,7 +51,7 @@ def test_acknowledged_writes_are_restored(shop: Stack, name: str, layout: str, r
     with writing(shop, "db", database) as acknowledged:
         if layout == "shared":
             shop.shell("app", "echo picture >/srv/app/upload")
-        backup = shop.cli("volume", "backup", "run", "shop_data", check=False)
+        backup = shop.cli("backup", "run", "shop_data", check=False)
 
     view = shop.cluster.agents[0].get("/v1/volume-backups/shop_data")
     if (name, layout) == ("sqlite", "misplaced"):  # its files are in the container, where nothing can protect them

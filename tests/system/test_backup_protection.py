@@ -49,7 +49,7 @@ def shop(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
     # The backups of a removed volume would postpone the first backup of the next one.
     for view in hosts.agents[0].get("/v1/volume-backups")["items"]:
         for backup in view["backups"]:
-            hosts.agents[0].cli("volume", "backup", "rm", view["volume"], backup["id"], "--yes", check=False)
+            hosts.agents[0].cli("backup", "rm", view["volume"], backup["id"], "--yes", check=False)
 
 
 def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:
@@ -80,12 +80,12 @@ def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_acces
     )
     run_client(shop, "db", POSTGRES, "write(1); cursor.execute(\"ALTER SYSTEM SET work_mem = '7MB'\")")
     shop.shell("db", f"echo 'host all mallory all reject' >>{DATA}/pg_hba.conf")
-    shop.cli("volume", "backup", "run", "shop_data")
+    shop.cli("backup", "run", "shop_data")
     run_client(shop, "db", POSTGRES, "write(2)")
 
     shop.cli("restore", "shop", "--at", "now", "--as", "drill")
     shop.cli("restore", "--volume", "shop_data", "--from", "latest", "--as", "shop_yesterday")
-    dump = shop.cli("volume", "backup", "download", "shop_data", "-").stdout
+    dump = shop.cli("backup", "download", "shop_data", "-").stdout
 
     drill = Stack(shop.cluster, "drill", shop.directory)
     assert (read_rows(drill, "db", POSTGRES), read_rows(shop, "db", POSTGRES)) == ({1}, {1, 2})
@@ -125,10 +125,10 @@ def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:
     run_client(shop, "db", POSTGRES, "write(1)")
     shop.shell("db", f"echo key >{DATA}/server.key")
 
-    backup = output(shop.cli("volume", "backup", "run", "shop_data"))
+    backup = output(shop.cli("backup", "run", "shop_data"))
 
     assert "(files, " in backup and f"a dump would omit {DATA}/server.key" in backup
-    assert shop.cli("volume", "backup", "download", "shop_data", "-", "--path", "server.key").stdout == "key\n"
+    assert shop.cli("backup", "download", "shop_data", "-", "--path", "server.key").stdout == "key\n"
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_files_replace_a_dump_that_would_not_restore_the_same_data(
     shop.deploy({"db": database.service | {"volumes": [f"data:{database.data}"]}}, data={})
     run_client(shop, "db", database, program)
 
-    backup = output(shop.cli("volume", "backup", "run", "shop_data"))
+    backup = output(shop.cli("backup", "run", "shop_data"))
 
     assert "(files, " in backup and cause in backup
 
@@ -156,7 +156,7 @@ def test_redis_is_flushed_through_its_socket_unless_it_is_only_a_cache(shop: Sta
     shop.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
     shop.shell("db", "redis-cli -s /data/redis.sock set day monday")
 
-    shop.cli("volume", "backup", "run", "shop_data")
+    shop.cli("backup", "run", "shop_data")
     shop.shell("db", "rm /data/dump.rdb; redis-cli -s /data/redis.sock config set save ''")
     shop.cli("volume", "snapshot", "shop_data")
 
@@ -169,10 +169,10 @@ def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stac
     deployed = shop.deploy({"db": REDIS.service | {"command": ["/etc/redis.conf"], "volumes": mounts}}, data=REPLICATED)
     assert "without '--appendonly yes'" in output(deployed)
     run_client(shop, "db", REDIS, "write(1)")
-    shop.cli("volume", "backup", "run", "shop_data")
+    shop.cli("backup", "run", "shop_data")
     run_client(shop, "db", REDIS, "write(2); connection.config_set('requirepass', 'unknown')")
 
-    suspect = shop.cli("volume", "backup", "run", "shop_data", check=False)
+    suspect = shop.cli("backup", "run", "shop_data", check=False)
 
     assert suspect.returncode == 1 and "it may lack data of shop.db (cannot log in" in output(suspect)
     shop.cli("restore", "--volume", "shop_data", "--from", backups_of(shop)["backups"][-2]["id"], "--yes")
@@ -189,11 +189,11 @@ def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) 
     shop.cli("stack", "stop", "shop")
     shop.cli("volume", "export", "shop_second", wal)
     shop.cli("volume", "import", "shop_second", old_wal, "--replace", "--yes")
-    shop.cli("volume", "backup", "run", "shop_data")
+    shop.cli("backup", "run", "shop_data")
     shop.cli("volume", "import", "shop_second", wal, "--replace", "--yes")
     shop.cli("stack", "start", "shop")
 
-    failed = shop.cli("volume", "backup", "test", "shop_data", check=False)
+    failed = shop.cli("backup", "test", "shop_data", check=False)
 
     assert failed.returncode == 1 and "db did not start on the restored data" in output(failed)
     assert backups_of(shop, "second")["state"] == "failed"
@@ -205,7 +205,7 @@ def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) 
 def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: Stack) -> None:
     for agent in shop.cluster.agents:
         (host_of(agent).srv / "usb").mkdir()
-    shop.cli("volume", "backup", "repository", "set", "usb", "/srv/usb")
+    shop.cli("backup", "repository", "set", "usb", "/srv/usb")
     app = IDLE | {"command": ["sh", "-c", "echo start | tee -a /data/log >>/cache/log; exec sleep 3600"]}
     services = {"app": app | {"volumes": ["data:/data", "cache:/cache"]}}
     volumes = {"data": {"x-swarmlet": {"backup": {"repository": "usb"}}}, "cache": {"x-swarmlet": {"backup": False}}}
@@ -227,7 +227,7 @@ def test_a_backup_does_not_interrupt_a_job(shop: Stack) -> None:
     shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}, "job": job}, "--detach", data={})
     shop.shell("app", "test -e /data/log")
 
-    assert "frozen for" in output(shop.cli("volume", "backup", "run", "shop_data"))
+    assert "frozen for" in output(shop.cli("backup", "run", "shop_data"))
 
     assert shop.shell("app", "touch /data/done; cat /data/log") == "start"
     shop.cluster.wait_converged("shop", WITHIN_S)
@@ -261,7 +261,7 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     shop.deploy(services, data={}, files={}, cache={})
     run_client(shop, "cache", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()
-    shop.cli("volume", "backup", "repository", "set", "disk", "/srv/backups")
+    shop.cli("backup", "repository", "set", "disk", "/srv/backups")
     ledger.create()
     shop.shell("app", "head -c 200m /dev/urandom >/files/large")
 
@@ -271,17 +271,17 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     run("mount", "-o", f"remount,size={measure_mib('used') + 150}m", disk)
     try:
         with ledger.writing():
-            failed = shop.cli("volume", "backup", "run", "shop_files", "--repository", "disk", check=False)
+            failed = shop.cli("backup", "run", "shop_files", "--repository", "disk", check=False)
             assert failed.returncode == 1 and "are kept for the services" in output(failed)
             assert measure_mib("avail") > 100
-            suspect = shop.cli("volume", "backup", "run", "shop_cache", "--repository", "disk", check=False)
+            suspect = shop.cli("backup", "run", "shop_cache", "--repository", "disk", check=False)
             assert suspect.returncode == 1 and "its disk has no room to save it" in output(suspect)
             run_client(shop, "cache", REDIS, "write(1)")
     finally:
         run("mount", "-o", f"remount,{SMALL_DISK}", disk)
     ledger.verify()
     assert "No space left" not in shop.cli("logs", "shop.db").stdout
-    assert "is in repository disk" in output(shop.cli("volume", "backup", "run", "shop_files", "--repository", "disk"))
+    assert "is in repository disk" in output(shop.cli("backup", "run", "shop_files", "--repository", "disk"))
 
 
 def test_a_database_is_not_replicated_until_it_has_initialized(shop: Stack) -> None:

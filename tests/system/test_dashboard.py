@@ -326,7 +326,7 @@ def test_node_is_drained_only_after_confirmation(page: Page, lab: Cluster) -> No
 
 @pytest.mark.full
 def test_volume_is_backed_up(page: Page, lab: Cluster) -> None:
-    lab.agents[0].cli("volume", "backup", "repository", "set", "default", "/srv")  # its service is pinned to node1
+    lab.agents[0].cli("backup", "repository", "set", "default", "/srv")  # its service is pinned to node1
     visit(page, "volumes/shop_data")
     act(page, "Back up")
     expect(card(page, "Backups")).to_contain_text("default on node", timeout=300_000)

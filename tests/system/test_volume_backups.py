@@ -117,12 +117,12 @@ def test_each_method_backs_up_and_passes_its_test_restore(three_hosts: Cluster, 
     agent = three_hosts.agents[0]
     (tmp_path / "compose.yaml").write_text(COMPOSE)
     write_tree(tmp_path, {"password": b"postgres-secret", "conf/redis.conf": b"databases 2"})
-    agent.cli("volume", "backup", "repository", "set", "default", url)
+    agent.cli("backup", "repository", "set", "default", url)
     agent.cli("deploy", "--file", str(tmp_path / "compose.yaml"), "--timeout", "600", "shop", timeout_s=SLOW_S)
     add_rows(agent, "monday")
 
     for volume, method in METHODS.items():
-        view = json.loads(agent.cli("volume", "backup", "run", f"shop_{volume}", "-o", "json", timeout_s=SLOW_S).stdout)
+        view = json.loads(agent.cli("backup", "run", f"shop_{volume}", "-o", "json", timeout_s=SLOW_S).stdout)
 
         assert view["backups"][-1]["method"] == method, view["dump_error"]
         assert (view["state"], view["last_test"]["has_started_services"]) == ("ok", True)
@@ -133,7 +133,7 @@ def test_a_dump_that_fails_halfway_is_no_backup(three_hosts: Cluster, url: str) 
     shell(agent, "hooked", "rm /hooked/more")
     before = agent.get("/v1/volume-backups/shop_hooked")["backups"]
 
-    failed = agent.cli("volume", "backup", "run", "shop_hooked", check=False)
+    failed = agent.cli("backup", "run", "shop_hooked", check=False)
 
     assert failed.returncode == 1
     assert "the dump command exited with status 1: cat: /hooked/more: No such file" in failed.stderr
@@ -167,12 +167,12 @@ def test_a_destroyed_cluster_is_restored_from_s3_and_its_password(
 ) -> None:
     agent, password = three_hosts.agents[0], tmp_path / "password"
     shell(agent, "postgres", ACCESS["postgres"][1].replace("DAY", "wednesday"))
-    agent.cli("volume", "backup", "run", "shop_postgres", timeout_s=SLOW_S)
+    agent.cli("backup", "run", "shop_postgres", timeout_s=SLOW_S)
     newest = agent.get("/v1/volume-backups/shop_postgres")["finished_at"]
     eventually(
         "the state is saved", lambda: agent.get("/v1/backup-repositories")["items"][0]["state_saved_at"] > newest, 120
     )
-    password.write_text(agent.cli("volume", "backup", "repository", "password", "default").stdout)
+    password.write_text(agent.cli("backup", "repository", "password", "default").stdout)
     for lost in three_hosts.agents:
         assert backup_servers.SECRET_KEY not in (logged := lost.log_file.read_text())
         assert password.read_text().strip() not in logged

@@ -41,7 +41,7 @@ def interrupt_a_backup(shop: Stack, bucket: Path) -> None:
     """Cut the power of a host while restic holds a lock: https://github.com/backube/volsync/issues/1042."""
     cluster, home = shop.cluster, shop.volume("files").primary()
     shop.shell("files", "head -c 100m /dev/urandom >/data/large")
-    shop.cli("volume", "backup", "run", "shop_files", "--detach")
+    shop.cli("backup", "run", "shop_files", "--detach")
     eventually("restic uploads", lambda: list(bucket.glob("**/shop_files/data/*/*")), WITHIN_S)
     home.lose_host()
     assert list(bucket.glob("**/shop_files/locks/*"))
@@ -65,8 +65,8 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
     with volume_cluster(image_store()) as old, backup_servers.s3_server(tmp_path, gateway_of(old)) as url:
         old.start()
         shop = Stack(old, "shop", tmp_path)
-        shop.cli("volume", "backup", "repository", "set", "default", url)
-        password_file.write_text(shop.cli("volume", "backup", "repository", "password", "default").stdout)
+        shop.cli("backup", "repository", "set", "default", url)
+        password_file.write_text(shop.cli("backup", "repository", "password", "default").stdout)
         ledgers = {name: shop.ledger() for name in METHODS}
         services = {name: ledger.service(f"{name}:{DATA}") for name, ledger in ledgers.items()}
         services["files"] = IDLE | {"volumes": ["files:/data"]}
@@ -74,12 +74,12 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
 
         interrupt_a_backup(shop, tmp_path / "s3")
         shop.shell("files", "echo monday >/data/day")
-        shop.cli("volume", "backup", "run", "shop_files")
+        shop.cli("backup", "run", "shop_files")
         for name, ledger in ledgers.items():
             ledger.create()
             with ledger.writing():
                 expected = dict(ledger.commits)
-                assert f"({METHODS[name]}," in output(shop.cli("volume", "backup", "run", f"shop_{name}"))
+                assert f"({METHODS[name]}," in output(shop.cli("backup", "run", f"shop_{name}"))
             ledger.commits = expected
 
         for agent in old.agents:
@@ -98,7 +98,7 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
         assert new.stalls() == []
 
         before = sorted((tmp_path / "s3").glob("**/snapshots/*"))
-        assert "is read-only" in output(shop.cli("volume", "backup", "run", "shop_files", check=False))
+        assert "is read-only" in output(shop.cli("backup", "run", "shop_files", check=False))
         assert sorted((tmp_path / "s3").glob("**/snapshots/*")) == before
-        shop.cli("volume", "backup", "repository", "take-over", "default", "--yes")
-        shop.cli("volume", "backup", "run", "shop_files")
+        shop.cli("backup", "repository", "take-over", "default", "--yes")
+        shop.cli("backup", "run", "shop_files")

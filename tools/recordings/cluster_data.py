@@ -119,7 +119,7 @@ def record_cluster(directory: Path) -> None:
             if "oidc" not in line:  # it needs a provider
                 agent.request(*line.replace(" ", " /v1/").split(), body)
         token = agent.request("POST", "/v1/access/tokens", {"name": "ada", "role": "viewer"})["credential"]
-        password = agent.cli("volume", "backup", "repository", "password", "default").stdout
+        password = agent.cli("backup", "repository", "password", "default").stdout
         _back_up(agent)
         directory.mkdir()
         agent.cli("cluster", "backup", "save", str(directory / "cluster.backup"))
@@ -144,7 +144,7 @@ def _deploy_stacks(lab: Cluster) -> str:
     files.mkdir()
     (files / "rows").write_text(ROWS)
     (agent.host.directory / REPOSITORY).mkdir()
-    agent.cli("volume", "backup", "repository", "set", "default", str(agent.host.directory / REPOSITORY))
+    agent.cli("backup", "repository", "set", "default", str(agent.host.directory / REPOSITORY))
     agent.cli("volume", "import", VOLUME, str(files))
     agent.cli("image", "push", write_docker_archive(files / "image.tar", b"content"), "shop/tool:1")
     agent.cli("secret", "create", "pin", "--stack", "shop", "--command", "echo hush")
@@ -171,7 +171,7 @@ def _back_up(agent: Agent) -> None:
         return read_rows(agent, "backup-repositories")[0]["state_saved_at"] > read_backups()["finished_at"]
 
     eventually("the first backup is tested", lambda: read_backups()["last_test"], WITHIN_S)
-    agent.cli("volume", "backup", "run", VOLUME)
+    agent.cli("backup", "run", VOLUME)
     eventually("the repository has the cluster's state", is_state_saved, WITHIN_S)
 
 

@@ -38,7 +38,13 @@ from swarmlet.features.images.backup import select_files
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.requests import require_volume
-from swarmlet.features.volumes.protection.records import find_state_nodes, has_backups, list_set_ids, records_of, repositories_of
+from swarmlet.features.volumes.protection.records import (
+    find_state_nodes,
+    has_backups,
+    list_set_ids,
+    records_of,
+    repositories_of,
+)
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     ERROR_CHARACTERS_MAX,

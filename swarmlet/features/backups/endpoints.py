@@ -27,7 +27,7 @@ REQUEST_BACKUP = Endpoint(
     in_stack(Permission.DEPLOY),
     body=BackupRunRequest,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet volume backup ls",
+    shown_by="swarmlet backup ls",
 )
 """The backup has ended once its state is none of `requested`, `running` and `testing`."""
 RESTORE_BACKUP = Endpoint(
@@ -36,18 +36,16 @@ RESTORE_BACKUP = Endpoint(
     body=BackupRestoreRequest,
     reply=BackupRestoreReply,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet volume backup ls",
+    shown_by="swarmlet backup ls",
 )
 TEST_BACKUP = Endpoint(
     "POST /v1/stack-backups/{stack}/test",
     in_stack(Permission.DEPLOY),
     body=BackupTestRequest,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet volume backup ls",
+    shown_by="swarmlet backup ls",
 )
-REMOVE_BACKUP = Endpoint(
-    "DELETE /v1/stack-backups/{stack}/{backup}", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN
-)
+REMOVE_BACKUP = Endpoint("DELETE /v1/stack-backups/{stack}/{backup}", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 DOWNLOAD_BACKUP = Endpoint(
     "POST /v1/volume-backups/{volume}/download",
     in_stack(Permission.EXEC),
@@ -59,7 +57,7 @@ RESTORE_STACK = Endpoint(
     in_cluster(Permission.ADMINISTER),
     body=StackRestoreRequest,
     reply=StackRestoreReply,
-    shown_by="swarmlet volume backup ls",
+    shown_by="swarmlet backup ls",
     timeout_s=3600,
 )
 """The response follows the download of the stack's images."""

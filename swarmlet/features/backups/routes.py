@@ -50,10 +50,14 @@ from swarmlet.features.backups.schema import (
 from swarmlet.features.backups.views import build_stack_view, build_volume_view
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.protection.problems import find_problems
-from swarmlet.features.volumes.protection.records import has_backups, list_stack_records, record_of, records_of, repositories_of
+from swarmlet.features.volumes.protection.records import (
+    has_backups,
+    list_stack_records,
+    record_of,
+    records_of,
+    repositories_of,
+)
 from swarmlet.features.volumes.protection.schedules import can_store_on_nodes
-from swarmlet.model.objects import STACKS
-from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.model.backups import (
     NODES_URL,
     REPOSITORY_NAME_PATTERN,
@@ -63,9 +67,11 @@ from swarmlet.model.backups import (
     VolumeBackups,
 )
 from swarmlet.model.ids import NO_NODE, StackName
+from swarmlet.model.objects import STACKS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.outbound.rules import OutboundRules
+from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.workloads.admission.tenancy import may_create_volume
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
@@ -98,7 +104,7 @@ def _require_known_stack(state: ClusterState, name: str) -> StackName:
     """Return the name of a stack that is deployed, or has volumes or backups."""
     stack = StackName(name)
     if stack not in state.stacks and not state.volumes_of_stack(stack) and not list_stack_records(state, stack):
-        raise not_found_error("stack", STACKS + stack, stack, ())
+        raise not_found_error("stack", STACKS + stack, stack, sorted(state.stacks))
     return stack
 
 

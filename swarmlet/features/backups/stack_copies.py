@@ -141,9 +141,7 @@ class StackCopier:
         services = select_services(state, test.stack, [service.id for service in needed_services])
 
         replicas = VolumeUsage(state).group_of(volumes=tested_backups).replicas
-        request = CopyRequest(
-            test.stack, test.name, tested_backups, services, replicas, starts=bool(services_to_start)
-        )
+        request = CopyRequest(test.stack, test.name, tested_backups, services, replicas, starts=bool(services_to_start))
         deploy_and_restore = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
         started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
         return deploy_and_restore.merge(

@@ -30,7 +30,9 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 
 
-def build_stack_view(snapshot: ClusterSnapshot, stack: StackName, problems: Sequence[BackupProblem]) -> StackBackupsView:
+def build_stack_view(
+    snapshot: ClusterSnapshot, stack: StackName, problems: Sequence[BackupProblem]
+) -> StackBackupsView:
     """Build the view of a stack's backups. The stack and its volumes may have been removed."""
     state = snapshot.state
     usage = snapshot.volume_relations.usage

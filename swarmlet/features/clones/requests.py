@@ -62,7 +62,7 @@ def plan_clone(
         backups = dict(find_newest_backups(state, parent, inf if request.at is None else request.at))
         if not backups:
             when = "" if request.at is None else " of that time or before"
-            raise refuse(name, f"{parent} has no backup{when}: see 'swarmlet volume backup ls'")
+            raise refuse(name, f"{parent} has no backup{when}: see 'swarmlet backup ls'")
         capture_times += (backup.created_at for backup in backups.values())
     elif request.at is not None:
         deployment, saved = find_data_at(inputs, parent, request.at)

@@ -133,7 +133,7 @@ def _find_points(inputs: ReconcileInput, stack: StackName, at: float) -> list[Sa
     """Return the newest point in time of each placement group that takes them."""
     groups = [group for group in list_volume_groups(inputs.state, stack) if all(map(_has_points, group))]
     if not groups:
-        remedy = "write 'x-swarmlet: {btrfs: true}' under its volumes, or see 'swarmlet volume backup ls'"
+        remedy = "write 'x-swarmlet: {btrfs: true}' under its volumes, or see 'swarmlet backup ls'"
         raise refuse(stack, f"has neither a snapshot nor points in time for that: {remedy}")
     points = []
     for group in groups:

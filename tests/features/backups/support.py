@@ -1,7 +1,7 @@
 """Helpers that drive the leader's decisions about backups on the simulated cluster."""
 
 from swarmlet.features.backups.core.restore_tests import build_test_result
-from swarmlet.features.backups.core.results import RunResult, build_result, find_runs
+from swarmlet.features.backups.core.results import RunResult, build_result, build_success, find_runs
 from swarmlet.features.backups.core.scheduler import plan_backups
 from swarmlet.features.volumes.protection.problems import find_problems
 from swarmlet.features.volumes.protection.records import records_of, tests_of
@@ -16,15 +16,18 @@ from swarmlet.model.backups import (
     RestoreTestStep,
     VolumeBackups,
 )
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, VolumeId, service_id
+from swarmlet.model.objects import Service
 from swarmlet.model.revisions import Rollout, RolloutState
 from swarmlet.model.secrets import Ciphertext, DataKeyId
-from swarmlet.model.transaction import Transaction, build_write
-from swarmlet.model.volumes import VolumeOptions
-from tests.features.volumes.core.simulation import REVISION, SERVICE, Simulation
+from swarmlet.model.spec import Mount, MountKind, ServiceSpec, TaskTemplate
+from swarmlet.model.transaction import Transaction, build_write, merge_all
+from swarmlet.model.volumes import CopyRole, VolumeOptions
+from tests.features.volumes.core.simulation import REVISION, SERVICE, STACK, Simulation
 
 A, B, C = map(NodeId, "abc")
 DATA, OTHER, DAY_S = "data0", "data1", 86_400
+SNAPSHOT_S = 120
 HOOK = BackupPolicy(method=BackupMethod.HOOK, dump="cat rows", load="cat >rows")
 
 
@@ -79,18 +82,55 @@ def a_backup(volume_id: str, day: float, size_bytes: int = 1, **fields: object) 
     return Backup(created_at=day * DAY_S, volume_id=volume_id, manifest=manifest, **defaults | fields)
 
 
-def report(sim: Simulation, run: BackupRun, *, error: str = "", test_error: str = "", size_bytes: int = 1) -> None:
-    """Take the snapshots of a run, report its result, and end its test."""
-    if run.operation:
-        sim.settle()
-        lead(sim)
-    parts = find_runs(sim.state)[run.id]
-    new = a_backup("", 0, size_bytes, id=run.id, set_size=len(parts), is_on_volumes_disk=True)
-    backups = {stored.value.name: new for stored, _ in parts}
-    listed = {stored.value.name: tuple(backup.id for backup in stored.value.backups) for stored, _ in parts}
+def add_volume(sim: Simulation, name: str, node: NodeId, policy: BackupPolicy | None = None) -> None:
+    """Give the stack a volume with a service of its own, whose deploy is over."""
+    fields = {"name": name, "id": VolumeId(name), "node": node, "options": VolumeOptions(backup=policy)}
+    volume = sim.volume().model_copy(update={**fields, "epoch": 1, "operation": "", "created_at": sim.now})
+    copy = sim.hosts[node].copy(volume.id)
+    copy.epoch, copy.role, copy.data = 1, CopyRole.PRIMARY, (0,)
+    template = TaskTemplate(image="web", mounts=(Mount(kind=MountKind.VOLUME, source=name, target="/data"),))
+    spec = ServiceSpec(name=name, template=template)
+    service = Service(id=service_id(STACK, name), stack=STACK, spec=spec, revision=REVISION)
+    rollout = Rollout(service=service.id, number=1, revision=REVISION, state=RolloutState.DONE, started_at=sim.now)
+    assert sim.commit(merge_all(build_write(value, None) for value in (volume, service, rollout)))
+    sim.step(5)
+
+
+def take_snapshots(sim: Simulation) -> None:
+    """Let the nodes finish the snapshots that a run waits for, if any."""
+    if all(operation.is_finished for operation in sim.operations):
+        return
+    for _ in range(SNAPSHOT_S):
+        sim.step()
+        if all(operation.is_finished for operation in sim.operations):
+            break
+    lead(sim)
+
+
+def report_from(sim: Simulation, run: BackupRun, node: NodeId, *, error: str = "", size_bytes: int = 1) -> RunResult:
+    """Report the result for the parts of a run that are assigned to a node."""
+    records = [stored.value for stored, part in find_runs(sim.state)[run.id] if part.node == node and part.is_assigned]
+    new = a_backup("", 0, size_bytes, id=run.id, is_on_volumes_disk=True)
+    backups = {record.name: new for record in records}
+    listed = {record.name: tuple(backup.id for backup in record.backups) for record in records}
     result = RunResult(run=run.id, error=error, backups={} if error else backups, listed=listed)
-    transaction = build_result(sim.state, run.node, result, sim.now)
+    transaction = build_result(sim.state, node, result, sim.now)
     assert transaction is not None and sim.commit(transaction)
+    return result
+
+
+def report(sim: Simulation, run: BackupRun, *, error: str = "", test_error: str = "", size_bytes: int = 1) -> None:
+    """Take a run through all its stages, and end its test."""
+    while parts := find_runs(sim.state).get(run.id):
+        assigned = [part for _, part in parts if part.is_assigned]
+        if all(part.backup for _, part in parts):
+            assert sim.commit(build_success(sim.state, parts, sim.now))
+        elif assigned:
+            report_from(sim, run, assigned[0].node, error=error, size_bytes=size_bytes)
+        else:
+            lead(sim)
+            take_snapshots(sim)
+            assert find_runs(sim.state).get(run.id) != parts, "the run is stuck"
     end_tests(sim, test_error)
 
 

@@ -7,7 +7,6 @@ from swarmlet.model.access import AccessGrant, AccessRole
 from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName
 from swarmlet.model.objects import Service, Stack
 from swarmlet.model.spec import MountKind, ServiceSpec
-from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import build_write, merge_all
 from swarmlet.model.volume_claims import Replica
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -108,9 +107,7 @@ def test_no_stack_pattern_grants_access_to_a_test_restore() -> None:
 @pytest.mark.parametrize(
     ("service", "volumes", "warning"),
     [
-        ("image: postgres:17", "", "the data of shop.db has no backup"),
-        ("image: postgres:17, command: [sh, -c, pg_dump]", "", ""),
-        ("image: postgres:17, command: psql -h postgres -U postgres", "", ""),
+        ("image: postgres:17", "", ""),
         ("image: mariadb, volumes: [a:/a]", "a: {x-swarmlet: {backup: false}}", ""),
         ("image: redis, volumes: [a:/data]", "a: {x-swarmlet: {replicas: 2, backup: {}}}", "--appendonly yes"),
         (
@@ -137,12 +134,6 @@ def test_no_stack_pattern_grants_access_to_a_test_restore() -> None:
 def test_a_deploy_warns_about_gaps_in_the_protection(service: str, volumes: str, warning: str) -> None:
     inputs, specs = deploy(f"services: {{db: {{{service}}}}}\nvolumes: {{{volumes}}}")
 
-    warnings = find_protection_warnings(ClusterState(), inputs, SHOP, specs)
+    warnings = find_protection_warnings(inputs, SHOP, specs)
 
     assert [warning in found for found in warnings] == [True] * bool(warning), warnings
-
-
-def test_a_database_without_a_backup_is_mentioned_only_at_its_first_deploy() -> None:
-    inputs, specs = deploy("services: {db: {image: postgres:17}}")
-
-    assert find_protection_warnings(inputs.state, inputs, SHOP, specs) == []

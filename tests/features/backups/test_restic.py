@@ -81,7 +81,7 @@ async def test_the_lock_of_a_killed_run_does_not_stop_later_backups(tmp_path: Pa
                     pass
             frozen.send_signal(signal.SIGSTOP)
 
-            await save_state(restic, "prod", ["shop"], [b"state"])
+            await save_state(restic, "prod", ["shop"], [], [b"state"])
         finally:
             frozen.kill()
             await frozen.communicate()
@@ -98,7 +98,7 @@ async def test_a_snapshot_that_was_not_marked_as_complete_is_never_restored(tmp_
         with pytest.raises(BackupFailed, match="no such backup"):
             await find_state(restic)
 
-        await save_state(restic, "prod", [], [b"whole"])
+        await save_state(restic, "prod", [], [], [b"whole"])
 
         assert await restic.list_snapshots() == [await find_state(restic)]
 
@@ -144,7 +144,7 @@ async def test_a_state_with_a_date_in_the_future_does_not_stay_the_newest(tmp_pa
         await restic.prepare()
         await restic.run("backup", "--host=prod", "--tag=complete", "--time=2100-01-01 00:00:00", str(file))
 
-        await save_state(restic, "prod", ["shop"], [b"new"])
+        await save_state(restic, "prod", ["shop"], [], [b"new"])
 
         assert "stack=shop" in (await find_state(restic)).tags
 
@@ -234,3 +234,19 @@ async def test_restic_reads_another_nodes_files_without_root_and_with_bounded_me
             listing.cancel()
 
     assert f"Uid:\t{RESTIC_UID}\t" in status and re.search(r"Max data size +\d", limits)
+
+
+@pytest.mark.full
+async def test_the_state_that_followed_a_backup_is_kept_as_long_as_that_backup(tmp_path: Path) -> None:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
+        await save_state(restic, "prod", ["shop"], ["old"], [b"release 1"])
+        first = await find_state(restic)
+
+        # The default retention keeps only the last three states of a day.
+        for _ in range(3):
+            await save_state(restic, "prod", ["shop"], ["old", "new"], [b"release 2"])
+        assert await find_state(restic, "shop", set_id="old") == first
+
+        await save_state(restic, "prod", ["shop"], ["new"], [b"release 2"])
+        assert first not in await restic.list_snapshots()
+        assert await find_state(restic, set_id="new") != await find_state(restic)

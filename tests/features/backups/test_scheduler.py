@@ -10,10 +10,10 @@ from swarmlet.features.backups.core.methods import choose_method
 from swarmlet.features.backups.core.recovery import build_pending_restore, plan_cluster_restore
 from swarmlet.features.backups.core.requests import build_backup_restore, build_repository_removal
 from swarmlet.features.backups.core.results import RunResult, build_result
-from swarmlet.features.backups.core.retention import select_expired, select_expired_backups
+from swarmlet.features.backups.core.retention import select_expired, select_expired_sets
 from swarmlet.features.backups.core.scheduler import RETRIES, RETRY_DELAY_S
 from swarmlet.features.volumes.core.requests import build_cancel, build_move, build_snapshot
-from swarmlet.features.volumes.protection.records import build_restore_release, records_of
+from swarmlet.features.volumes.protection.records import build_restore_release, list_sets, records_of
 from swarmlet.model.backups import (
     NODES_URL,
     BackupMethod,
@@ -266,19 +266,16 @@ def test_a_user_s_snapshot_cannot_have_a_name_that_nodes_delete(name: str) -> No
     [
         ((1, 2, 3), Retention(last=2, daily=0, weekly=0, monthly=0), [1]),
         ((1, 400, 401, 2, 3), Retention(last=2, daily=0, weekly=0, monthly=0), [1]),
-        ((*range(1, 30),), None, []),
     ],
-    ids=["usual", "dates in the future", "no policy"],
+    ids=["usual", "dates in the future"],
 )
-def test_only_past_backups_expire_and_only_under_a_policy(
-    days: tuple[int, ...], keep: Retention | None, expired_days: list[int]
-) -> None:
-    backups = [a_backup("v", day) for day in days]
-    record = VolumeBackups(name=DATA, stack="shop", created_at=0)
+def test_only_past_backups_expire(days: tuple[int, ...], keep: Retention, expired_days: list[int]) -> None:
+    record = VolumeBackups(name=DATA, stack="shop", created_at=0, backups=tuple(a_backup("v", day) for day in days))
+    (new,) = (found for found in list_sets([record], record.stack) if found.id == f"set{days[-1]}")
 
-    expired = select_expired_backups(record, backups, backups[-1], keep)
+    expired = select_expired_sets([record], new, keep)
 
-    assert [int(backup.id) for backup in expired] == expired_days
+    assert [found.taken_at / DAY_S for found in expired] == expired_days
 
 
 @pytest.mark.parametrize(("has_own", "day"), [(True, 1), (False, 2)])
@@ -327,9 +324,9 @@ def test_the_last_backup_that_passed_a_test_restore_does_not_expire() -> None:
     for _ in range(3):
         report(sim, start_run(sim))
     record, keep = lead(sim), Retention(last=1, daily=0, weekly=0, monthly=0)
-    _tested, untested, new = record.backups
+    _tested, untested, new = list_sets([record], record.stack)
 
-    assert select_expired_backups(record, record.backups, new, keep) == [untested]
+    assert select_expired_sets([record], new, keep) == [untested]
 
 
 def half_restored_stack() -> Simulation:
@@ -370,14 +367,14 @@ def test_a_deploy_gives_up_a_failed_stack_restore() -> None:
     assert not blocking_operation(sim.state, sim.names)
 
 
-def test_an_exception_about_one_volume_fails_only_that_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_about_one_stack_fails_only_that_stack(monkeypatch: pytest.MonkeyPatch) -> None:
     sim = cluster_with(HOOK)
     lead(sim)
     orphan = VolumeBackups(name="removed", stack="other", created_at=0)
     sim.commit(build_write(orphan, None))
-    monkeypatch.setattr(scheduler._SchedulingPass, "_plan_due_attempt", lambda *_: 1 / 0)
+    monkeypatch.setattr(scheduler._SchedulingPass, "_find_scheduled_attempt", lambda *_: 1 / 0)
 
     plan = scheduler.plan_backups(sim.inputs)
 
-    assert list(plan.faults) == [f"volume {DATA}"]
+    assert list(plan.faults) == ["stack shop"]
     assert plan.transactions == [records_of(sim.state)[orphan.name].build_delete()]

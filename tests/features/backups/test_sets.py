@@ -1,4 +1,4 @@
-"""A backup covers a whole placement group, and every doubt about it is reported."""
+"""A backup covers a whole stack, and every doubt about it is reported."""
 
 import pytest
 
@@ -50,7 +50,7 @@ from tests.features.backups.support import (
     report,
     start_run,
 )
-from tests.features.volumes.core.simulation import Simulation
+from tests.features.volumes.core.simulation import STACK, Simulation
 
 FILES = BackupPolicy(keep=Retention(last=1, daily=0, weekly=0, monthly=0))
 
@@ -125,7 +125,7 @@ def test_sets_expire_and_are_removed_as_a_whole() -> None:
         report(sim, start_run(sim))
     tested, newest = record(sim).backups
 
-    sim.commit(build_backup_removal(sim.state, OTHER, newest.id, sim.now))
+    sim.commit(build_backup_removal(sim.state, STACK, newest.set_id, sim.now))
 
     for name in (DATA, OTHER):
         assert ([backup.id for backup in record(sim, name).backups], len(record(sim, name).discarded)) == (
@@ -188,7 +188,7 @@ def test_constraints_bind_a_test_restore_that_starts_no_service() -> None:
     sim = cluster_with(BackupPolicy(test=RestoreTestMode.FILES))
     constrain(sim, Constraint(attribute="node.hostname", value="b", equal=False))
     report(sim, start_run(sim))
-    sim.commit(build_test_request(sim.inputs, DATA, "latest"))
+    sim.commit(build_test_request(sim.inputs, STACK, "latest"))
     sim.inject("power", A, 600)
     sim.step(60)
     key = StateKey(id="key", secret=Ciphertext(by=DataKeyId("key"), text=""), first_encrypted_by=DataKeyId("key"))
@@ -215,7 +215,7 @@ def test_a_smaller_size_stays_suspect_until_a_user_confirms_it() -> None:
         report(sim, start_run(sim), size_bytes=size_bytes)
     assert "it has 1 B" in problems(sim) and record(sim).backups[0].size_bytes == 9 << 20
 
-    sim.commit(build_backup_request(sim.state, DATA, BackupRequest(), sim.now))
+    sim.commit(build_backup_request(sim.state, STACK, BackupRequest(), sim.now))
     report(sim, start_run(sim))
 
     assert problems(sim) == ""
@@ -238,7 +238,7 @@ def test_a_passed_test_of_an_older_backup_does_not_hide_a_failed_one() -> None:
     report(sim, older := start_run(sim))
     report(sim, start_run(sim), test_error="pack is damaged")
 
-    sim.commit(build_test_request(sim.inputs, DATA, older.id))
+    sim.commit(build_test_request(sim.inputs, STACK, older.id))
     end_tests(sim)
 
     assert "pack is damaged" in problems(sim)
@@ -263,7 +263,7 @@ def test_a_clone_is_not_dumped_before_its_sanitizer_has_succeeded() -> None:
     stack, sanitizer = sim.volume().stack, Sanitizer(service="db", overrides=OneOffOverrides())
     clone = Clone(name=stack, parent="live", author="ada", created_at=0, data_at=0, step_since=0, sanitizer=sanitizer)
     sim.commit(build_write(clone, None))
-    sim.commit(build_backup_request(sim.state, DATA, BackupRequest(), sim.now))
+    sim.commit(build_backup_request(sim.state, STACK, BackupRequest(), sim.now))
     assert lead(sim).run is None
 
     sim.commit(sim.state.clones[stack].build_update(step=CloneStep.CREATED))
@@ -327,7 +327,7 @@ def test_a_slow_run_of_one_stack_does_not_keep_another_waiting() -> None:
     start_run(sim)
     bank = sim.volume().model_copy(update={"name": "bank", "id": VolumeId("bank"), "stack": StackName("bank")})
     state = sim.state.after(build_write(bank.model_copy(update={"options": VolumeOptions()}), None))
-    state = state.after(build_backup_request(state, "bank", BackupRequest(), sim.now))
+    state = state.after(build_backup_request(state, bank.stack, BackupRequest(), sim.now, "bank"))
 
     (step,) = plan_backups(ReconcileInput(state, sim.observed, sim.now)).transactions
 
@@ -342,9 +342,9 @@ def test_a_read_only_repository_is_reported_and_never_written() -> None:
     assert lead(sim, DAY_S).run is None and "is read-only" in problems(sim)
     assert not may_access(sim.state, A, "default", volume_path(record(sim)), writes=True)
     with pytest.raises(AdmissionError, match="read-only"):
-        build_backup_request(sim.state, DATA, BackupRequest(), sim.now)
+        build_backup_request(sim.state, STACK, BackupRequest(), sim.now)
     with pytest.raises(AdmissionError, match="read-only"):
-        build_backup_removal(sim.state, DATA, run.id, sim.now)
+        build_backup_removal(sim.state, STACK, run.id, sim.now)
     build_backup_restore(sim.inputs, DATA, "latest")
 
 

@@ -1,1 +1,1 @@
-"""`swarmlet volume backup`, and restoring a stack or a cluster from a backup repository."""
+"""`swarmlet backup`, and restoring a stack or a cluster from a backup repository."""

@@ -7,13 +7,10 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
-from swarmlet.features.projects.commands.compose_files import ProjectArgument, StackArgument
-from swarmlet.features.projects.commands.names import require_project
-from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -32,9 +29,9 @@ from swarmlet.features.backups.commands.repository_options import (
 from swarmlet.features.backups.endpoints import (
     DOWNLOAD_BACKUP,
     EXPORT_REPOSITORY_PASSWORD,
+    GET_STACK_BACKUPS,
     GET_VOLUME_BACKUPS,
     LIST_REPOSITORIES,
-    GET_STACK_BACKUPS,
     LIST_STACK_BACKUPS,
     REMOVE_BACKUP,
     REMOVE_REPOSITORY,
@@ -51,10 +48,12 @@ from swarmlet.features.backups.schema import (
     BackupRunRequest,
     BackupSetView,
     BackupTestRequest,
-    StackBackupsView,
     RepositoryRequest,
+    StackBackupsView,
     VolumeBackupsView,
 )
+from swarmlet.features.projects.commands.compose_files import ProjectArgument, StackArgument
+from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.features.volumes.commands.operations import (
     ByteCounter,
@@ -65,8 +64,8 @@ from swarmlet.features.volumes.commands.operations import (
 )
 from swarmlet.features.volumes.commands.transfers import ExportResult
 from swarmlet.features.volumes.endpoints import GET_VOLUME, GET_VOLUME_OPERATION
+from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.model.quantities import format_size
-
 
 
 class _BackupGroup(TyperGroup):
@@ -98,7 +97,9 @@ def run_backup(
     volume: Annotated[
         str, typer.Option(show_default=False, help="Back up only this volume, which no service may mount.")
     ] = "",
-    repository: Annotated[str, typer.Option(show_default=False, help="Use this repository instead of the stack's.")] = "",
+    repository: Annotated[
+        str, typer.Option(show_default=False, help="Use this repository instead of the stack's.")
+    ] = "",
     test: Annotated[bool, typer.Option("--test", help="Also restore the new backup as a test.")] = False,
     detach: DetachOption = False,
     _dry_run: DryRunOption = False,
@@ -111,15 +112,17 @@ def run_backup(
     if stack is None:
         stack = client.latest.call(GET_VOLUME, volume).stack if volume else require_project()
     request = build_validated_request(BackupRunRequest, repository=repository, volume=volume, is_tested=test)
+    earlier_ids = {backup_set.id for backup_set in client.latest.call(GET_STACK_BACKUPS, stack).sets}
     reply = client.call(REQUEST_BACKUP, stack, body=request)
     if detach:
         print_result(reply, f"{stack}: backup requested, see 'swarmlet backup ls'")
         return
 
     view = _wait_until_idle(client, stack)
-    if view.error or not view.sets:
+    new_sets = [backup_set for backup_set in view.sets if backup_set.id not in earlier_ids]
+    if view.error or not new_sets:
         raise ActionFailed("BackupFailed", f"the backup of {stack} failed: {view.error or 'it was interrupted'}")
-    new_set = view.sets[-1]
+    new_set = new_sets[-1]
     if new_set.warning:
         raise ActionFailed("BackupFailed", f"backup {new_set.id} of {stack} is stored, but suspect: {new_set.warning}")
     _require_passed_test(new_set.test)
@@ -272,7 +275,7 @@ def download_backup(
     backup: BackupOption = LATEST,
     path: Annotated[str, typer.Option(show_default=False, help="Only this file or directory of the volume.")] = "",
 ) -> None:
-    """Write one volume of a backup to a local file: a dump or a single file as it is, and a directory as a tar archive."""
+    """Write a volume's backup to a local file: a dump or one file as it is, and a directory as a tar archive."""
     client = connect()
     received = ByteCounter(ProgressPrinter(), f"{volume}: received")
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
@@ -347,7 +350,9 @@ def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: Backup
     volume = view.volume
     # `view.unrelated` lists the backups of earlier, removed volumes that had the same name.
     origin = f"{'the REMOVED ' if backup.id in view.unrelated else ''}volume {volume} (id {backup.volume_id})"
-    lines = [f"Backup {backup.set_id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."]
+    lines = [
+        f"Backup {backup.set_id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."
+    ]
     if view.unrelated and backup.id not in view.unrelated:
         lines.append(f"A removed volume of this name has other backups: see 'swarmlet backup ls {view.stack}'.")
     if backup.warning:
@@ -407,7 +412,7 @@ def set_repository(
 
     for view in client.latest.call(LIST_REPOSITORIES):
         if view.name == name and view.is_read_only:
-            command = f"swarmlet volume backup repository take-over {name}"
+            command = f"swarmlet backup repository take-over {name}"
             _print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
         elif view.name == name == DEFAULT_REPOSITORY:
             print("every stack with data and the cluster state are backed up to it daily", file=sys.stderr)
@@ -417,7 +422,7 @@ def set_repository(
             file=sys.stderr,
         )
     if password_file is None:
-        command = f"swarmlet volume backup repository password {name}"
+        command = f"swarmlet backup repository password {name}"
         print(f"keep the output of '{command}' outside the cluster: a restore needs it", file=sys.stderr)
 
 

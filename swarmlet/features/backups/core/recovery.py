@@ -21,11 +21,11 @@ from swarmlet.features.volumes.protection.records import (
     tests_of,
 )
 from swarmlet.features.volumes.protection.schedules import list_set_volumes
-from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.backups import BACKUPS_MAX, DEFAULT_REPOSITORY, NODES_URL, Backup, RestoreTestStep, VolumeBackups
 from swarmlet.model.ids import NodeId, StackName, VolumeId, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
 
 
@@ -82,7 +82,9 @@ def plan_cluster_restore(
     return ClusterRestore(transaction, backup_by_volume)
 
 
-def _select_backups(state: ClusterState, records: Sequence[VolumeBackups], volumes: Sequence[Volume]) -> dict[str, Backup]:
+def _select_backups(
+    state: ClusterState, records: Sequence[VolumeBackups], volumes: Sequence[Volume]
+) -> dict[str, Backup]:
     """Return by volume name the backups to restore: for each stack, those of its newest complete set.
 
     A volume that no service mounts belongs with no other, so it gets its own latest backup.
@@ -199,7 +201,7 @@ def find_stack_volumes(
 
 def describe_suspect_backup(volume: str, backup: Backup) -> str:
     """Return the warning for the restore of a backup that may be bad, or an empty string."""
-    remedy = f"check the data, and see 'swarmlet backup ls' for older backups"
+    remedy = "check the data, and see 'swarmlet backup ls' for older backups"
     if not backup.doubt:
         return ""
     return f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"

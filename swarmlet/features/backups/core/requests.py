@@ -9,22 +9,28 @@ from swarmlet.features.volumes.core.cluster import is_available, may_hold_data, 
 from swarmlet.features.volumes.core.operations import NewOperation
 from swarmlet.features.volumes.core.requests import build_restore, choose_node, new_volume
 from swarmlet.features.volumes.protection.records import (
+    BackupSet,
     build_record_write,
     build_state_outdated,
     find_backups_in_use,
-    BackupSet,
     find_latest,
     find_newest_set,
     find_set,
+    is_being_tested,
     list_complete_sets,
     list_sets,
     list_stack_records,
-    is_being_tested,
     record_of,
     records_of,
     repositories_of,
 )
-from swarmlet.features.volumes.protection.schedules import advise_destination, can_store_on_nodes, lacks_destination, list_set_volumes, policy_of_set
+from swarmlet.features.volumes.protection.schedules import (
+    advise_destination,
+    can_store_on_nodes,
+    lacks_destination,
+    list_set_volumes,
+    policy_of_set,
+)
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
     VOLUME_BACKUPS,
@@ -67,7 +73,9 @@ def build_backup_request(
     repository = request.repository or policy_of_set(volumes).repository
     if not lacks_destination(state, repository):
         if require_repository(state, repository).value.is_read_only:
-            raise refuse(stack, f"repository {repository} is read-only: see 'swarmlet backup repository take-over --help'")
+            raise refuse(
+                stack, f"repository {repository} is read-only: see 'swarmlet backup repository take-over --help'"
+            )
     elif not can_store_on_nodes(state):
         raise refuse(stack, f"The cluster has no place for backups. {advise_destination(state)}")
 
@@ -134,7 +142,7 @@ def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[Volu
     else:
         record = None
     if record is None or not record.backups:
-        raise refuse(name, f"volume {name} has no backups: see 'swarmlet volume backup ls'", RefusalKind.UNKNOWN)
+        raise refuse(name, f"volume {name} has no backups: see 'swarmlet backup ls'", RefusalKind.UNKNOWN)
 
     volume_id = volume.value.id if volume else None
     if backup_id == LATEST:
@@ -204,7 +212,9 @@ def _select_backups_to_restore(
 
     stored = state.volumes.get(record.volume_name)
     # The volumes that share a service with the requested one today. If that volume was removed, the whole set.
-    group = {member.name for member in list_restored_together(state, stored.value)} if stored else set(records_by_volume)
+    group = (
+        {member.name for member in list_restored_together(state, stored.value)} if stored else set(records_by_volume)
+    )
     # Refuse an incomplete set if the lost backup belongs to a volume that is still in the group.
     if len(backups_by_record) < backup.set_size and (lost_volumes := sorted(group - records_by_volume.keys())):
         raise refuse(
@@ -251,7 +261,7 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
     policies = {}
     if backup.method.is_dump:
         if original is None or _is_unused(state, original):
-            raise refuse(name, f"backup {backup.id} is a dump, which needs its service: use 'volume backup download'")
+            raise refuse(name, f"backup {backup.id} is a dump, which needs its service: use 'backup download'")
         # The new volume has no backup policy. The original's says how to load the dump.
         policies = {new_name: policy_of(original.value)}
 

@@ -8,7 +8,13 @@ from pydantic import Field
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.restore_tests import build_test_start
 from swarmlet.features.backups.core.retention import find_suspect_since, select_expired_sets
-from swarmlet.features.volumes.protection.records import BackupSet, build_state_outdated, find_backups_in_use, list_stack_records, records_of
+from swarmlet.features.volumes.protection.records import (
+    BackupSet,
+    build_state_outdated,
+    find_backups_in_use,
+    list_stack_records,
+    records_of,
+)
 from swarmlet.features.volumes.protection.schedules import policy_of_set
 from swarmlet.model.backups import (
     BACKUPS_MAX,
@@ -118,7 +124,9 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
     for stored, part in parts:
         assert part.backup is not None, "the run is complete"
         backups[stored.value.name] = part.backup.model_copy(update={"created_at": taken_at})
-    empty_volumes = _find_suspiciously_empty(state, {backup.volume_id: backup.size_bytes for backup in backups.values()})
+    empty_volumes = _find_suspiciously_empty(
+        state, {backup.volume_id: backup.size_bytes for backup in backups.values()}
+    )
 
     # Add the new backup to each volume's record.
     records = {record.name: record for record in list_stack_records(state, stack)}

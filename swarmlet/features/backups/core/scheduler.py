@@ -1,8 +1,8 @@
 """The leader's decisions: start and abandon backup runs, and start pending restores.
 
-A run covers all of a stack's volumes, whatever has made it due. It has a part for each, which that volume's node stores:
-first the dumps, then the files from one set of snapshots. A scheduled time that was missed, for example while the
-cluster was down, causes one backup as soon as possible.
+A run covers all of a stack's volumes, whatever has made it due. It has a part for each, which that volume's node
+stores: first the dumps, then the files from one set of snapshots. A scheduled time that was missed, for example while
+the cluster was down, causes one backup as soon as possible.
 """
 
 import hashlib
@@ -18,23 +18,37 @@ from swarmlet.features.backups.core.methods import (
 )
 from swarmlet.features.backups.core.requests import build_backup_restore
 from swarmlet.features.backups.core.restore_tests import advance_test
-from swarmlet.features.backups.core.results import RunParts, build_failure, build_run_failure, build_success, describe_failure, find_runs
+from swarmlet.features.backups.core.results import (
+    RunParts,
+    build_failure,
+    build_run_failure,
+    build_success,
+    describe_failure,
+    find_runs,
+)
 from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.features.volumes.protection.records import (
     build_record_write,
     find_left_out,
+    find_newest_set,
     find_storage_nodes,
     is_being_tested,
+    list_stack_records,
     next_scheduled,
     record_of,
     records_of,
     repositories_of,
-    find_newest_set,
-    list_stack_records,
     tests_of,
 )
-from swarmlet.features.volumes.protection.schedules import can_store_on_nodes, find_schedules, lacks_destination, list_set_volumes, list_stacks_with_data, policy_of_set
+from swarmlet.features.volumes.protection.schedules import (
+    can_store_on_nodes,
+    find_schedules,
+    lacks_destination,
+    list_set_volumes,
+    list_stacks_with_data,
+    policy_of_set,
+)
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     NODES_URL,
@@ -483,7 +497,9 @@ class _SchedulingPass:
         return min(candidates, key=rank)
 
 
-def _start_snapshots(inputs: ReconcileInput, parts: Mapping[str, BackupRun]) -> tuple[Transaction, dict[str, BackupRun]]:
+def _start_snapshots(
+    inputs: ReconcileInput, parts: Mapping[str, BackupRun]
+) -> tuple[Transaction, dict[str, BackupRun]]:
     """Start one set of snapshots for a run's parts, and return it with the parts that now wait for it, by volume."""
     snapshot_name = next(iter(parts.values())).snapshot
     snapshots = build_snapshot_set(inputs, list(parts), snapshot_name)

@@ -227,7 +227,7 @@ def _list_volume_choices(client: ApiClient, volume: str) -> NoReturn:
     for snapshot in volume_restore.fetch_snapshots(client, volume):
         entries.append((snapshot.created_at, "snapshot", snapshot.name))
     for backup in client.latest.call(GET_VOLUME_BACKUPS, volume).backups:
-        entries.append((backup.created_at, "backup", backup.id))
+        entries.append((backup.created_at, "backup", backup.set_id))
     if not entries:
         raise NothingChosen(f"{volume} has no snapshot or backup. For a point in time, pass --at.")
     for taken_at, kind, id_ in sorted(entries, reverse=True):
@@ -244,7 +244,7 @@ def _find_volume_source(
             if snapshot.name == id_:
                 return _VolumeSource(id_, is_backup=False, taken_at=snapshot.created_at)
     backups = client.latest.call(GET_VOLUME_BACKUPS, volume)
-    if id_ == LATEST or any(backup.id == id_ for backup in backups.backups):
+    if id_ == LATEST or any(id_ in (backup.id, backup.set_id) for backup in backups.backups):
         return _VolumeSource(id_, is_backup=True)
 
     points = client.latest.call(GET_TIMELINE, stack or backups.stack, query=query)

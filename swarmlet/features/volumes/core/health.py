@@ -201,7 +201,7 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
     is_member = volume.node in inputs.state.nodes
     is_node_away = absence_s(inputs, volume.node) is not None
     if volume.is_awaiting_restore and (is_node_away or is_missing(inputs, volume)):
-        advice = f"see 'swarmlet volume backup ls {name}'"
+        advice = f"see 'swarmlet backup ls {volume.stack}'"
         yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
         return
 

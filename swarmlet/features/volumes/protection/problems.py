@@ -1,4 +1,4 @@
-"""The problems of backups, in the words that `status`, alerts and `volume backup ls` share."""
+"""The problems of backups, in the words that `status`, alerts and `backup ls` share."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -6,19 +6,24 @@ from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import node_name
 from swarmlet.features.volumes.protection.records import (
+    find_newest_set,
+    list_stack_records,
     next_scheduled,
     record_of,
     records_of,
     repositories_of,
-    find_newest_set,
-    list_stack_records,
 )
-from swarmlet.features.volumes.protection.schedules import advise_destination, find_schedules, lacks_destination, list_stacks_with_data
-from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.features.volumes.protection.schedules import (
+    advise_destination,
+    find_schedules,
+    lacks_destination,
+    list_stacks_with_data,
+)
 from swarmlet.model.backups import DEFAULT_REPOSITORY, BackupRepository, VolumeBackups
 from swarmlet.model.ids import NO_NODE, StackName
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.admission.refusals import format_name_list
 
@@ -81,7 +86,7 @@ def describe_problems(state: ClusterState, now: float) -> list[str]:
         if not stored.value.is_password_exported:
             lines.append(
                 f"backup repository {name} is unreadable without its password if the cluster is lost: keep the output "
-                f"of 'swarmlet volume backup repository password {name}' in a safe place"
+                f"of 'swarmlet backup repository password {name}' in a safe place"
             )
     return lines
 
@@ -158,10 +163,10 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
 def _check_repository(repository: BackupRepository, now: float) -> Iterator[BackupProblem]:
     """Yield a problem if a repository takes no backups, or if its copy of the cluster state is failing or outdated."""
     name = repository.name
-    listing = "swarmlet volume backup repository ls"
+    listing = "swarmlet backup repository ls"
     if repository.is_read_only:
         message = f"backup repository {name} is read-only, because another cluster may use it, so NO BACKUPS go there"
-        yield BackupProblem(name, "", message, "swarmlet volume backup repository take-over --help")
+        yield BackupProblem(name, "", message, "swarmlet backup repository take-over --help")
     elif repository.state_error:
         message = f"the cluster state could not be saved in backup repository {name}: {repository.state_error}"
         yield BackupProblem(name, "", message, listing)

@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 from itertools import pairwise
 
 from swarmlet.features.volumes.protection.records import find_storage_nodes, records_of, repositories_of
+from swarmlet.features.volumes.protection.schedules import merge_policies
 from swarmlet.model.backups import DEFAULT_REPOSITORY, NODES_URL
 from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NO_NODE, StackName, service_id
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.features.volumes.protection.schedules import merge_policies
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import VolumeClass, VolumeOptions
 from swarmlet.workloads.admission.refusals import format_name_list
@@ -132,11 +132,11 @@ class _GroupProtection:
         state = self._inputs.state
         stored = repositories_of(self._inputs.state).get(repository)
         url = stored.value.url if stored else NODES_URL
-        set_command = f"'swarmlet volume backup repository set {repository}'"
+        set_command = f"'swarmlet backup repository set {repository}'"
         if stored is None and repository != DEFAULT_REPOSITORY:
             return f"gets NO BACKUPS until you add its repository with {set_command}"
         if stored and stored.value.is_read_only:
-            remedy = "see 'swarmlet volume backup repository take-over --help'"
+            remedy = "see 'swarmlet backup repository take-over --help'"
             return f"gets NO BACKUPS while {repository} is read-only: {remedy}"
 
         # Backups on nodes need an allowed node other than the one that has, or will get, the volume itself.

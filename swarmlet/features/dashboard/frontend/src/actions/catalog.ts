@@ -94,7 +94,7 @@ export const backUp = ({ name, stack }: api.VolumeView): Action => ({
   build: () => ({
     method: "POST",
     path: `/v1/volume-backups/${encodeURIComponent(name)}`,
-    command: `swarmlet volume backup run ${quote(name)}`,
+    command: `swarmlet backup run ${quote(name)}`,
   }),
 });
 
