@@ -112,10 +112,12 @@ def test_a_result_without_every_volume_is_a_failure() -> None:
 
 def test_a_set_that_has_lost_a_part_is_not_restored_in_place() -> None:
     sim = cluster_with(FILES, 1, 1)
-    report(sim, start_run(sim))
+    report(sim, run := start_run(sim))
     sim.commit(sim.state.tables["volume-backups/"].objects[OTHER].build_update(backups=()))
 
     with pytest.raises(AdmissionError, match="belongs with one of data1 that is gone"):
+        build_backup_restore(sim.inputs, DATA, run.id)
+    with pytest.raises(AdmissionError, match="has no backup 'latest'"):
         build_backup_restore(sim.inputs, DATA, "latest")
 
 

@@ -289,7 +289,7 @@ def test_one_server_is_not_advised_or_given_a_repository_on_other_nodes() -> Non
     sim.commit(sim.state.volumes[DATA].build_update(options=VolumeOptions(backup=BackupPolicy())))
     assert wants_default_repository(sim.state)
 
-    for node in (B, C):
+    for node in sim.state.nodes.keys() - {A}:
         sim.state = sim.state.after(sim.state.nodes[node].build_delete())
 
     assert "nodes" not in status_lines(sim)[0] and not wants_default_repository(sim.state)
