@@ -14,7 +14,7 @@ import type {
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
 import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
-import { groupBackups } from "../src/logic/backups";
+import { judgeSet, listDestinationKinds } from "../src/logic/backups";
 import { advisesAgainst, appendLines, countDropped, hasChangedRisk, listStages } from "../src/logic/deployments";
 import { addRoute } from "../src/logic/compose";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
@@ -191,18 +191,18 @@ test("a route keeps inherited settings, and is never added to other services", (
   throws(() => addRoute(shared, "a", "a.test", null), /by hand/);
 });
 
-test("a backup that may lack the data is not called tested", () => {
-  const backup = { id: "a", warning: "it is empty", test: { error: "", has_started_services: true } } as never;
-  equal(groupBackups([{ volume: "db", backups: [backup], unrelated: [], missing: [] }])[0]!.test, "suspect");
+test("a backup is called tested only if it is whole and the services have started on it", () => {
+  const tested = { is_complete: true, warning: "", test: { error: "", has_started_services: true } };
+  const changes = [{}, { warning: "it is empty" }, { is_complete: false }, { test: null }];
+  deepEqual(
+    changes.map((change) => judgeSet({ ...tested, ...change } as never)),
+    ["tested", "suspect", "missing", "not tested"],
+  );
 });
 
-test("a set is not offered once its repository has lost a part of it", () => {
-  const backups = (id: string) => [{ id, set_id: "a" } as never];
-  const views = [
-    { volume: "db", backups: backups("a1"), unrelated: [], missing: [] },
-    { volume: "wal", backups: backups("a2"), unrelated: [], missing: ["a2"] },
-  ];
-  deepEqual(groupBackups(views), []);
+test("other nodes are offered as a destination only where there are any", () => {
+  const offersNodes = (count: number) => listDestinationKinds(count).some(([kind]) => kind === "nodes");
+  deepEqual([1, 2].map(offersNodes), [false, true]);
 });
 
 test("a service that has finished or has no tasks counts neither as healthy nor as unhealthy", () => {
@@ -233,28 +233,6 @@ test("the timeline puts a snapshot below its deployment, and joins consecutive p
   deepEqual(
     entries.map((entry) => ("deployment" in entry ? entry.deployment.number : entry.points.map(({ id }) => id).join())),
     ["p4", "b", "p3", 2, "s", "p2,p1", 1, "old"],
-  );
-});
-
-test("a set of backups is tested only if the services have started on all of it", () => {
-  const backup = (id: string, at: number, test: object | null) =>
-    ({ id, set_id: id[0], created_at: at, size_bytes: 1, repository: "default", test }) as never;
-  const started = { error: "", has_started_services: true };
-  const sets = groupBackups([
-    {
-      volume: "db",
-      backups: [backup("a1", 1, started), backup("b1", 5, started), backup("c1", 9, null)],
-      unrelated: ["c1"],
-      missing: [],
-    },
-    { volume: "wal", backups: [backup("a2", 2, started), backup("b2", 5, null)], unrelated: [], missing: [] },
-  ]);
-  deepEqual(
-    sets.map(({ at, volumes, test }) => [at, volumes.join(), test]),
-    [
-      [5, "db,wal", "not tested"],
-      [2, "db,wal", "tested"],
-    ],
   );
 });
 

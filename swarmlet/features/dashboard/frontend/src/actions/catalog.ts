@@ -85,19 +85,6 @@ export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
   }),
 });
 
-export const backUp = ({ name, stack }: api.VolumeView): Action => ({
-  label: "Back up",
-  target: name,
-  description: "Back up this volume and its services' other volumes now. The services may be frozen briefly.",
-  permission: "deploy",
-  stack,
-  build: () => ({
-    method: "POST",
-    path: `/v1/volume-backups/${encodeURIComponent(name)}`,
-    command: `swarmlet backup run ${quote(name)}`,
-  }),
-});
-
 export const silence = ({ subject, rule }: api.IncidentView): Action => ({
   label: "Silence",
   target: subject,

@@ -1,42 +1,24 @@
-/** Groups the backups of several volumes by the instant at which they were taken together. */
-import type { BackupView, VolumeBackupsView } from "../api/schema";
+/** Judges the backups of a stack, and lists the places where they can go. */
+import type { BackupSetView } from "../api/schema";
 
-export interface BackupSet {
-  /** The time of its last backup, in Unix seconds. */
-  at: number;
-  volumes: string[];
-  sizeBytes: number;
-  repository: string;
-  test: "tested" | "files compared" | "failed" | "suspect" | "not tested";
+export const DEFAULT_REPOSITORY = "default";
+
+/** Return one word for how far a backup is known to restore. */
+export function judgeSet({ is_complete, warning, test }: BackupSetView): string {
+  if (!is_complete) return "missing";
+  if (test?.error) return "failed";
+  if (warning) return "suspect"; // services also start on an empty volume
+  if (!test) return "not tested";
+  return test.has_started_services ? "tested" : "files compared";
 }
 
-type Backups = Pick<VolumeBackupsView, "volume" | "backups" | "unrelated" | "missing">;
-
-/** Return the sets that can be restored, newest first, without those of removed volumes with the same names. */
-export function groupBackups(views: Backups[]): BackupSet[] {
-  const missing = new Set(views.flatMap((view) => view.missing));
-  const sets = new Map<string, (BackupView & { volume: string })[]>();
-  for (const { volume, backups, unrelated } of views) {
-    for (const backup of backups.filter(({ id }) => !unrelated.includes(id))) {
-      const key = backup.set_id || backup.id;
-      sets.set(key, [...(sets.get(key) ?? []), { ...backup, volume }]);
-    }
-  }
-  return [...sets.values()]
-    .filter((backups) => !backups.some(({ id }) => missing.has(id)))
-    .map((backups) => ({
-      at: Math.max(...backups.map((backup) => backup.created_at)),
-      volumes: backups.map((backup) => backup.volume),
-      sizeBytes: backups.reduce((sum, backup) => sum + backup.size_bytes, 0),
-      repository: backups[0]!.repository,
-      test: judgeTests(backups),
-    }))
-    .sort((a, b) => b.at - a.at);
-}
-
-function judgeTests(backups: BackupView[]): BackupSet["test"] {
-  if (backups.some(({ test }) => test?.error)) return "failed";
-  if (backups.some(({ warning }) => warning)) return "suspect"; // services also start on an empty volume
-  if (backups.some(({ test }) => !test)) return "not tested";
-  return backups.every(({ test }) => test!.has_started_services) ? "tested" : "files compared";
+/** Return the kinds of destinations that can work in a cluster, with their texts. */
+export function listDestinationKinds(nodeCount: number): [value: string, text: string][] {
+  const kinds: [string, string][] = [
+    ["s3", "S3 bucket"],
+    ["sftp", "SFTP server"],
+    ["directory", "Directory on a second disk"],
+  ];
+  if (nodeCount > 1) kinds.push(["nodes", "Other nodes of this cluster"]);
+  return kinds;
 }

@@ -1,7 +1,7 @@
 /** The list of volumes, and one volume with its copies, backups and snapshots. */
 import { ActionButton } from "../actions/ActionDialog";
-import { backUp } from "../actions/catalog";
-import type { BackupView, VolumeCopyView, VolumeSnapshotView, VolumeView } from "../api/schema";
+import { BackUpButton, DestinationButton, showPassword } from "../actions/backups";
+import type { BackupView, RepositoryView, VolumeCopyView, VolumeSnapshotView, VolumeView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Facts, Loaded, Notice, Page } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
@@ -9,6 +9,7 @@ import { Badge, Link, Links, Time } from "../components/values";
 import { formatBytes, formatDuration, quote, UNKNOWN } from "../logic/format";
 import { describeReplicas, lagOf, volumeHealth } from "../logic/health";
 import { pageUrl } from "../logic/urls";
+import { can } from "../state/cluster";
 import { useApi } from "../state/resource";
 
 const lastBackup = ({ last_backup }: VolumeView) => (last_backup ? <Time at={last_backup.created_at} /> : "never");
@@ -44,19 +45,49 @@ export function VolumesPage() {
           )}
         </Loaded>
       </Card>
+      {can("read") && <Repositories />}
     </Page>
+  );
+}
+
+function Repositories() {
+  return (
+    <Card title="Backup repositories" actions={<DestinationButton />}>
+      <Loaded from={useApi("/v1/backup-repositories")}>
+        {({ items }) => (
+          <Table<RepositoryView>
+            rows={items}
+            empty="Nothing is backed up, because there is no destination."
+            columns={[
+              { title: "Repository", value: ({ name, is_read_only }) => name + (is_read_only ? " (read-only)" : "") },
+              { title: "Location", value: (repository) => repository.url, wraps: true },
+              {
+                title: "Cluster state saved",
+                cell: ({ state_saved_at: at, state_error }) => state_error || (at ? <Time at={at} /> : "never"),
+                wraps: true,
+              },
+              { title: "Actions", cell: ({ name }) => <ActionButton action={showPassword(name)} /> },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
   );
 }
 
 export function VolumePage({ id }: { id: string }) {
   const resource = useApi("/v1/volumes/{volume}", { volume: id });
   const { data } = resource;
+  const backups = useApi("/v1/stack-backups").data?.items.find(({ stack }) => stack === data?.stack);
+  // A mounted volume is backed up only with its stack.
+  const isUnmounted = data?.used_by.length === 0;
+  const canBackUp = isUnmounted || backups?.volumes.includes(id);
   return (
     <Page
       title={id}
       parent={<a href="#/volumes">Volumes</a>}
       state={data && volumeHealth(data)}
-      actions={data && <ActionButton action={backUp(data)} />}
+      actions={canBackUp && <BackUpButton view={backups} volume={isUnmounted ? id : undefined} />}
     >
       <Loaded from={resource}>
         {(volume) => (
@@ -152,7 +183,7 @@ function Backups({ volume }: { volume: string }) {
             columns={[
               {
                 title: "Backup",
-                value: ({ id }) => id.slice(0, 12) + (view?.unrelated.includes(id) ? " (of a removed volume)" : ""),
+                value: ({ id, set_id }) => set_id + (view?.unrelated.includes(id) ? " (of a removed volume)" : ""),
               },
               timeColumn("Taken", (backup) => backup.created_at),
               { title: "Size", cell: (backup) => formatBytes(backup.size_bytes) },

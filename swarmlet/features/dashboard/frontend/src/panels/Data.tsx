@@ -1,11 +1,10 @@
 /** How a stack's data is protected, and its backups. The timeline restores them. */
-import { ActionButton } from "../actions/ActionDialog";
-import { backUp } from "../actions/catalog";
-import type { VolumeView } from "../api/schema";
+import { BackUpButton } from "../actions/backups";
+import type { BackupSetView, StackBackupsView, VolumeView } from "../api/schema";
 import { Card, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table } from "../components/Table";
 import { Badge, Time } from "../components/values";
-import { groupBackups, type BackupSet } from "../logic/backups";
+import { judgeSet } from "../logic/backups";
 import { formatBytes, formatDate } from "../logic/format";
 import { describeReplicas, volumeHealth } from "../logic/health";
 import { pageUrl } from "../logic/urls";
@@ -14,11 +13,21 @@ import { useApi } from "../state/resource";
 const belongsTo = (stack: string) => (volume: VolumeView) =>
   volume.stack === stack || volume.used_by.some((service) => service.startsWith(`${stack}.`));
 
-export function Protection({ stack, hasActions }: { stack: string; hasActions?: boolean }) {
-  const backups = useApi("/v1/volume-backups");
-  const backupsOf = ({ name }: VolumeView) => backups.data?.items.find(({ volume }) => volume === name);
+/** Say what keeps a stack's backups from protecting all its data. */
+function listGaps(view?: StackBackupsView): string[] {
+  if (!view) return [];
+  return [
+    view.volumes.length && !view.schedule ? "This stack is not backed up on a schedule." : "",
+    view.uncovered.length ? `Its backups do not include ${view.uncovered.join(", ")}.` : "",
+  ];
+}
+
+export function Protection({ stack }: { stack: string }) {
+  const backups = useApi("/v1/stack-backups");
+  const views = backups.data?.items ?? [];
   const backupState = (volume: VolumeView) => {
-    const state = backups.data && !backups.error ? (backupsOf(volume)?.state ?? "none") : "unknown";
+    if (!backups.data || backups.error) return "unknown";
+    const state = views.find((view) => view.volumes.includes(volume.name))?.state ?? "none";
     return state === "none" ? "no backup" : state;
   };
   return (
@@ -26,9 +35,8 @@ export function Protection({ stack, hasActions }: { stack: string; hasActions?: 
       <Loaded from={useApi("/v1/volumes")}>
         {({ items }) => {
           const volumes = items.filter(belongsTo(stack));
-          const problems = volumes.flatMap((volume) =>
-            [...volume.problems, backupsOf(volume)?.problem].map((problem) => problem && `${volume.name}: ${problem}`),
-          );
+          const view = views.find((view) => view.stack === stack);
+          const problems = volumes.flatMap(({ name, problems }) => problems.map((problem) => `${name}: ${problem}`));
           return (
             <>
               <Table<VolumeView>
@@ -61,12 +69,9 @@ export function Protection({ stack, hasActions }: { stack: string; hasActions?: 
                     cell: ({ points_in_time: times }) =>
                       times.length ? `${times.length}, since ${formatDate(Math.min(...times))}` : "none",
                   },
-                  ...(hasActions
-                    ? [{ title: "Actions", cell: (volume: VolumeView) => <ActionButton action={backUp(volume)} /> }]
-                    : []),
                 ]}
               />
-              <Notice text={problems} />
+              <Notice text={[...problems, ...listGaps(view)]} />
             </>
           );
         }}
@@ -77,36 +82,41 @@ export function Protection({ stack, hasActions }: { stack: string; hasActions?: 
 
 export const Data = ({ stack }: { stack: string }) => (
   <>
-    <Protection stack={stack} hasActions />
+    <Protection stack={stack} />
     <Backups stack={stack} />
   </>
 );
 
 function Backups({ stack }: { stack: string }) {
+  const resource = useApi("/v1/stack-backups");
+  const view = resource.data?.items.find((item) => item.stack === stack);
   return (
     <Card
       title="Backups"
       actions={
-        <a class="button" href={pageUrl("stacks", stack, "deployments")}>
-          Restore…
-        </a>
+        <>
+          <BackUpButton view={view} />
+          <a class="button" href={pageUrl("stacks", stack, "deployments")}>
+            Restore…
+          </a>
+        </>
       }
     >
-      <Loaded from={useApi("/v1/volume-backups")}>
-        {({ items }) => (
-          <Table<BackupSet>
-            rows={groupBackups(items.filter((view) => view.stack === stack))}
-            empty={
-              <>
-                There are no backups. For a daily one, write <code>{"x-swarmlet: {backup: {}}"}</code> under each
-                volume.
-              </>
-            }
+      <Loaded from={resource}>
+        {() => (
+          <Table<BackupSetView>
+            rows={(view?.sets ?? []).filter((set) => !set.is_standalone).reverse()}
+            empty="There are no backups."
             columns={[
-              { title: "Taken", value: (set) => set.at, cell: (set) => formatDate(set.at) },
-              { title: "Volumes", value: (set) => set.volumes.join(", "), wraps: true },
-              { title: "Size", value: (set) => set.sizeBytes, cell: (set) => formatBytes(set.sizeBytes) },
-              badgeColumn("Test restore", (set) => set.test),
+              { title: "Taken", value: (set) => set.taken_at, cell: (set) => formatDate(set.taken_at) },
+              {
+                title: "Volumes",
+                value: (set) =>
+                  Object.keys(set.backups).join(", ") + (set.is_one_instant ? "" : " (not from one instant)"),
+                wraps: true,
+              },
+              { title: "Size", value: (set) => set.size_bytes, cell: (set) => formatBytes(set.size_bytes) },
+              badgeColumn("Test restore", judgeSet),
               { title: "Repository", value: (set) => set.repository },
             ]}
           />

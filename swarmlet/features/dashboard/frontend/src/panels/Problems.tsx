@@ -1,5 +1,6 @@
 /** The overview's problems: diagnosed causes first, then the status messages that they do not cover. */
 import { useState } from "preact/hooks";
+import { DestinationButton } from "../actions/backups";
 import type { NodeView, ServiceView } from "../api/schema";
 import { Card, Notice } from "../components/layout";
 import { Prose, Time } from "../components/values";
@@ -17,6 +18,8 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
   const diagnosis = useSampledApi("/v1/diagnose", DIAGNOSIS_INTERVAL_MS, symptoms.join());
   const [showsAll, setShowsAll] = useState(false);
   const deployments = useApi("/v1/deployments").data?.items ?? [];
+  const backups = useApi("/v1/stack-backups").data?.items ?? [];
+  const lacksBackups = backups.some(({ volumes, schedule }) => volumes.length && !schedule);
   const messages = status.value.data?.problems ?? [];
   const problems = listProblems(diagnosis.data?.findings ?? [], messages, services, nodes, deployments);
   const gap = status.value.error ?? diagnosis.error ?? diagnosis.data?.missing.slice(0, SHOWN_MAX).join("; ");
@@ -32,7 +35,15 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
     <button onClick={() => setShowsAll(!showsAll)}>{showsAll ? "Show fewer" : `Show all ${problems.length}`}</button>
   );
   return (
-    <Card title="Problems" actions={problems.length > SHOWN_MAX && toggle}>
+    <Card
+      title="Problems"
+      actions={
+        <>
+          {lacksBackups && <DestinationButton />}
+          {problems.length > SHOWN_MAX && toggle}
+        </>
+      }
+    >
       {problems.slice(0, showsAll ? undefined : SHOWN_MAX).map(({ subject, verdict, advice, since, url, tone }) => (
         <article class={`entry marked problem ${tone}`}>
           <div>

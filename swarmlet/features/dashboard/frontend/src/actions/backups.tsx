@@ -1,0 +1,130 @@
+/** The actions on backups: backing up a stack, and setting the place that holds the backups. */
+import { useEffect, useState } from "preact/hooks";
+import { request } from "../api/http";
+import type * as api from "../api/schema";
+import { Command } from "../components/Command";
+import { Loaded, Notice } from "../components/layout";
+import { DEFAULT_REPOSITORY, listDestinationKinds } from "../logic/backups";
+import { quote } from "../logic/format";
+import { can, status } from "../state/cluster";
+import { useApi, type Resource } from "../state/resource";
+import type { Action } from "./action";
+import { ActionButton } from "./ActionDialog";
+
+const repositoryPath = (name: string) => `/v1/backup-repositories/${encodeURIComponent(name)}`;
+const isKind =
+  (...kinds: string[]) =>
+  (kind: string) =>
+    kinds.includes(kind);
+
+/** Back up a stack, or else one of its volumes that no service mounts. */
+const backUp = (stack: string, volume = ""): Action => ({
+  label: "Back up",
+  target: volume || stack,
+  description: volume
+    ? "Back up this volume now."
+    : "Back up all volumes of this stack now. Its services may be frozen briefly.",
+  permission: "deploy",
+  stack,
+  build: () => ({
+    method: "POST",
+    path: `/v1/stack-backups/${encodeURIComponent(stack)}`,
+    body: { volume } satisfies Partial<api.BackupRunRequest>,
+    command: volume ? `swarmlet backup --volume ${quote(volume)}` : `swarmlet backup run ${quote(stack)}`,
+  }),
+});
+
+const setDestination = (): Action => ({
+  label: "Set a backup destination",
+  confirmLabel: "Set the destination",
+  target: "",
+  description:
+    "Backups need a destination. Once it is set, every stack with data and the cluster state are backed up at once, " +
+    "and then daily. Its credentials are tried first, and stored encrypted.",
+  permission: "administer",
+  fields: [
+    { label: "Kind", initial: "s3", options: listDestinationKinds(status.value.data?.nodes_total ?? 1) },
+    { label: "Bucket", placeholder: "s3:HOST/BUCKET/PATH", pattern: "s3:.+", isShown: isKind("s3") },
+    { label: "Access key", isShown: isKind("s3") },
+    { label: "Secret key", kind: "password", isShown: isKind("s3") },
+    { label: "Region", isOptional: true, isShown: isKind("s3") },
+    { label: "Server", placeholder: "sftp://USER@HOST//PATH", pattern: "sftp://.+", isShown: isKind("sftp") },
+    { label: "Private key", kind: "textarea", hint: "Without a passphrase.", isShown: isKind("sftp") },
+    { label: "Host key", kind: "textarea", hint: "As ssh-keyscan prints it.", isShown: isKind("sftp") },
+    {
+      label: "Path",
+      placeholder: "/mnt/backups",
+      pattern: "/.+",
+      hint: "It must exist on each node that has volumes.",
+      isShown: isKind("directory"),
+    },
+  ],
+  build(kind, bucket, access_key, secret_key, region, server, key, known_hosts, path) {
+    const accessByKind: Record<string, Partial<api.RepositoryAccess> & { url: string }> = {
+      s3: { url: bucket, access_key, secret_key, region },
+      sftp: { url: server, ssh_key: `${key.trim()}\n`, known_hosts }, // OpenSSH needs the final line break
+      directory: { url: path },
+      nodes: { url: "nodes" },
+    };
+    const access = accessByKind[kind]!;
+    const url = access.url.replace(/\/+$/, "");
+    const options = kind === "sftp" ? " --ssh-key FILE --known-hosts FILE" : "";
+    return {
+      method: "PUT",
+      path: repositoryPath(DEFAULT_REPOSITORY),
+      body: { access: { ...access, url } },
+      command: `swarmlet backup repository set ${DEFAULT_REPOSITORY} ${quote(url || "URL")}${options}`,
+    };
+  },
+  onDone: () => <NewPassword />,
+});
+
+export const showPassword = (name: string): Action => ({
+  label: "Show the password",
+  target: name,
+  description: "It opens all backups in this repository, and the cluster's secrets in them.",
+  permission: "administer",
+  build: () => ({
+    method: "POST",
+    path: `${repositoryPath(name)}/password`,
+    command: `swarmlet backup repository password ${quote(name)}`,
+  }),
+  onDone: ({ password }: api.PasswordView) => <Password text={password} />,
+});
+
+const Password = ({ text }: { text: string }) => (
+  <>
+    <Notice text="Keep this password outside the cluster. If the cluster is lost, the backups are useless without it." />
+    <Command text={text} isValue />
+  </>
+);
+
+function NewPassword() {
+  const [reply, setReply] = useState<Resource<api.PasswordView>>({});
+  useEffect(() => {
+    request<api.PasswordView>("POST", `${repositoryPath(DEFAULT_REPOSITORY)}/password`, {}).then(
+      (data) => setReply({ data }),
+      (error: Error) => setReply({ error: `The destination is set, but its password was not read: ${error.message}` }),
+    );
+  }, []);
+  return <Loaded from={reply}>{({ password }) => <Password text={password} />}</Loaded>;
+}
+
+/** Return whether the cluster is known to lack the default repository, and the user may set it. */
+function useMissingDestination(): boolean {
+  const { data } = useApi(can("administer") && "/v1/backup-repositories");
+  return !!data && !data.items.some(({ name }) => name === DEFAULT_REPOSITORY);
+}
+
+/** The button that sets the destination, while there is none. */
+export const DestinationButton = () => (useMissingDestination() ? <ActionButton action={setDestination()} /> : null);
+
+/** The button that backs up a stack, or one unmounted volume. It asks for a destination first if that is needed. */
+export function BackUpButton({ view, volume }: { view?: api.StackBackupsView; volume?: string }) {
+  const isMissing = useMissingDestination();
+  if (!view || (!volume && !view.volumes.length)) return null;
+  const needsDestination = isMissing && view.repository === DEFAULT_REPOSITORY;
+  return (
+    <ActionButton action={needsDestination ? { ...setDestination(), label: "Back up" } : backUp(view.stack, volume)} />
+  );
+}
