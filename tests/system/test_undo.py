@@ -11,7 +11,7 @@ from lab import conda_tools
 from lab.cluster import ApiFailure, Cluster, eventually
 from lab.volumes import volume_cluster
 from tests.system.databases import WITHIN_S, image_store, output
-from tests.system.upgrades import Application, Gitea, Ntfy, Shop, check_files, parse_customers
+from tests.system.upgrades import FILES, Application, Gitea, Ntfy, Shop, check_files, parse_customers
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1500)]
 PSQL = ("psql", "--username=postgres", "--no-align", "--tuples-only", "--set=ON_ERROR_STOP=1", "--command")
@@ -152,7 +152,7 @@ def test_release_that_crashes_after_it_took_writes_keeps_its_data_and_offers_the
     earlier_writes = {ntfy.write() for _ in range(3)}
 
     with ThreadPoolExecutor() as executor:
-        deploy = executor.submit(ntfy.deploy, "2.21-fragile", check=False, MONITOR="2m")
+        deploy = executor.submit(ntfy.deploy, "2.21-fragile", f"--file={FILES / 'long-observation.yaml'}", check=False)
         eventually("it is ready", lambda: ntfy.get("/deployments/2")["status"] == "observing", WITHIN_S, 0.2)
         eventually("the new release takes a write", ntfy.write, WITHIN_S, 0.2)
         ntfy.poison()

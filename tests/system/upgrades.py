@@ -66,9 +66,9 @@ class Application(ABC):
         print("$ swarmlet", *argv, f"\n{done.stdout}{done.stderr}")  # noqa: T201  # shown if the test fails
         return done
 
-    def deploy(self, version: str, *, check: bool = True, **variables: str) -> subprocess.CompletedProcess[str]:
+    def deploy(self, version: str, *options: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         self.build(version)
-        return self.cli("deploy", self.stack, "--file", str(self._file), check=check, VERSION=version, **variables)
+        return self.cli("deploy", self.stack, "--file", str(self._file), *options, check=check, VERSION=version)
 
     def get(self, path: str = "") -> Any:
         return self.cluster.agents[0].get(f"/v1/stacks/{self.stack}{path}?consistency=linearizable")

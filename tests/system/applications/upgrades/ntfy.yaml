@@ -13,9 +13,7 @@ services:
       NTFY_VISITOR_REQUEST_LIMIT_BURST: "100000"
     volumes: ["data:/var/lib/ntfy", "cache:/var/cache/ntfy"]
     healthcheck: {test: [CMD, wget, -qO-, "http://127.0.0.1/v1/health"], interval: 3s, retries: 3, start_period: 5s}
-    deploy:
-      placement: {constraints: [node.hostname==node3]}
-      update_config: {monitor: "${MONITOR:-5s}"}
+    deploy: {placement: {constraints: [node.hostname==node3]}}
 volumes:
   data:
   cache:
