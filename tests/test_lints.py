@@ -127,7 +127,7 @@ def find_lenient_path_checks(source: str) -> list[int]:
 
 
 def find_late_assignments(source: str) -> list[int]:
-    """Return the lines on which a component's module assigns to another object's attribute, and gives no reason.
+    """Return the lines on which a component's module assigns to another object's attribute.
 
     `configure` may pass settings to the component's own parts in that way.
     """
@@ -149,7 +149,7 @@ def find_late_assignments(source: str) -> list[int]:
             is_setting = node in configuring and owner.startswith("self.")
             if owner != "self" and not is_setting:
                 lines.add(node.lineno)
-    return select_unexplained(source, lines, LATE_ASSIGNMENT_REASON)
+    return sorted(lines)
 
 
 def find_dependency_types(sources: Iterable[str]) -> DependencyTypes:
@@ -360,8 +360,7 @@ def test_components_pass_dependencies_to_constructors() -> None:
         places += [f"{name}:{line}" for line in find_late_assignments(module.read_text())]
 
     assert not places, (
-        f"{', '.join(places)}: nothing notices if this assignment is missing. Pass the value to the constructor, "
-        "or explain the exception in a comment `# Set later: REASON`."
+        f"{', '.join(places)}: nothing notices if this assignment is missing. Pass the value to the constructor."
     )
 
 
@@ -374,7 +373,7 @@ def test_components_pass_dependencies_to_constructors() -> None:
         ("def configure(self, config): other.size = config.size", True),
         ("def configure(self, config): self._archive.size = config.size", False),
         ("self._logs = logs", False),
-        ("joins.on_download = serve  # Set later: it refuses until then.", False),
+        ("joins.on_download = serve  # Set later: it refuses until then.", True),
     ],
 )
 def test_planted_assignment_to_another_object_is_found(source: str, is_found: bool) -> None:

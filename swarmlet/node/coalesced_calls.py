@@ -22,6 +22,7 @@ from msgspec import Struct
 from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.image_cache import pin_image_digest
 from swarmlet.model.service.container import PullPolicy
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     Container,
     ContainerState,
@@ -111,8 +112,9 @@ class LocalImage(NamedTuple):
 class SharedImagePuller:
     """Image puller that shares one runtime call among concurrent callers."""
 
-    def __init__(self, runtime: Runtime, clock: Callable[[], float]) -> None:
+    def __init__(self, runtime: Runtime, image_source: ImageProvider, clock: Callable[[], float]) -> None:
         self._runtime = runtime
+        self._image_source = image_source
         self._clock = clock
         self._pulls: dict[_PullKey, asyncio.Task[str]] = {}
         self._waiter_counts: Counter[asyncio.Task[str]] = Counter()
@@ -209,10 +211,10 @@ class SharedImagePuller:
         skips_queue = pull_slots.locked() and may_be_cached and await self._is_present(image)
         async with nullcontext() if skips_queue else pull_slots:
             if signed_by:
-                await self._runtime.ensure_signed_image(image, signed_by)
+                await self._runtime.ensure_signed_image(self._image_source, image, signed_by)
                 digest = image.partition("@")[2]
             else:
-                digest = await self._runtime.ensure_image(image, policy)
+                digest = await self._runtime.ensure_image(self._image_source, image, policy)
 
         # Inserting anew moves the key to the end, so that the oldest entry is evicted first.
         self._recently_ensured.pop(key, None)
@@ -225,7 +227,7 @@ class SharedImagePuller:
     async def _is_present(self, image: str) -> bool:
         """Return whether the image is on this node, without pulling it."""
         with suppress(ImageUnavailable):
-            await self._runtime.ensure_image(image, PullPolicy.NEVER)
+            await self._runtime.ensure_image(self._image_source, image, PullPolicy.NEVER)
             return True
         return False
 

@@ -26,6 +26,7 @@ from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerList
 from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
 from swarmlet.node.engine_monitor import EngineMonitor
 from swarmlet.node.local_tasks import LocalTaskTable
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     ContainerEvent,
     ContainerId,
@@ -82,6 +83,7 @@ class NodeReconciler:
         node_id: NodeId,
         node_name: str,
         runtime: Runtime,
+        image_source: ImageProvider,
         publish: Callable[[TaskId, TaskStatus | None], None],
         table: LocalTaskTable,
         hooks: TaskHooks,
@@ -116,7 +118,7 @@ class NodeReconciler:
         self._lease_ends = table.lease_ends
 
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
-        self.images = SharedImagePuller(runtime, clock)
+        self.images = SharedImagePuller(runtime, image_source, clock)
         self._context = RunnerContext(
             node_id=node_id,
             node_name=node_name,

@@ -61,6 +61,7 @@ from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskStateMachine
 from swarmlet.node.tasks.private_values import redact_message
 from swarmlet.node.tasks.runner import TaskHooks
+from tests.node.runtime.no_images import NO_IMAGES
 
 NODE = NodeId("node-1")
 SETTINGS = NodeSettings(steady_s=0.0, restart_jitter=0.0)
@@ -330,8 +331,9 @@ def a_reconciler(
     )
     table = table or LocalTaskTable()
     settings = settings or NodeSettings()
+    task_hooks = structs.replace(plain, **hooks)
     return NodeReconciler(
-        node, name, runtime, publish, table, structs.replace(plain, **hooks), settings, {}, time.monotonic, wall
+        node, name, runtime, NO_IMAGES, publish, table, task_hooks, settings, {}, time.monotonic, wall
     )
 
 

@@ -18,6 +18,7 @@ from swarmlet.model.service.container import ContainerOptions, NetworkMode, Pull
 from swarmlet.model.spec import CommandProbe, HealthCheck, ImageHealthCheck, Mount, MountKind, PublishedPort
 from swarmlet.node.coalesced_calls import FRESH_S, SharedImagePuller
 from swarmlet.node.loop import NoContainerYet, NodeReconciler, NothingToRetry, UnknownTask
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ContainerState, ExecResult, ImageUnavailable
 from swarmlet.node.settings import Backoff, NodeSettings
 from swarmlet.node.tasks.events import ContainerCreated, Effect, Event
@@ -25,6 +26,7 @@ from swarmlet.node.tasks.machine import TaskStateMachine
 from tests.network.network_builders import until
 from tests.node.node_builders import NODE, a_reconciler, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
+from tests.node.runtime.no_images import NO_IMAGES
 
 DEADLINE_S = 30.0
 QUICK = NodeSettings(
@@ -247,7 +249,7 @@ async def test_concurrent_tasks_share_one_image_check_and_few_listings() -> None
 async def test_concurrent_requests_share_one_pull_and_its_result() -> None:
     runtime = FakeRuntime()
     runtime.missing_images["web:1"] = "no route to host"
-    images = SharedImagePuller(runtime, lambda: 0.0)
+    images = SharedImagePuller(runtime, NO_IMAGES, lambda: 0.0)
 
     pulls = await asyncio.gather(*(images.ensure_present("web:1") for _ in range(5)), return_exceptions=True)
 
@@ -262,7 +264,7 @@ class StallingRuntime(FakeRuntime):
         super().__init__()
         self.pulling: set[str] = set()
 
-    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+    async def ensure_image(self, source: ImageProvider, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         if not image.startswith("slow"):
             return ""
         if policy is PullPolicy.NEVER:
@@ -276,7 +278,7 @@ class StallingRuntime(FakeRuntime):
 
 async def test_slow_pulls_are_limited_per_stack_and_end_with_their_last_waiter() -> None:
     runtime = StallingRuntime()
-    images = SharedImagePuller(runtime, lambda: 0.0)
+    images = SharedImagePuller(runtime, NO_IMAGES, lambda: 0.0)
     pulls = [asyncio.create_task(images.ensure_present(f"slow:{number}", stack="shop")) for number in range(10)]
     pulls.append(asyncio.create_task(images.ensure_present("slow:9", stack="bank")))
 
@@ -292,7 +294,7 @@ async def test_slow_pulls_are_limited_per_stack_and_end_with_their_last_waiter()
 
 async def test_recent_pull_result_is_reused() -> None:
     runtime, now = FakeRuntime(), [0.0]
-    images = SharedImagePuller(runtime, lambda: now[0])
+    images = SharedImagePuller(runtime, NO_IMAGES, lambda: now[0])
 
     for now[0] in (0.0, 1.0, FRESH_S - 0.1):
         await images.ensure_present("web:1", PullPolicy.ALWAYS)
@@ -306,7 +308,7 @@ async def test_recent_pull_result_is_reused() -> None:
 @pytest.mark.parametrize(("policy", "questions"), [(PullPolicy.ALWAYS, 2), (PullPolicy.MISSING, 1)])
 async def test_new_revision_with_pull_always_queries_the_registry_again(policy: PullPolicy, questions: int) -> None:
     runtime = FakeRuntime()
-    images = SharedImagePuller(runtime, lambda: 0.0)
+    images = SharedImagePuller(runtime, NO_IMAGES, lambda: 0.0)
 
     for revision in ("before", "before", "restarted", "restarted"):
         await images.ensure_present("web:1", policy, revision=RevisionHash(revision))

@@ -13,12 +13,15 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.images.building.node_builder import ImageBuilder
 from swarmlet.features.images.collector import build_collection_duty
+from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.images.distribution.repair import build_repair_duty
+from swarmlet.features.images.pulling.source import ImageSource
 from swarmlet.features.images.routes.builds import BUILD_RPC, serve_build
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.model.observed import PULLS_KEY
 from swarmlet.node.config import Config
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import Runtime
 
 
@@ -42,7 +45,9 @@ class ImagesComponent(AgentComponent):
             config.images.min_free,
         )
         agent.provide(self.services)
-        builder = _connect_to_podman(config, runtime, self.services) if runtime.name == "podman" else None
+        source = agent.provide(ImageSource(self.services), ImageProvider)
+        distributor = self.services.distributor
+        builder = _create_builder(config, runtime, distributor, source) if runtime.name == "podman" else None
         cluster.network.serve(BUILD_RPC, partial(serve_build, agent, builder))
         self._publish_pulls = partial(cluster.membership.publish, PULLS_KEY)
         self._membership = cluster.membership
@@ -78,12 +83,10 @@ def _read_engine_environment(runtime: Runtime) -> Mapping[str, str]:
     return runtime.puller.read_engine_environment()
 
 
-def _connect_to_podman(config: Config, runtime: Runtime, images: ImageServices) -> ImageBuilder:
-    """Make Podman pull through this agent, and return its builder. The process runtime does not load this code."""
-    from swarmlet.features.images.pulling.source import ImageSource
+def _create_builder(config: Config, runtime: Runtime, distributor: Distributor, source: ImageProvider) -> ImageBuilder:
+    """Return the builder that uses this node's Podman. The process runtime does not load Podman's client."""
+    from swarmlet.node.runtime.podman.build_inputs import BuildInputs
     from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
     assert isinstance(runtime, PodmanRuntime)
-    # Set later: the runtime is opened before the image services, which need it to look up local images.
-    runtime.puller.source = ImageSource(images)
-    return ImageBuilder(config, images.distributor, runtime.build_inputs)
+    return ImageBuilder(config, distributor, BuildInputs(runtime.engine, runtime.puller, source))

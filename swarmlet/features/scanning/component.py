@@ -1,5 +1,6 @@
 """Vulnerability scanning. Its code is loaded, and its loop starts, only once the registry has images."""
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
@@ -16,6 +17,7 @@ from swarmlet.features.scanning.planning import count_unused_reservations
 from swarmlet.features.scanning.problems import list_scanner_problems
 from swarmlet.model.identity import NodeRole
 from swarmlet.node.config import Config
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import Runtime
 
 if TYPE_CHECKING:
@@ -78,10 +80,11 @@ class ScanningComponent(AgentComponent):
         runtime = self._agent.get(Runtime)
         settings = self._config.scanning
         assert isinstance(runtime, PodmanRuntime)
+        run_in_container = partial(run_tool, runtime, self._agent.get(ImageProvider), cluster.node_id)
         tools = ScanTools(
             self._config.images.dir / "scanning",
             # Run each tool with the memory that it asks for, but at most the configured limit.
-            lambda run: run_tool(runtime, cluster.node_id, run, min(run.memory_bytes, self._config.scanning.memory)),
+            lambda run: run_in_container(run, min(run.memory_bytes, self._config.scanning.memory)),
             settings.syft_image,
             settings.grype_image,
             self._measure_free_memory,

@@ -11,6 +11,7 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.quantities import format_size
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import Resources, TaskTemplate
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     CLUSTER_LABEL,
     NODE_LABEL,
@@ -34,11 +35,11 @@ OUTPUT_LINES = 20
 KILLED_EXIT_CODE = 128 + signal.SIGKILL
 
 
-async def _pull_tool(runtime: Runtime, image: str) -> None:
+async def _pull_tool(runtime: Runtime, image_source: ImageProvider, image: str) -> None:
     """Pull a tool's image unless it is present. Raises `ScannerUnavailable`."""
     try:
         async with asyncio.timeout(RUN_TIMEOUT_S):
-            await runtime.ensure_image(image)
+            await runtime.ensure_image(image_source, image)
     except (ContainerRuntimeError, TimeoutError) as error:
         # The cause is shortened, because every deploy repeats this message in a warning.
         cause = textwrap.shorten(str(error), 300, placeholder=" …") or f"pulling {image} timed out"
@@ -48,9 +49,11 @@ async def _pull_tool(runtime: Runtime, image: str) -> None:
         ) from error
 
 
-async def run_tool(runtime: PodmanRuntime, node: NodeId, run: ToolRun, memory_bytes: int) -> str:
+async def run_tool(
+    runtime: PodmanRuntime, image_source: ImageProvider, node: NodeId, run: ToolRun, memory_bytes: int
+) -> str:
     """Run a tool to its end, and return its last lines. Raises `ScanFailed` or `ScannerUnavailable`."""
-    await _pull_tool(runtime, run.image)
+    await _pull_tool(runtime, image_source, run.image)
     engine = runtime.engine
     name = f"swarmlet-scan-{node}"
     local_image = await resolve_image_name(engine, run.image)

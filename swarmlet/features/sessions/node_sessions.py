@@ -9,6 +9,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
 from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import LOOPBACK, ContainerId, Runtime
 
 if TYPE_CHECKING:
@@ -37,12 +39,15 @@ LOOPBACK_BY_FAMILY = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
 class NodeSessions:
     """Server for exec, attach, debug, copy and port-forward sessions on this node."""
 
-    def __init__(self, node_loop: NodeReconciler, runtime: Runtime, folder: Path) -> None:
+    def __init__(self, node_loop: NodeReconciler, runtime: Runtime, image_source: ImageProvider, folder: Path) -> None:
         self._node_loop = node_loop
         self._runtime = runtime
         self._sessions_dir = folder
         """Holds files for the running sessions. Files that exist at startup were left by a previous agent process."""
-        self._podman_sessions: Callable[[Path], PodmanSessions] | None = getattr(runtime, "sessions", None)
+        build_sessions = getattr(runtime, "sessions", None)
+        self._podman_sessions: Callable[[], PodmanSessions] | None = (
+            partial(build_sessions, image_source, folder) if build_sessions else None
+        )
         """Builds the object that runs sessions in Podman containers. None if this node's tasks are plain processes."""
         self._open_count_by_stack = Counter[str]()
         self._cleanup_done = asyncio.Event()
@@ -51,7 +56,7 @@ class NodeSessions:
         """Clean up the sessions that a previous agent process left behind. New sessions wait until this is done."""
         has_leftovers = await asyncio.to_thread(lambda: any(self._sessions_dir.glob("*")))
         if self._podman_sessions and has_leftovers:
-            await self._podman_sessions(self._sessions_dir).cleaner.clean_up_previous_sessions()
+            await self._podman_sessions().cleaner.clean_up_previous_sessions()
         self._cleanup_done.set()
 
     async def require_engine(self) -> "PodmanSessions":
@@ -62,7 +67,7 @@ class NodeSessions:
         await self._cleanup_done.wait()
         if self._podman_sessions is None:
             raise SessionFailed("this node runs plain processes, which have no containers")
-        return self._podman_sessions(self._sessions_dir)
+        return self._podman_sessions()
 
     async def serve(self, _voter: NodeId, request: AuthorizedSessionRequest, channel: Channel) -> None:
         """Run one session within the concurrency limits, and send its exit code."""
@@ -103,7 +108,7 @@ class NodeSessions:
             return 0
         if self._podman_sessions is None:
             raise SessionFailed(f"task {request.task} is a plain process, which has no container: log in to its host")
-        return await self._podman_sessions(self._sessions_dir).serve(container, request, channel)
+        return await self._podman_sessions().serve(container, request, channel)
 
     async def _connect(self, task: TaskId, container: ContainerId, port: int) -> socket.socket:
         """Open a TCP connection to a task's port. Raises `OSError` or `SessionFailed`."""
@@ -114,9 +119,7 @@ class NodeSessions:
             if self._podman_sessions:
                 for family, host in LOOPBACK_BY_FAMILY.items():
                     with suppress(OSError):  # on failure, try the next loopback address, and last the task's own IP
-                        container_socket = await self._podman_sessions(self._sessions_dir).open_socket_in_container(
-                            container, family
-                        )
+                        container_socket = await self._podman_sessions().open_socket_in_container(container, family)
                         return await _connect_socket(container_socket, host, port)
             return await _connect_socket(socket.socket(), status.address, port)
 

@@ -37,6 +37,7 @@ from swarmlet.node.image_upkeep import ImagePrepuller, remove_unused_images
 from swarmlet.node.last_known import describe_waiting_tasks, find_restartable_tasks, stop_for_removal
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import ENGINE_DEFAULT_NETWORK, ContainerNetwork, Runtime
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.settings import NodeSettings
@@ -66,6 +67,7 @@ class TasksComponent(AgentComponent):
         self._cluster = cluster = agent.get(ClusterComponent)
         self._config = config = cluster.config
         self._runtime = runtime = agent.get(Runtime)
+        image_source = agent.get(ImageProvider)
         self._table = agent.get(LocalTaskTable)
         self._bundles = agent.get(BundleCache)
         self._volumes = agent.get(VolumesComponent)
@@ -88,11 +90,11 @@ class TasksComponent(AgentComponent):
         self.facts = NodeFactsPublisher(config, cluster.membership)
         self.mounter = self._volumes.build_mounter(self._secrets.keys.value_keys)
         self._evidence = agent.provide(self._build_crash_reports())
-        self.loop = agent.provide(self._build_reconciler())
+        self.loop = agent.provide(self._build_reconciler(image_source))
 
         # These parts act on the reconciler's tasks.
         agent.provide(TaskRpc(self.loop, cluster.network))
-        self._sessions = agent.provide(NodeSessions(self.loop, runtime, cluster.data.path / "sessions"))
+        self._sessions = agent.provide(NodeSessions(self.loop, runtime, image_source, cluster.data.path / "sessions"))
         cluster.network.serve(SESSION_RPC, self._sessions.serve)
         lease_files = LeaseFiles(cluster.data.path / LEASES_DIR)
         self.exclusive = ExclusiveLeases(cluster.consensus, cluster.network, self.loop, runtime, lease_files)
@@ -114,7 +116,7 @@ class TasksComponent(AgentComponent):
             self._on_crash,
         )
 
-    def _build_reconciler(self) -> NodeReconciler:
+    def _build_reconciler(self, image_source: ImageProvider) -> NodeReconciler:
         cluster = self._cluster
         hooks = TaskHooks(
             network=self._network_of,
@@ -134,6 +136,7 @@ class TasksComponent(AgentComponent):
             cluster.node_id,
             cluster.config.name,
             self._runtime,
+            image_source,
             self._publish,
             self._table,
             hooks,

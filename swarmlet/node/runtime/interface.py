@@ -27,6 +27,7 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, TaskTemplate
+from swarmlet.node.runtime.image_source import ImageProvider
 
 log = structlog.get_logger()
 
@@ -368,15 +369,15 @@ class Runtime(Protocol):
     async def ping(self) -> None:
         """Check that the engine responds, without queueing behind other calls. Raises `RuntimeUnavailable`."""
 
-    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
-        """Pull an image if the policy requires it, and return its registry digest ("" if not pulled).
+    async def ensure_image(self, source: ImageProvider, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+        """Pull an image from `source` if the policy requires it, and return its registry digest ("" if not pulled).
 
         Raises:
             ImageNotInRegistry: If the registry has no such image, so retrying is pointless.
             ImageUnavailable: For any other failure.
         """
 
-    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+    async def ensure_signed_image(self, source: ImageProvider, image: str, key_pem: str) -> None:
         """Ensure that the image is present and its signature verified on this host. Raises `ImageUnavailable`."""
 
     async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:

@@ -17,6 +17,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, TaskTemplate
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     RESYNC,
     Container,
@@ -168,7 +169,7 @@ class FakeRuntime:
         if self.unavailable:
             raise RuntimeUnavailable(self.name, self.unavailable)
 
-    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+    async def ensure_image(self, source: ImageProvider, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         self._called("ensure_image", image)
         if image in self.images and policy is not PullPolicy.ALWAYS:
             return ""

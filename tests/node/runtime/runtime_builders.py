@@ -21,6 +21,7 @@ from swarmlet.node.runtime.interface import (
     LogLine,
     Runtime,
 )
+from tests.node.runtime.no_images import NO_IMAGES
 
 DEADLINE_S = 60.0
 _numbers = itertools.count(1)
@@ -60,7 +61,7 @@ def a_spec(
 
 
 async def create_and_start(world: RuntimeHarness, spec: ContainerSpec) -> ContainerId:
-    await world.runtime.ensure_image(spec.template.image)
+    await world.runtime.ensure_image(NO_IMAGES, spec.template.image)
     container_id = await world.runtime.create(spec)
     await world.runtime.start(container_id)
     return container_id

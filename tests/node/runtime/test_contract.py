@@ -18,6 +18,7 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
 )
 from tests.node.runtime.fake_runtime import FakeRuntime
+from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.runtime_builders import (
     DEADLINE_S,
     RuntimeHarness,
@@ -76,7 +77,7 @@ async def test_a_name_that_is_taken_is_refused(world: RuntimeHarness) -> None:
 
 async def test_missing_image_raises_with_the_engine_message(world: RuntimeHarness) -> None:
     with pytest.raises(ImageUnavailable) as raised:
-        await world.runtime.ensure_image("no-such-image")
+        await world.runtime.ensure_image(NO_IMAGES, "no-such-image")
 
     assert raised.value.image == "no-such-image"
     assert raised.value.message
@@ -325,7 +326,7 @@ async def test_exec_in_a_container_that_is_not_running_is_refused(world: Runtime
 
 
 async def test_the_image_of_a_task_is_in_the_image_cache(world: RuntimeHarness) -> None:
-    await world.runtime.ensure_image(world.image)
+    await world.runtime.ensure_image(NO_IMAGES, world.image)
     await create_and_start(world, a_spec(world))
 
     assert image_name_hash(world.image) in {

@@ -8,6 +8,7 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ExecResult, RuntimeUnavailable
 from tests.node.runtime.fake_runtime import FakeRuntime
+from tests.node.runtime.no_images import NO_IMAGES
 
 TASK = TaskId("t1")
 
@@ -19,7 +20,7 @@ def a_container_spec() -> ContainerSpec:
 async def test_a_held_pull_waits_to_be_released() -> None:
     runtime = FakeRuntime()
     runtime.hold_pull("web:1")
-    pulling = asyncio.create_task(runtime.ensure_image("web:1"))
+    pulling = asyncio.create_task(runtime.ensure_image(NO_IMAGES, "web:1"))
     await runtime.until(lambda: ("ensure_image", "web:1") in runtime.calls)
 
     assert not pulling.done()

@@ -27,6 +27,7 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import (
     DEADLINE_S,
@@ -80,7 +81,7 @@ async def test_started_container_is_listed_while_other_starts_are_queued(
     podman: RuntimeHarness, podman_engine: PodmanService, tmp_path: Path
 ) -> None:
     runtime = PodmanRuntime(podman_engine.url, "test", NODE, tmp_path / "of-one-worker", workers=1)
-    await runtime.ensure_image(podman.image)
+    await runtime.ensure_image(NO_IMAGES, podman.image)
     containers = [await runtime.create(a_spec(podman)) for _ in range(10)]
 
     starts = [asyncio.create_task(runtime.start(container)) for container in containers]
@@ -294,7 +295,7 @@ async def test_session_waits_until_its_container_is_thawed_and_loses_no_input(
     podman: RuntimeHarness, tmp_path: Path, stdin: bool, tty: bool
 ) -> None:
     assert isinstance(podman.runtime, PodmanRuntime)
-    sessions, client = podman.runtime.sessions(tmp_path), ScriptedClient()
+    sessions, client = podman.runtime.sessions(NO_IMAGES, tmp_path), ScriptedClient()
     request = ExecRequest(command=shell('read line; echo "<$line>"'), stdin=stdin, tty=tty)
 
     exit_code = await start_while_frozen(podman, lambda container: sessions.execute(container, request, client))
@@ -344,7 +345,7 @@ async def test_external_removal_produces_an_exit_event(podman: RuntimeHarness, p
 async def test_calls_raise_runtime_unavailable_without_an_engine(tmp_path: Path) -> None:
     runtime = PodmanRuntime(f"unix://{tmp_path}/nothing.sock", "test", NODE, tmp_path / "files")
 
-    for call in (runtime.list(), runtime.ensure_image("x"), runtime.start(ContainerId("x"))):
+    for call in (runtime.list(), runtime.ensure_image(NO_IMAGES, "x"), runtime.start(ContainerId("x"))):
         with pytest.raises(RuntimeUnavailable, match=r"nothing\.sock"):
             await call
 

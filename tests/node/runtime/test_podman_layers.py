@@ -47,6 +47,7 @@ class Node:
 
     def __init__(self, deployer: Deployer, engine: PodmanService, runtime: PodmanRuntime, address: str) -> None:
         self.deployer, self.engine, self.runtime, self.address = deployer, engine, runtime, address
+        self.source = ImageSource(deployer.agent.get(ImageServices))
         self.files: dict[str, bytes] = {}
         self.serves_only_podman = False
 
@@ -85,10 +86,9 @@ async def node(deployer: Deployer, settings: Path, tmp_path_factory: pytest.Temp
     await asyncio.to_thread((settings / "registries.conf").write_text, INSECURE.format(address=f"127.0.0.1:{port}"))
     with podman_service.podman_service(tmp_path_factory.mktemp("layers")) as service:
         runtime = PodmanRuntime(service.url, "test", NodeId("00000000000000aa"), settings)
-        runtime.puller.source = ImageSource(deployer.agent.get(ImageServices))
         node = Node(deployer, service, runtime, f"127.0.0.1:{port}")
         async with RawTestServer(node.respond, port=port):
-            await runtime.ensure_image(await node.push("bank/api", SECRET, a_config(SECRET, "bank")))
+            await runtime.ensure_image(node.source, await node.push("bank/api", SECRET, a_config(SECRET, "bank")))
             yield node
         await runtime.close()
 
@@ -100,7 +100,7 @@ async def test_t8_8_upstream_manifest_cannot_borrow_a_cached_layer(node: Node, s
 
     for policy in (PullPolicy.MISSING, PullPolicy.NEVER):
         with pytest.raises(ImageUnavailable):
-            await node.runtime.ensure_image(name, policy)
+            await node.runtime.ensure_image(node.source, name, policy)
 
     assert await node.runtime.image_cache() == before
 
@@ -109,16 +109,18 @@ async def test_t8_8_configuration_cannot_borrow_a_cached_layer_or_image(node: No
     for author in ("bank", "thief"):
         name = await node.push(f"thief/{author}", PUBLIC, a_config(SECRET, author))
         with suppress(ImageUnavailable):  # a newer Podman compares the layers with the configuration
-            await node.runtime.ensure_image(name)
+            await node.runtime.ensure_image(node.source, name)
             assert await node.list_files(name) == {"public"}
 
 
 async def test_t8_10_a_stack_cannot_block_or_alter_an_image_by_using_its_configuration(node: Node) -> None:
     name, other = node.publish("popular", PUBLIC), pack_layer({"other": b""})
     with suppress(ImageUnavailable):
-        await node.runtime.ensure_image(await node.push("thief/squatter", other, a_config(PUBLIC, "popular")))
+        await node.runtime.ensure_image(
+            node.source, await node.push("thief/squatter", other, a_config(PUBLIC, "popular"))
+        )
 
-    await node.runtime.ensure_image(name)
+    await node.runtime.ensure_image(node.source, name)
 
     assert await node.list_files(name) == {"public"}
 
@@ -127,7 +129,7 @@ async def test_an_oci_image_keeps_its_health_check(node: Node) -> None:
     config = json.loads(a_config(PUBLIC, "shop")) | {"config": {"Healthcheck": {"Test": ["CMD", "/false"]}}}
     name = await node.push("shop/web", PUBLIC, json.dumps(config).encode())
 
-    await node.runtime.ensure_image(name)
+    await node.runtime.ensure_image(node.source, name)
 
     assert (await node.runtime.describe_image(name)).health_check.probe.argv == ("/false",)
 
@@ -142,7 +144,7 @@ async def test_an_old_image_in_an_incomplete_index_is_pulled(node: Node) -> None
     node.files |= {f"blobs/{compute_digest(blob)}": blob for blob in (config, PUBLIC)}
     node.deployer.report(architecture="aarch64")
 
-    await node.runtime.ensure_image(f"{node.address}/web:old")
+    await node.runtime.ensure_image(node.source, f"{node.address}/web:old")
 
     assert await node.list_files(f"{node.address}/web:old") == {"public"}
 
@@ -156,6 +158,6 @@ async def test_node_fetches_for_podman_when_no_voter_resolves_the_name(
     monkeypatch.setattr(node.deployer.agent.get(ImageServices).resolver, "resolve", fail)
 
     for tag in ("first", "with-a-cached-layer"):
-        assert await node.runtime.ensure_image(node.publish(tag, PUBLIC))
+        assert await node.runtime.ensure_image(node.source, node.publish(tag, PUBLIC))
     with pytest.raises(ImageNotInRegistry, match="no voter"):
-        await node.runtime.ensure_image(f"{node.address}/web:none")
+        await node.runtime.ensure_image(node.source, f"{node.address}/web:none")

@@ -26,6 +26,7 @@ from swarmlet.model.service.container import (
 from swarmlet.model.signals import signal_number
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, ContainerState, ImageUnavailable
+from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import (
     RuntimeHarness,
@@ -271,13 +272,13 @@ async def test_a_tmpfs_has_the_permissions_asked_for_and_a_bind_mount_its_propag
 
 
 async def test_a_pull_policy_decides_whether_the_registry_is_asked(podman: RuntimeHarness) -> None:
-    await podman.runtime.ensure_image(podman.image, PullPolicy.NEVER)
+    await podman.runtime.ensure_image(NO_IMAGES, podman.image, PullPolicy.NEVER)
 
     with pytest.raises(ImageUnavailable, match="its pull policy is never"):
-        await podman.runtime.ensure_image("localhost:1/nobody/has:never", PullPolicy.NEVER)
+        await podman.runtime.ensure_image(NO_IMAGES, "localhost:1/nobody/has:never", PullPolicy.NEVER)
     # The image is present and cached, but its unreachable registry is still queried.
     with pytest.raises(ImageUnavailable):
-        await podman.runtime.ensure_image(podman.image, PullPolicy.ALWAYS)
+        await podman.runtime.ensure_image(NO_IMAGES, podman.image, PullPolicy.ALWAYS)
 
 
 async def test_exec_output_is_unaffected_by_a_tty(podman: RuntimeHarness) -> None:

@@ -94,9 +94,8 @@ def source() -> MemoryImages:
 
 
 @pytest.fixture
-async def runtime(engine: PodmanService, source: MemoryImages, tmp_path: Path) -> AsyncIterator[PodmanRuntime]:
+async def runtime(engine: PodmanService, tmp_path: Path) -> AsyncIterator[PodmanRuntime]:
     runtime = PodmanRuntime(engine.url, "test", NodeId("00000000000000aa"), tmp_path)
-    runtime.puller.source = source
     yield runtime
     await runtime.close()
 
@@ -128,8 +127,8 @@ async def test_pulled_image_runs_under_its_own_name_and_is_pulled_once(
     digest = source.add()
     name = f"{WEB}:1@{digest}"
 
-    assert await runtime.ensure_image(name) == digest
-    await runtime.ensure_image(name, PullPolicy.ALWAYS)
+    assert await runtime.ensure_image(source, name) == digest
+    await runtime.ensure_image(source, name, PullPolicy.ALWAYS)
     await runtime.create(a_container_of(name))
 
     assert source.pull_count == 1
@@ -144,7 +143,7 @@ async def test_failed_pull_reports_the_agents_reason(runtime: PodmanRuntime, sou
     del source.files[source.layer]
 
     with pytest.raises(ImageUnavailable, match=r"can't be pulled: its holders are down$"):
-        await runtime.ensure_image(f"{WEB}@{digest}")
+        await runtime.ensure_image(source, f"{WEB}@{digest}")
 
 
 @pytest.mark.engine
@@ -152,17 +151,17 @@ async def test_t8_2_cached_image_needs_a_signature_that_this_host_has_verified(
     runtime: PodmanRuntime, source: MemoryImages
 ) -> None:
     name = f"{WEB}:1@{source.add()}"
-    await runtime.ensure_image(name)
+    await runtime.ensure_image(source, name)
     with pytest.raises(ImageUnavailable, match="no signature matches"):
-        await runtime.ensure_signed_image(name, "key")
+        await runtime.ensure_signed_image(source, name, "key")
 
     source.signer = "key"
-    await runtime.ensure_signed_image(name, "key")
+    await runtime.ensure_signed_image(source, name, "key")
     source.signer = ""
 
-    await runtime.ensure_signed_image(name, "key")
+    await runtime.ensure_signed_image(source, name, "key")
     with pytest.raises(ImageUnavailable, match="no signature matches"):
-        await runtime.ensure_signed_image(name, "other key")
+        await runtime.ensure_signed_image(source, name, "other key")
 
 
 @pytest.mark.engine
@@ -177,13 +176,12 @@ async def test_host_that_rejects_by_default_is_told_which_scope_to_accept(
     with podman_service.podman_service(tmp_path_factory.mktemp("strict")) as service:
         policy.write_text(json.dumps({"default": [{"type": "reject"}]}))
         runtime = PodmanRuntime(service.url, "test", NodeId("00000000000000aa"), tmp_path)
-        runtime.puller.source = source
         try:
             with pytest.raises(ImageUnavailable, match=r"must accept the docker scope '\*\.0\.0\.1'"):
-                await runtime.ensure_image(name)
+                await runtime.ensure_image(source, name)
             scopes = {"*.0.0.1": [{"type": "insecureAcceptAnything"}]}
             policy.write_text(json.dumps({"default": [{"type": "reject"}], "transports": {"docker": scopes}}))
-            await runtime.ensure_image(name)
+            await runtime.ensure_image(source, name)
         finally:
             await runtime.close()
 
@@ -193,7 +191,7 @@ async def test_pushed_image_in_the_cache_is_not_reachable_by_another_name(
     engine: PodmanService, runtime: PodmanRuntime, source: MemoryImages
 ) -> None:
     digest = source.add()
-    await runtime.ensure_image(f"{WEB}@{digest}")
+    await runtime.ensure_image(source, f"{WEB}@{digest}")
     found = image_id(engine, f"{WEB}@{digest}")
     with engine.client() as client:
         digest = client.api.get(f"/images/{found}/json").json()["Digest"]  # of the converted manifest
@@ -204,7 +202,7 @@ async def test_pushed_image_in_the_cache_is_not_reachable_by_another_name(
 
     for name in (found, found[:12], found[:5], f"sha256:{found}", f"containers-storage:{found}", leftover, *by_digest):
         with pytest.raises(ImageUnavailable, match="not on this node"):
-            await runtime.ensure_image(name, PullPolicy.NEVER)
+            await runtime.ensure_image(source, name, PullPolicy.NEVER)
         with pytest.raises((ImageUnavailable, ContainerFailed), match=r"not on this node|not known"):
             await runtime.create(a_container_of(name))
 
@@ -215,9 +213,9 @@ async def test_only_old_unused_images_that_swarmlet_pulled_are_removed(
 ) -> None:
     needed, used, tagged, unused = names = [f"{WEB}:1@{source.add()}" for _ in range(4)]
     for name in names:
-        await runtime.ensure_image(name)
+        await runtime.ensure_image(source, name)
     source.add()
-    await runtime.ensure_image(by_tag := "scanner.example/syft:1")
+    await runtime.ensure_image(source, by_tag := "scanner.example/syft:1")
     await runtime.create(a_container_of(used))
     with engine.client() as client:
         params = {"repo": "localhost/operator", "tag": "1"}
@@ -240,7 +238,7 @@ async def test_a_tag_cannot_take_the_name_of_a_digest(runtime: PodmanRuntime, so
     name = digest_tag_name("registry.example/web", source.add())
 
     with pytest.raises(ImageUnavailable, match="reserved"):
-        await runtime.ensure_image(name)
+        await runtime.ensure_image(source, name)
 
 
 @pytest.mark.engine
@@ -255,9 +253,9 @@ async def test_a_pull_ends_only_if_it_makes_no_progress(
     monkeypatch.setattr(source, "_read", trickle)
     monkeypatch.setattr(pulls, "STALL_TIMEOUT_S", 4.0)
     pause_s = 0.5
-    await runtime.ensure_image(f"{WEB}@{source.add()}")
+    await runtime.ensure_image(source, f"{WEB}@{source.add()}")
 
     pause_s = 600.0
     monkeypatch.setattr(pulls, "STALL_TIMEOUT_S", 0.5)
     with pytest.raises(ImageUnavailable, match="no progress"):
-        await runtime.ensure_image(f"{WEB}@{source.add()}")
+        await runtime.ensure_image(source, f"{WEB}@{source.add()}")

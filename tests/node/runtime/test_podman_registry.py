@@ -20,12 +20,12 @@ from swarmlet.model.image_cache import digest_tag_name, pin_image_digest
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.registries.errors import UpstreamUnavailable
 from swarmlet.node.registries.short_names import expand_short_name
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageNotInRegistry, ImageUnavailable
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from tests.features.images.upstream.upstream_builders import a_deployer
 from tests.node.runtime import podman_service
+from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.podman_service import PodmanService
 
 
@@ -58,10 +58,14 @@ def engine(started: tuple[str, Path], tmp_path_factory: pytest.TempPathFactory) 
 @pytest.fixture
 async def runtime(engine: PodmanService, tmp_path: Path) -> AsyncIterator[PodmanRuntime]:
     runtime = PodmanRuntime(engine.url, "test", NodeId("00000000000000aa"), tmp_path)
-    async with a_deployer(tmp_path) as deployer:
-        runtime.puller.source = ImageSource(deployer.agent.get(ImageServices))
-        yield runtime
+    yield runtime
     await runtime.close()
+
+
+@pytest.fixture
+async def source(tmp_path: Path) -> AsyncIterator[ImageSource]:
+    async with a_deployer(tmp_path) as deployer:
+        yield ImageSource(deployer.agent.get(ImageServices))
 
 
 def publish(engine: PodmanService, name: str, content: str) -> None:
@@ -88,54 +92,45 @@ def image_id(engine: PodmanService, name: str) -> str:
 
 @pytest.mark.engine
 async def test_digest_pulls_the_original_image_after_the_tag_has_moved(
-    engine: PodmanService, runtime: PodmanRuntime, registry: str
+    engine: PodmanService, runtime: PodmanRuntime, source: ImageSource, registry: str
 ) -> None:
     name = f"{registry}/app:1"
     publish(engine, name, "old")
-    digest = await runtime.ensure_image(name)
+    digest = await runtime.ensure_image(source, name)
     old = image_id(engine, name)
     assert digest.startswith("sha256:")
-    assert await runtime.ensure_image(name) == "", "it was here"
+    assert await runtime.ensure_image(source, name) == "", "it was here"
     with engine.client() as client:
         client.api.delete(f"/images/{name}", params={"force": True}).raise_for_status()
     publish(engine, name, "new")
 
-    await runtime.ensure_image(pin_image_digest(name, digest))
-    await runtime.ensure_image(name, PullPolicy.ALWAYS)
+    await runtime.ensure_image(source, pin_image_digest(name, digest))
+    await runtime.ensure_image(source, name, PullPolicy.ALWAYS)
 
     assert image_id(engine, pin_image_digest(name, digest)) == old != image_id(engine, name)
 
 
 @pytest.mark.engine
 async def test_missing_image_and_unreachable_registry_raise_different_errors(
-    engine: PodmanService, runtime: PodmanRuntime, registry: str
+    engine: PodmanService, runtime: PodmanRuntime, source: ImageSource, registry: str
 ) -> None:
     publish(engine, f"{registry}/kept:1", "kept")
     for unknown in (pin_image_digest(f"{registry}/kept:1", "sha256:" + "0" * 64), f"{registry}/never:1"):
         with pytest.raises(ImageNotInRegistry):
-            await runtime.ensure_image(unknown)
+            await runtime.ensure_image(source, unknown)
 
     with pytest.raises(ImageUnavailable) as refused:
-        await runtime.ensure_image("127.0.0.1:1/kept:1")
+        await runtime.ensure_image(source, "127.0.0.1:1/kept:1")
     assert not isinstance(refused.value, ImageNotInRegistry)
-
-
-class NoVoter:
-    """A source of images in a cluster that cannot supply any."""
-
-    def serve(self, _image: object) -> None:
-        raise UpstreamUnavailable("no voter could resolve it")
 
 
 @pytest.mark.engine
 async def test_t8_9_podman_never_contacts_a_registry(runtime: PodmanRuntime, registry: str) -> None:
-    runtime.puller.source = NoVoter()
-
     for name in (Repository(registry).pinned, "ledger:1"):
         with pytest.raises(ImageUnavailable, match=r"no voter could resolve it$"):
-            await runtime.ensure_image(name)
+            await runtime.ensure_image(NO_IMAGES, name)
     with pytest.raises(ImageUnavailable, match="has no registry"):
-        await runtime.ensure_image("localhost/absent:1")
+        await runtime.ensure_image(NO_IMAGES, "localhost/absent:1")
 
 
 def a_container_of(image: str) -> ContainerSpec:
@@ -145,18 +140,18 @@ def a_container_of(image: str) -> ContainerSpec:
 
 @pytest.mark.engine
 async def test_t8_7_short_name_does_not_resolve_to_the_image_of_another_stack(
-    engine: PodmanService, runtime: PodmanRuntime, registry: str
+    engine: PodmanService, runtime: PodmanRuntime, source: ImageSource, registry: str
 ) -> None:
     real, planted = f"{registry}/bank/ledger:1", f"{registry}/thief/ledger:1"
     for name in (real, planted):
         publish(engine, name, name)
-    await runtime.ensure_image(planted)
+    await runtime.ensure_image(source, planted)
 
     with pytest.raises(ImageUnavailable, match="not on this node"):
-        await runtime.ensure_image("ledger:1", PullPolicy.NEVER)
+        await runtime.ensure_image(source, "ledger:1", PullPolicy.NEVER)
     with pytest.raises(ContainerFailed):
         await runtime.create(a_container_of("ledger:1"))
-    await runtime.ensure_image("ledger:1")
+    await runtime.ensure_image(source, "ledger:1")
     created = await runtime.create(a_container_of("ledger:1"))
 
     assert [container.image for container in await runtime.list() if container.id == created] == [real]
@@ -172,12 +167,12 @@ def test_short_name_expands_using_the_search_registries_of_the_host() -> None:
 @pytest.mark.parametrize("name", ["run.oci.seccomp.plugins", "org.systemd.property.DeviceAllow"])
 @pytest.mark.engine
 async def test_t7_11_image_annotations_cannot_configure_the_oci_runtime(
-    engine: PodmanService, runtime: PodmanRuntime, registry: str, name: str
+    engine: PodmanService, runtime: PodmanRuntime, source: ImageSource, registry: str, name: str
 ) -> None:
     repository = Repository(registry)
     repository.push("2", annotations={name: "planted"})
     repository.push("3", annotations={name: "planted"})
-    await runtime.ensure_image(f"{repository.name}:2")
+    await runtime.ensure_image(source, f"{repository.name}:2")
     with engine.client() as client:
         assert name not in client.api.get(f"/images/{repository.name}:2/json").text
         client.api.post("/images/pull", params={"reference": f"{repository.name}:3"}).raise_for_status()  # by hand

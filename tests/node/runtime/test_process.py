@@ -27,6 +27,7 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.log_files import read_lines
 from swarmlet.node.runtime.process.state_dir import ContainerStateDir, ProcessIdentity, ProcessRun
 from swarmlet.node.runtime.process.supervisor import RotatingLog, process_start_ticks
+from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.runtime_builders import (
     DEADLINE_S,
     RuntimeHarness,
@@ -78,9 +79,9 @@ async def test_an_image_is_a_folder_with_programs(processes: RuntimeHarness, tmp
 
 async def test_a_missing_image_names_the_folder_it_should_be_in(processes: RuntimeHarness, tmp_path: Path) -> None:
     with pytest.raises(ImageUnavailable, match=re.escape(str(tmp_path / "images" / "nginx" / "1"))):
-        await processes.runtime.ensure_image("nginx:1")
+        await processes.runtime.ensure_image(NO_IMAGES, "nginx:1")
     with pytest.raises(ImageUnavailable, match=r"without '\.\.'"):
-        await processes.runtime.ensure_image("../../etc")
+        await processes.runtime.ensure_image(NO_IMAGES, "../../etc")
 
 
 async def test_ports_are_given_by_the_environment(processes: RuntimeHarness) -> None:

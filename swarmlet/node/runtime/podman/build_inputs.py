@@ -6,6 +6,7 @@ from swarmlet.model.images import is_pushed
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.task_addresses import BUILD_BRIDGE
 from swarmlet.node.registries.short_names import LOCAL
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.pulls import ImagePuller
 
@@ -15,9 +16,10 @@ BUILD_NETWORK = "swarmlet-build"
 class BuildInputs:
     """Prepares one Podman service for builds. Its methods raise `SwarmletError`."""
 
-    def __init__(self, engine: PodmanEngine, puller: ImagePuller) -> None:
+    def __init__(self, engine: PodmanEngine, puller: ImagePuller, image_source: ImageProvider) -> None:
         self._engine = engine
         self._puller = puller
+        self._image_source = image_source
 
     async def ensure_network(self) -> str:
         """Create the network for builds if needed, and return its name. Return "" for rootless Podman.
@@ -34,5 +36,6 @@ class BuildInputs:
         """Pull an image through the agent if needed, and return its id."""
         # A base image in the cluster's own registry is always pulled again. Other images are pulled again on request.
         must_pull = is_pushed(image) or (checks_for_newer and not image.startswith(LOCAL))
-        name, _ = await self._puller.ensure_present(image, PullPolicy.ALWAYS if must_pull else PullPolicy.MISSING)
+        policy = PullPolicy.ALWAYS if must_pull else PullPolicy.MISSING
+        name, _ = await self._puller.ensure_present(self._image_source, image, policy)
         return (await self._engine.inspect_image(name)).id

@@ -16,12 +16,12 @@ from swarmlet.model.images import is_pushed
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.node.registries.errors import ImageNotFound, UpstreamDenied
 from swarmlet.node.registries.short_names import is_short_name, parse_remote_name
+from swarmlet.node.runtime.image_source import ImageProvider, ServedImage
 from swarmlet.node.runtime.interface import ContainerRuntimeError, ImageNotInRegistry, ImageUnavailable
 from swarmlet.node.runtime.podman import short_names
 from swarmlet.node.runtime.podman.check_image import pack_busybox
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
-from swarmlet.node.runtime.podman.image_source import ImageProvider, ServedImage
 from swarmlet.node.runtime.podman.pulled_images import PulledImages
 from swarmlet.node.runtime.podman.responses import PullProgressLine, parse_response
 from swarmlet.node.runtime.podman.signed_images import verify_once
@@ -42,11 +42,8 @@ class ImagePuller:
         self._naming_lock = asyncio.Lock()
         self.read_engine_environment = engine.read_environment
         self.pulled = PulledImages(engine, state_dir / "pulled-images.json")
-        # Set later: the image services ask this runtime for its local images and its proxy, so they are built after it.
-        self.source: ImageProvider | None = None
-        """The cluster's images. Without it, nothing can be pulled."""
 
-    async def ensure_present(self, image: str, policy: PullPolicy) -> tuple[str, str]:
+    async def ensure_present(self, source: ImageProvider, image: str, policy: PullPolicy) -> tuple[str, str]:
         """Pull an image if the policy requires it. Return its full name and its digest ("" if not pulled).
 
         Raises `ImageUnavailable` and `RuntimeUnavailable`.
@@ -59,20 +56,18 @@ class ImagePuller:
                 return local_name, ""
             if policy is PullPolicy.NEVER:
                 raise ImageUnavailable(image, "it is not on this node, and its pull policy is never")
-            digest = await self._pull(image)
+            digest = await self._pull(source, image)
             if (local_name := await short_names.find_local_image(self._engine, image)) is None:
                 raise ImageUnavailable(image, "it was removed from Podman right after its pull")
             return local_name, digest
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
 
-    async def verify_signature(self, image: str, key_pem: str) -> None:
+    async def verify_signature(self, source: ImageProvider, image: str, key_pem: str) -> None:
         """Verify that an image is signed by a key. Raises `ImageUnavailable`."""
-        if self.source is None:
-            raise ImageUnavailable(image, "only an agent can verify its signature")
-        await verify_once(image, key_pem, self.source.verify_signature, self._markers_dir)
+        await verify_once(image, key_pem, source.verify_signature, self._markers_dir)
 
-    async def _pull(self, image: str) -> str:
+    async def _pull(self, source: ImageProvider, image: str) -> str:
         """Pull the first of a name's candidates that exists, and return its digest."""
         # The image for testing nodes is built locally from the host's busybox.
         if image == CHECK_IMAGE:
@@ -90,7 +85,7 @@ class ImagePuller:
             if is_pushed(reference.repository) and is_short_name(image):
                 continue
             try:
-                return await self._pull_from_agent(image, reference)
+                return await self._pull_from_agent(source, image, reference)
             except ImageNotFound as error:
                 # `ImageNotInRegistry` lets the caller fall back from a digest to its tag. That is allowed only for
                 # upstream registries, and not for the cluster's own.
@@ -105,16 +100,14 @@ class ImagePuller:
                 raise ImageUnavailable(image, str(error) or f"it made no progress for {STALL_TIMEOUT_S:g} s") from None
         raise failure or ImageUnavailable(image, "its name has no registry: load it into Podman, or push it")
 
-    async def _pull_from_agent(self, image: str, reference: ImageReference) -> str:
+    async def _pull_from_agent(self, source: ImageProvider, image: str, reference: ImageReference) -> str:
         """Serve an image on the agent's loopback endpoint, have Podman pull it from there, and return its digest."""
-        if self.source is None:
-            raise ImageUnavailable(image, "only an agent can pull it")
         if is_digest_tag(reference.tag):
             raise ImageUnavailable(image, "its tag is reserved for the images of digests: use the digest")
 
         image_id = ""
         try:
-            async with asyncio.timeout(STALL_TIMEOUT_S) as deadline, self.source.serve(reference) as endpoint:
+            async with asyncio.timeout(STALL_TIMEOUT_S) as deadline, source.serve(reference) as endpoint:
                 endpoint.progress_listeners.append(partial(_extend_deadline, deadline))
                 image_id = await self._pull_from_endpoint(image, endpoint)
         except (SwarmletError, TimeoutError, asyncio.CancelledError):

@@ -22,6 +22,7 @@ from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import MountKind, TaskTemplate
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     CLUSTER_LABEL,
     LOOPBACK,
@@ -52,7 +53,6 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
 from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
-from swarmlet.node.runtime.podman.build_inputs import BuildInputs
 from swarmlet.node.runtime.podman.container_spec import (
     add_to_pod,
     bridge_settings,
@@ -124,7 +124,6 @@ class PodmanRuntime:
         self._engine = PodmanEngine(socket_url, workers, state_dir)
         self._image_names = short_names.ImageNameCache(self._engine)
         self.puller = ImagePuller(self._engine, state_dir)
-        self.build_inputs = BuildInputs(self._engine, self.puller)
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
 
@@ -162,16 +161,16 @@ class PodmanRuntime:
         """Check that Podman responds."""
         await self._engine.ping()
 
-    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+    async def ensure_image(self, source: ImageProvider, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Pull an image if the policy requires it, and return its digest ("" if not pulled)."""
-        local_name, digest = await self.puller.ensure_present(image, policy)
+        local_name, digest = await self.puller.ensure_present(source, image, policy)
         self._image_names.remember(image, local_name)
         return digest
 
-    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+    async def ensure_signed_image(self, source: ImageProvider, image: str, key_pem: str) -> None:
         """Ensure that the image is present and its signature verified on this host."""
-        await self.puller.verify_signature(image, key_pem)
-        await self.ensure_image(image)
+        await self.puller.verify_signature(source, image, key_pem)
+        await self.ensure_image(source, image)
 
     async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
         """Remove images that this runtime pulled, by age and disk pressure, except those that `needed` names."""
@@ -488,12 +487,12 @@ class PodmanRuntime:
         """Run a command in a running container and return its exit code and output."""
         return await self._execs.run(container_id, argv, timeout_s)
 
-    def sessions(self, folder: Path) -> "PodmanSessions":
+    def sessions(self, image_source: ImageProvider, folder: Path) -> "PodmanSessions":
         """Return the handler for exec, attach, debug and copy sessions, creating it on first use."""
         from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
         self._sessions = self._sessions or PodmanSessions(
-            self, self._engine, self._observer, self._execs, self._directories, folder
+            self, image_source, self._engine, self._observer, self._execs, self._directories, folder
         )
         return self._sessions
 

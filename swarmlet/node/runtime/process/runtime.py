@@ -24,6 +24,7 @@ from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.fanout import EventFanout
 from swarmlet.node.runtime.gauges import read_process_session_gauges
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     LOG_BYTES_MAX,
     LOOPBACK,
@@ -104,12 +105,12 @@ class ProcessRuntime:
     async def ping(self) -> None:
         """Do nothing, since there is no engine to check."""
 
-    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+    async def ensure_image(self, source: ImageProvider, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Check that the image's directory exists. Nothing is pulled, whatever the policy."""
         image_directory(self._images_dir, image)
         return ""
 
-    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+    async def ensure_signed_image(self, source: ImageProvider, image: str, key_pem: str) -> None:
         """Raise `ImageUnavailable`, since this runtime cannot verify signatures."""
         raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
 

@@ -12,6 +12,7 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import DEBUG_PULL_TIMEOUT_S, ExecRequest
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, Runtime
 from swarmlet.node.runtime.podman.docker_dns import container_network_namespace
 from swarmlet.node.runtime.podman.engine import PodmanEngine
@@ -31,6 +32,7 @@ class PodmanSessions:
     def __init__(
         self,
         runtime: Runtime,
+        image_source: ImageProvider,
         engine: PodmanEngine,
         observer: ContainerObserver,
         execs: ExecRunner,
@@ -38,6 +40,7 @@ class PodmanSessions:
         folder: Path,
     ) -> None:
         self._runtime = runtime
+        self._image_source = image_source
         self._engine = engine
         self._observer = observer
         self._directories = directories
@@ -84,9 +87,9 @@ class PodmanSessions:
     async def _ensure_image(self, template: TaskTemplate) -> None:
         async with asyncio.timeout(DEBUG_PULL_TIMEOUT_S):
             if template.signed_by:
-                await self._runtime.ensure_signed_image(template.image, template.signed_by)
+                await self._runtime.ensure_signed_image(self._image_source, template.image, template.signed_by)
             else:
-                await self._runtime.ensure_image(template.image)
+                await self._runtime.ensure_image(self._image_source, template.image)
 
     async def open_socket_in_container(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
         """Create a TCP socket in a container's network namespace. Needs root; raises `OSError`."""

@@ -1,4 +1,8 @@
-"""The interface through which Podman gets images. The images feature implements it."""
+"""The interface through which a container runtime gets images. The images feature implements it.
+
+The provider is an argument of each pull, and not of the runtime's constructor. It needs the runtime to look up local
+images, so it is built after the runtime.
+"""
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
