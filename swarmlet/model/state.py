@@ -46,6 +46,15 @@ class UnreadableObject(Struct, frozen=True):
     """The service that owns the object, if any."""
 
 
+TextKeyLoader = Callable[["ClusterState"], TextKeys]
+"""Returns the keys that decrypt a state's texts. A state calls it when it is created, and whenever a key is written."""
+
+
+def load_no_text_keys(_state: "ClusterState") -> TextKeys:
+    """Return no keys, for a state whose encrypted texts are not needed."""
+    return NoTextKeys()
+
+
 @dataclass(init=False, repr=False)
 class ClusterState:
     """The committed cluster state as typed, indexed objects."""
@@ -57,10 +66,9 @@ class ClusterState:
     unreadable: dict[str, UnreadableObject]
     """Objects written by a newer release, by key. Their decodable parts are in the tables as usual."""
 
-    def __init__(self) -> None:
-        self.text_keys: TextKeys = NoTextKeys()
-        """The keys with which this node decrypts the encrypted strings in stored objects (`stored_texts`)."""
-        self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
+    # Optional: pure code builds states from plain objects. Without keys, an encrypted text reads as a placeholder.
+    def __init__(self, load_text_keys: TextKeyLoader = load_no_text_keys) -> None:
+        self._load_text_keys = load_text_keys
         self._undecrypted: dict[str, bytes] = {}
         """The raw bytes, by store key, of each object that has strings which this node cannot decrypt yet.
 
@@ -102,6 +110,9 @@ class ClusterState:
         self.job_runs: Mapping[RunId, Versioned[JobRun]] = self.tables[JOB_RUNS].objects
         self.one_off_runs: Mapping[RunId, Versioned[OneOffRun]] = self.tables[ONE_OFF_RUNS].objects
         self.identities: Mapping[NodeId, Versioned[NodeIdentity]] = self.tables[IDENTITIES].objects
+
+        self.text_keys: TextKeys = load_text_keys(self)  # last, because the loader reads the tables
+        """The keys with which this node decrypts the encrypted strings in stored objects (`stored_texts`)."""
 
     def is_down(self, node: NodeId) -> bool:
         """Return whether a node has been declared down. Its tasks stay assigned until they are replaced."""
@@ -149,11 +160,6 @@ class ClusterState:
         if prefix in (DATA_KEYS, STATE_KEYS):
             self._reload_text_keys()
         return True
-
-    def use_text_keys(self, load: Callable[["ClusterState"], TextKeys]) -> None:
-        """Set the function that loads this node's decryption keys. It is called now, and whenever a key is written."""
-        self._load_text_keys = load
-        self._reload_text_keys()
 
     def _reload_text_keys(self) -> None:
         """Load the decryption keys again. If there is a new one, decode the objects that could not be decrypted."""
@@ -215,9 +221,11 @@ class ClusterState:
         return stored.revision if stored else 0
 
     @classmethod
-    def from_entries(cls, objects: Iterable[tuple[str, bytes, int]], revision: int) -> "ClusterState":
+    def from_entries(
+        cls, objects: Iterable[tuple[str, bytes, int]], revision: int, load_text_keys: TextKeyLoader = load_no_text_keys
+    ) -> "ClusterState":
         """Build a state from all (key, value, modification revision) entries of a store."""
-        state = cls()
+        state = cls(load_text_keys)
         # Load in the order of `KINDS`, so that shared objects exist before the objects that refer to them.
         positions = {prefix: position for position, prefix in enumerate(KINDS)}
 
@@ -242,8 +250,7 @@ class ClusterState:
 
     def create_empty(self) -> "ClusterState":
         """Return a state without objects that has the same decryption keys."""
-        other = ClusterState()
-        other._load_text_keys = self._load_text_keys
+        other = ClusterState(self._load_text_keys)
         other.text_keys = self.text_keys
         return other
 

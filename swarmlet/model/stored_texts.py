@@ -42,7 +42,7 @@ class TextKeys(Protocol):
 
 
 class NoTextKeys:
-    """An empty set of keys: the default until a node installs its own, and in simulations."""
+    """An empty set of keys: for a state that is never decrypted, as in simulations."""
 
     ids: Set[bytes] = frozenset()
 

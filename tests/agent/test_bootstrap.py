@@ -18,6 +18,7 @@ from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
 from swarmlet.cluster.store import Store
 from swarmlet.errors import SwarmletError
 from swarmlet.main.agent_process import bootstrap_if_needed
+from swarmlet.model.state import load_no_text_keys
 from swarmlet.node.config import Config, ConfigError
 from swarmlet.node.config.loader import ConfigFile
 
@@ -32,7 +33,7 @@ def assert_founded(directory: Path) -> None:
     with closing(LogDatabase.open(directory / "raft.db")) as log:
         snapshot = log.load().snapshot
     assert snapshot is not None
-    state = build_state_from_store(Store.restore(snapshot.data))
+    state = build_state_from_store(Store.restore(snapshot.data), load_no_text_keys)
     root, token = signing_root(state).certificate, ParsedJoinToken.parse((directory / JOIN_TOKEN_FILE).read_text())
     assert verify_node_certificate(load_trust_bundle(directory).certificate, [root]).node in state.identities
     assert token.root_hash == fingerprint(root) and find_join_token(state, token.secret)

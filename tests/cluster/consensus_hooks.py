@@ -1,7 +1,7 @@
 """The hooks of a `Consensus` that trusts every node and encrypts nothing."""
 
 from swarmlet.cluster.raft.consensus import Consensus, ConsensusHooks
-from swarmlet.model.stored_texts import NoTextKeys
+from swarmlet.model.state import load_no_text_keys
 from swarmlet.model.transaction import Transaction
 
 
@@ -14,5 +14,5 @@ PLAIN_HOOKS = ConsensusHooks(
     round_trip_to=lambda _node: 0.0,
     may_lead=lambda _node, _membership: True,
     encrypt_texts=_keep_texts,
-    load_text_keys=lambda _state: NoTextKeys(),
+    load_text_keys=load_no_text_keys,
 )

@@ -56,20 +56,21 @@ class ClusterBootstrapper:
     from a backup. The caller then saves that store as the first snapshot of the Raft log.
     """
 
-    def __init__(self, store: Store, index: int) -> None:
+    def __init__(self, store: Store, index: int, key: NodeKey) -> None:
         self._store = store
-        self._replica = ClusterStateReplica(store)
+        self._key = key
+        self._vault = Vault(key)
+        # Without the keys for sensitive text fields, such a field reads as a placeholder. After a restore, the key
+        # rotation in `create_ca` reads and rewrites existing objects, and must not store those placeholders.
+        self._replica = ClusterStateReplica(store, partial(StateKeyring.load, self._vault))
         self.index = index
         """The Raft log index of the last applied change. Each change takes the next index, as a log entry would."""
 
     def create_ca(self, directory: DataDirectory, name: str, now: float) -> None:
         """Create the first voter's identity, the data key, the root CA and the node's trust file."""
-        key = NodeKey.load_or_create(directory.path)
+        key = self._key
+        vault = self._vault
         state = self._replica.state
-        vault = Vault(key)
-        # Give the state the keys for sensitive text fields; without them, such a field reads as a placeholder. After a
-        # restore, the key rotation below reads and rewrites existing objects, and must not store those placeholders.
-        state.use_text_keys(partial(StateKeyring.load, vault))
 
         # Record this release's feature level, and register this node as the first voter.
         identity = NodeIdentity(
@@ -132,7 +133,7 @@ def bootstrap_cluster(
     with DataDirectory.open(data_dir, cluster, name) as directory, _open_empty_log(directory) as log:
         store = Store()
         now = time.time()
-        bootstrapper = ClusterBootstrapper(store, index=0)
+        bootstrapper = ClusterBootstrapper(store, index=0, key=NodeKey.load_or_create(directory.path))
         bootstrapper.create_ca(directory, name, now)
         bootstrapper.create_settings(settings or {})
         token_strings = [bootstrapper.create_token(options, now) for options in tokens]

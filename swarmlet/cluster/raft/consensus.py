@@ -42,8 +42,7 @@ from swarmlet.cluster.store.codec import decode_result, decode_transaction, enco
 from swarmlet.cluster.transport import EMPTY, Notification, PeerNetwork, RemoteError, Rpc, TrustLevel
 from swarmlet.cluster.transport.mux import StreamPriority
 from swarmlet.model.ids import NodeId
-from swarmlet.model.state import ClusterState
-from swarmlet.model.stored_texts import TextKeys
+from swarmlet.model.state import TextKeyLoader
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.voting import MembershipChange
 
@@ -77,7 +76,7 @@ class ConsensusHooks(NamedTuple):
     """Returns whether a node may lead, campaign and vote, given Raft's members. Workers may neither lead nor write."""
     encrypt_texts: Callable[["Consensus", Transaction], Awaitable[Transaction]]
     """Encrypts the sensitive fields of each submitted transaction."""
-    load_text_keys: Callable[[ClusterState], TextKeys]
+    load_text_keys: TextKeyLoader
     """Returns the keys with which the replica decrypts stored texts."""
 
 
@@ -125,10 +124,9 @@ class Consensus:
         self._catching_up_until = time.monotonic() + STARTUP_CATCH_UP_S if is_restart else 0.0
         """The monotonic time until which local reads wait for changes missed during downtime. 0 once caught up."""
         self._message_filter = RaftMessageFilter(storage)
-        self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
+        self.machine = StateMachine(restored.snapshot, self._requests.on_applied, hooks.load_text_keys)
         self.machine.apply(entry for entry in restored.entries if entry.index <= restored.commit_index)
         self.replica = self.machine.replica
-        self.replica.state.use_text_keys(hooks.load_text_keys)
         self.applied = self.machine.applied
         self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage_snapshot_chunks, self._compact)
         self.leader_calls = LeaderClient(node_id, network, lambda: self.leader_id)

@@ -14,7 +14,7 @@ from swarmlet.cluster.store import Change, Store, TransactionResult, decode_tran
 from swarmlet.cluster.store.divergence import HASH_INTERVAL_ENTRIES, StateHashHistory
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.observed import StateHash
-from swarmlet.model.state import ClusterState
+from swarmlet.model.state import ClusterState, TextKeyLoader
 from swarmlet.model.transaction import Transaction
 
 OnApplied = Callable[[Entry, TransactionResult | None], None]
@@ -24,11 +24,11 @@ CLUSTER_KEY_PREFIXES = tuple(KINDS)
 class StateMachine:
     """The replicated state machine, which applies committed log entries to the key-value store."""
 
-    def __init__(self, snapshot: Snapshot | None, on_applied: OnApplied) -> None:
+    def __init__(self, snapshot: Snapshot | None, on_applied: OnApplied, load_text_keys: TextKeyLoader) -> None:
         """Restore the state from a snapshot. `on_applied` gets each applied entry and its transaction result."""
         self.applied = ChangeSignal()
         self.store = Store.restore(snapshot.data) if snapshot else Store()
-        self.replica = ClusterStateReplica(self.store)
+        self.replica = ClusterStateReplica(self.store, load_text_keys)
         self.applied_index = snapshot.last_index if snapshot else 0
         self.index_reached = AwaitableCounter(self.applied_index)
         self.revision_reached = AwaitableCounter(self.store.revision)
@@ -167,9 +167,9 @@ log = structlog.get_logger()
 class ClusterStateReplica:
     """This node's typed view of the desired state, with a signal for changes."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, load_text_keys: TextKeyLoader) -> None:
         self.changed = ChangeSignal()
-        self.state = ClusterState()
+        self.state = ClusterState(load_text_keys)
         self.reset(store)
 
     def reset(self, store: Store) -> None:

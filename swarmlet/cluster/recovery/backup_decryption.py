@@ -26,7 +26,7 @@ from swarmlet.errors import ActionFailed
 from swarmlet.model.chunked_bytes import combine_chunks
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.secrets import DATA_KEYS, SECRETS, STATE_KEYS, DataKeyId, SecretValue, StateKey
-from swarmlet.model.state import ClusterState
+from swarmlet.model.state import ClusterState, TextKeyLoader, load_no_text_keys
 from swarmlet.model.transaction import Transaction, build_write
 
 
@@ -47,7 +47,7 @@ def verify_backup(file: Path, key_file: Path | None, take_images: Take = discard
     Raises `BadBackup` or an error from reading the key.
     """
     head, store = load_backup(file, take_images)
-    state = build_state_from_store(store)
+    state = build_state_from_store(store, load_no_text_keys)
     encrypted_fields = list(iter_encrypted_fields(state))
 
     if key_file is not None:
@@ -106,11 +106,11 @@ def load_backup(file: Path, take_images: Take = discard_chunk) -> tuple[BackupHe
     return head, store
 
 
-def build_state_from_store(store: Store) -> ClusterState:
+def build_state_from_store(store: Store, load_keys: TextKeyLoader) -> ClusterState:
     """Build a typed cluster state from a store."""
     entries = chain.from_iterable(store.scan(prefix) for prefix in KINDS)
     rows = ((entry.key, entry.value, entry.modified_revision) for entry in entries)
-    return ClusterState.from_entries(rows, store.revision)
+    return ClusterState.from_entries(rows, store.revision, load_keys)
 
 
 def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:

@@ -62,7 +62,7 @@ from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
 from swarmlet.model.secrets import SECRETS, STATE_KEYS
 from swarmlet.model.stack_variables import STACK_VARIABLES
-from swarmlet.model.state import ClusterState
+from swarmlet.model.state import ClusterState, load_no_text_keys
 from swarmlet.model.transaction import Delete, Transaction
 
 CA_RECOVERY_WINDOW_S = 86_400.0
@@ -104,7 +104,7 @@ def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> N
                 raise _no_state_error(config)
 
             store, old_membership = _replay_log(restored)
-            if ClusterStateReplica(store).state.role_of(node) is not NodeRole.VOTER:
+            if ClusterStateReplica(store, load_no_text_keys).state.role_of(node) is not NodeRole.VOTER:
                 raise RecoveryRefused(
                     f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
                     "a node with that role; if none is left, `swarmlet cluster restore` a backup"
@@ -256,7 +256,7 @@ def restore_backup(
         )
 
     # Find the keys for the backup's encrypted data. Without them, continue only if the operator accepts the loss.
-    state = build_state_from_store(store)
+    state = build_state_from_store(store, load_no_text_keys)
     vault = load_vault_from_key_file(state, key_file) if key_file is not None else load_vault_from_header(head)
     has_secrets = state.tables[SECRETS].objects or state.tables[STACK_VARIABLES].objects
     # State keys encrypt the specs. If the cluster has backup recipients, the backup holds these keys only encrypted.
@@ -270,6 +270,10 @@ def restore_backup(
     if dry_run:
         _check_restorable(config)
         return head
+
+    # An amendment reads text fields, so decode the saved state again now that its keys are known.
+    if amend:
+        state = build_state_from_store(store, partial(load_text_keys, head, vault))
 
     # Delete the objects that belong to the old cluster's nodes. Each change from here on takes the next log index.
     index = head.index + 1
@@ -285,16 +289,14 @@ def restore_backup(
             _check_empty(config, database)
 
             # Give the new node's key access to the data keys.
-            if vault:
-                node_key = NodeKey.load_or_create(directory.path)
-                if key_handover := vault.wrap_data_keys_for(state, (node_key.public,)):
-                    index += 1
-                    store.apply(index, key_handover)
+            node_key = NodeKey.load_or_create(directory.path)
+            if vault and (key_handover := vault.wrap_data_keys_for(state, (node_key.public,))):
+                index += 1
+                store.apply(index, key_handover)
 
             # Apply the caller's additional changes.
             if amend:
                 index += 1
-                state.use_text_keys(partial(load_text_keys, head, vault))
                 amendment = amend(state, directory.node_id)
                 # Encrypt the amendment's sensitive text fields. If the backup's keys are unavailable, those fields were
                 # read as placeholders, so there is nothing to protect.
@@ -306,10 +308,10 @@ def restore_backup(
             # encrypted for the new node.
             if vault is None and head.state_keys:
                 index += 1
-                store.apply(index, reencrypt_state_keys(state, head, NodeKey.load_or_create(directory.path)))
+                store.apply(index, reencrypt_state_keys(state, head, node_key))
 
             # Create a new CA, so that nodes of the old cluster cannot connect.
-            bootstrapper = ClusterBootstrapper(store, index)
+            bootstrapper = ClusterBootstrapper(store, index, node_key)
             bootstrapper.create_ca(directory, config.name, time.time())
             index = bootstrapper.index
 
@@ -353,7 +355,7 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
             raise _no_state_error(config)
         with closing(LogDatabase.open(directory.raft_log)) as database:
             store, _ = _replay_log(database.load())
-            state = ClusterStateReplica(store).state
+            state = ClusterStateReplica(store, load_no_text_keys).state
         trusted = TrustedNodes.from_state(state)
         key = NodeKey.load_or_create(directory.path)
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:

@@ -354,6 +354,6 @@ def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValu
 def _load_saved_cluster(file: Path) -> tuple[SourceCluster, float]:
     """Read a cluster backup file, and return its state with its keys, and the time at which it was taken."""
     header, store = load_backup(file)
-    saved = SourceCluster(build_state_from_store(store), load_vault_from_header(header) or Vault())
-    saved.state.use_text_keys(partial(StateKeyring.load, saved.vault))
+    vault = load_vault_from_header(header) or Vault()
+    saved = SourceCluster(build_state_from_store(store, partial(StateKeyring.load, vault)), vault)
     return saved, header.taken_at

@@ -5,6 +5,7 @@ from swarmlet.cluster.store import Change, Store, encode_transaction
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, Node, NodeStatus
+from swarmlet.model.state import load_no_text_keys
 from swarmlet.model.transaction import Delete, Operation, Put, Transaction
 
 
@@ -31,7 +32,7 @@ def entries() -> list[Entry]:
 
 
 def a_machine(applied: int) -> StateMachine:
-    machine = StateMachine(None, lambda _entry, _result: None)
+    machine = StateMachine(None, lambda _entry, _result: None, load_no_text_keys)
     machine.apply(entries()[:applied])
     return machine
 
@@ -69,7 +70,7 @@ def test_catch_up_ignores_older_states_and_is_disabled_while_diverged() -> None:
 
 
 async def test_user_keys_advance_the_revision_without_waking_listeners() -> None:
-    replica, node = ClusterStateReplica(Store()), named("a", "one")
+    replica, node = ClusterStateReplica(Store(), load_no_text_keys), named("a", "one")
 
     with subscribe_to_signals(replica.changed) as woken:
         replica.apply_changes(

@@ -30,6 +30,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
 from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.state import load_no_text_keys
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import HostResourcesExhausted
@@ -207,7 +208,7 @@ async def test_restore_decrypts_data_from_before_and_after_a_voter_left(voter: V
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)
-    state, vault = build_state_from_store(store), Vault(NodeKey.load_or_create(config.data_dir))
+    state, vault = build_state_from_store(store, load_no_text_keys), Vault(NodeKey.load_or_create(config.data_dir))
     assert len(head.state_keys) == 2 and vault.is_ready(state)
     for service in (INIT, ServiceId("later.init")):
         fields = decrypt_template_fields(vault, state, service, state.services[service].value.spec.template)

@@ -36,9 +36,7 @@ SILENCE = AlertSilence(id="a", expires_at=0, reason=VALUE, created_by="ada")
 
 
 def load_state(store: Store, key: NodeKey) -> ClusterState:
-    state = build_state_from_store(store)
-    state.use_text_keys(partial(StateKeyring.load, Vault(key)))
-    return state
+    return build_state_from_store(store, partial(StateKeyring.load, Vault(key)))
 
 
 def read_reason(state: ClusterState, id_: str = "a") -> str:
@@ -108,8 +106,7 @@ async def test_a_former_voter_cannot_read_later_texts(voter: Voter) -> None:
 
     await voter.write(SILENCE.model_copy(update={"id": "later"}))
 
-    stolen = build_state_from_store(voter.consensus.store)
-    stolen.use_text_keys(lambda _: former_keys)
+    stolen = build_state_from_store(voter.consensus.store, lambda _: former_keys)
     assert (read_reason(stolen), read_reason(stolen, "later")) == (VALUE, UNREADABLE_TEXT)
     assert read_reason(voter.state) == read_reason(voter.state, "later") == VALUE
 

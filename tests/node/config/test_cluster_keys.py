@@ -10,6 +10,7 @@ import pytest
 from swarmlet.cluster.raft.state_machine import ClusterStateReplica
 from swarmlet.cluster.store import Store
 from swarmlet.model.settings import SETTINGS, Setting
+from swarmlet.model.state import load_no_text_keys
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.node.config import Config, cluster_keys
 from swarmlet.node.config.cluster_keys import CLUSTER_KEYS, CLUSTER_SCOPES, DEFAULTS, BadSetting, parse_value
@@ -28,7 +29,7 @@ class Log:
 
     def __init__(self) -> None:
         self._store = Store()
-        self.replica = ClusterStateReplica(self._store)
+        self.replica = ClusterStateReplica(self._store, load_no_text_keys)
 
     def commit(self, key: str, value: str | None) -> None:
         operation = Delete(SETTINGS + key) if value is None else put(SETTINGS + key, Setting(name=key, value=value))

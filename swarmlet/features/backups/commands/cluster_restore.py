@@ -117,9 +117,8 @@ def restore_from_repository(
 
             # Decrypt the state, and find the name under which it knows this repository.
             header, store = load_backup(file)
-            state = build_state_from_store(store)
             vault = load_vault_from_header(header) or Vault()
-            state.use_text_keys(partial(StateKeyring.load, vault))
+            state = build_state_from_store(store, partial(StateKeyring.load, vault))
             repository_name = find_repository_by_password(state, vault, access, directory.name).name
             if is_copied_from_node and repository_name != directory.name:
                 raise RecoveryRefused(f"the repository's name is {repository_name}: rename {directory} accordingly")

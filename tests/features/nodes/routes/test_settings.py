@@ -9,6 +9,7 @@ import pytest
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup
 from swarmlet.model.certificates import AcmeAccount, Certificate, CertificateOrder, CertificateSource
+from swarmlet.model.state import load_no_text_keys
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config.live import read_stored_values
 from swarmlet.node.config.settings import LETS_ENCRYPT
@@ -47,7 +48,8 @@ async def test_setting_is_previewed_stored_audited_backed_up_and_unset(tmp_path:
         assert not (await (await change(api, {KEY: "60"}, "/v1/dry-run/settings")).json())["changes"]
         assert f"set {KEY} = 60.0" in [record.reason for record in (await agent.audit.find(AuditQuery())).records]
         (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
-        assert read_stored_values(build_state_from_store(load_backup(tmp_path / "backup")[1])) == {KEY: "60.0"}
+        _, store = load_backup(tmp_path / "backup")
+        assert read_stored_values(build_state_from_store(store, load_no_text_keys)) == {KEY: "60.0"}
 
         assert (await change(api, {KEY: None})).status == 200
         assert await describe(api, KEY) == default
