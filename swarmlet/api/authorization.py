@@ -63,7 +63,7 @@ def principal_of(request: web.Request) -> Principal:
 
 
 def withhold_unsanitized_clones(agent: AgentContext, principal: Principal) -> Principal:
-    """Return the principal with its access to unsanitized clones suspended.
+    """Return the principal with access to the stacks of its grants, except to unsanitized clones.
 
     A clone is a copy of a stack with its data, from which a sanitizer job removes sensitive records. Until that job has
     succeeded, a role that was granted only for the clone has no effect.

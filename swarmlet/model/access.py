@@ -101,6 +101,15 @@ class WithheldStack(Struct, frozen=True):
     """The parent stack. None if it has been removed, in which case only cluster-wide grants give access."""
 
 
+def withhold_every_stack(_stack: str) -> WithheldStack:
+    """Treat a stack as an unsanitized clone without a parent, to which only cluster-wide grants give access."""
+    return WithheldStack(parent=None)
+
+
+def withhold_no_stack(_stack: str) -> None:
+    """Skip the check for unsanitized clones. Never use this for a principal that stands for a user."""
+
+
 class Principal(Struct, frozen=True):
     """An authenticated user or program."""
 
@@ -110,18 +119,19 @@ class Principal(Struct, frozen=True):
     expires_at: float | None = None
     credential: str = ""
     """The name of the issued credential that authenticates it, if any."""
-    # Optional: credentials are plain values. `withhold_unsanitized_clones` adds it for each request and deployment.
-    find_withheld: Callable[[str], WithheldStack | None] | None = None
+    # Optional: a credential does not know the cluster's clones, so its grants for stacks give no access by default.
+    find_withheld: Callable[[str], WithheldStack | None] = withhold_every_stack
     """Returns a `WithheldStack` if the named stack is an unsanitized clone, and otherwise None.
 
-    It reads the live state, because a stack can be cloned while a long request is in progress.
+    For a request or a deployment, `withhold_unsanitized_clones` supplies a function that reads the live state, because
+    a stack can be cloned while a long request is in progress.
     """
 
     def has_permission(self, permission: Permission, stack: str | None = None) -> bool:
         """Return whether the principal has a permission on a stack, or cluster-wide if `stack` is None."""
         if not self._is_granted(permission, stack):
             return False
-        withheld = self.find_withheld(stack) if stack and self.find_withheld else None
+        withheld = self.find_withheld(stack) if stack else None
         if withheld is None:
             return True
         # The clone still has its parent's data, so the principal needs the same permission on the parent. `exec` on the

@@ -13,7 +13,7 @@ from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.git.core.attempts import AttemptEnded, find_active_attempt, is_preview
 from swarmlet.features.git.core.planning import is_data_source_unchanged
 from swarmlet.features.git.core.remotes import GitFailed
-from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.git import GitAttempt, GitSource
 from swarmlet.model.ids import StackName
@@ -41,7 +41,8 @@ async def prepare_preview(agent: AgentContext, term: Term, source: GitSource, at
     is_empty = options.data_from is None
     request = CloneRequest(name=name, ttl_s=options.ttl_s, is_empty=is_empty, sanitizer=list(options.sanitizer))
     grant = AccessGrant(role=AccessRole.DEPLOYER, stacks=(name, parent))
-    principal = Principal(f"preview:{source.stack}", (grant,))
+    # This principal only creates the clone, and its grant covers the parent too.
+    principal = Principal(f"preview:{source.stack}", (grant,), find_withheld=withhold_no_stack)
     key = await ensure_state_key(agent.consensus, agent.vault)
     builder = CloneBuilder(agent, key, principal, parent, request)
 

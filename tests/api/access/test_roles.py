@@ -13,7 +13,7 @@ import pytest
 from swarmlet.api.access import authentication, middleware
 from swarmlet.api.authorization import Requirement, get_requirement
 from swarmlet.api.endpoint import Scope
-from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal, withhold_no_stack
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.ids import StackName, VolumeId
 from swarmlet.model.objects import Task
@@ -124,7 +124,9 @@ async def test_t4_5_only_an_admin_of_the_cluster_gets_credentials_or_a_backup(
 def test_t4_5_exec_and_read_secrets_are_separate_permissions() -> None:
     operator = Principal("a", (AccessGrant(role=AccessRole.OPERATOR),))
     debugger = Principal(
-        "b", (AccessGrant(role=AccessRole.VIEWER, stacks=("shop-*",), permissions=(Permission.EXEC,)),)
+        "b",
+        (AccessGrant(role=AccessRole.VIEWER, stacks=("shop-*",), permissions=(Permission.EXEC,)),),
+        find_withheld=withhold_no_stack,
     )
 
     assert not operator.has_permission(Permission.EXEC, "shop-1") and not operator.has_permission(
@@ -134,6 +136,14 @@ def test_t4_5_exec_and_read_secrets_are_separate_permissions() -> None:
     assert not debugger.has_permission(Permission.EXEC, "my-shop-1") and not debugger.has_permission(
         Permission.READ_SECRETS, "shop-1"
     )
+
+
+def test_stack_grant_gives_no_access_without_the_check_for_unsanitized_clones() -> None:
+    stack_grant = AccessGrant(role=AccessRole.ADMIN, stacks=("*",))
+    cluster_grant = AccessGrant(role=AccessRole.VIEWER)
+
+    assert not Principal("a", (stack_grant,)).can_read("shop")
+    assert Principal("b", (cluster_grant,)).can_read("shop")
 
 
 async def test_t4_6_a_pattern_grants_the_stacks_that_match_it_and_no_others(api: GuardedApi) -> None:
@@ -266,7 +276,9 @@ async def test_t4_8_deployer_cannot_import_a_certificate_for_another_host(api: G
     await api.deploy(TOKEN, "shop", at("shop.example"))
     state = api.agent.consensus.replica.state
     stack = StackSpec(name="shop", services={"web": state.services["shop.web"].value.spec})
-    deployer = Principal("a", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+    deployer = Principal(
+        "a", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),), find_withheld=withhold_no_stack
+    )
 
     check_certificate_hosts(state, deployer, stack, ["shop.example"])
     for foreign in ("bank.example", "*.example"):

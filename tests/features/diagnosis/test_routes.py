@@ -15,7 +15,7 @@ from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.diagnosis.gathering import node_evidence
 from swarmlet.features.diagnosis.routes.diagnose import _scope
 from swarmlet.features.stacks.routes.tasks import task_view
-from swarmlet.model.access import AccessGrant, Principal
+from swarmlet.model.access import AccessGrant, Principal, withhold_no_stack
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.frozen import StoredModel, encode
 from swarmlet.model.ids import Address, NodeId
@@ -28,7 +28,7 @@ from swarmlet.model.state import ClusterState
 from tests.api.api_builders import a_single_node_agent, with_service
 
 WEB = DiagnosisScope(services=("shop.web",))
-VIEWER = Principal("ada", (AccessGrant(role="viewer", stacks=("shop",)),))
+VIEWER = Principal("ada", (AccessGrant(role="viewer", stacks=("shop",)),), find_withheld=withhold_no_stack)
 PROBES = [{"at": 8, "verdict": "failed", "output": "hunter2"}]
 PROBLEMS = NodeProblems(messages=("bank.web lacks a secret",))
 DEATH = {"probes": PROBES, "at": 9, "end": {"by": "out_of_memory"}, "command": ["serve", "--password=hunter2"]}

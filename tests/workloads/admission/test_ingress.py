@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
@@ -133,7 +133,9 @@ def test_middleware_name_belongs_to_one_service() -> None:
 @pytest.mark.parametrize("existing", [(), (defining("shop"),)])
 def test_tenant_cannot_define_or_change_a_shared_middleware(existing: tuple[StackSpec, ...]) -> None:
     state = a_cluster(*existing).state
-    tenant = Principal(name="ci", grants=(AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+    tenant = Principal(
+        name="ci", grants=(AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),), find_withheld=withhold_no_stack
+    )
 
     with assert_refused("other-stack", match="may not use the shared middleware 'sso'"):
         check_tenant_isolation(state, tenant, stacks.build_deploy(state, defining("shop", is_default=True), 0.0))

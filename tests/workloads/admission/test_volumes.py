@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.features.volumes.core.requests import build_cancel, build_create
-from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.identity import NodeIdentity
 from swarmlet.model.ids import NodeId, ServiceId, StackName, VolumeId
 from swarmlet.model.spec import StackSpec
@@ -219,7 +219,9 @@ def test_writer_of_a_replicated_external_volume_needs_a_lease() -> None:
 )
 def test_tenant_mounts_only_volumes_of_its_stacks(existing: str, owner: str, name: str, is_allowed: bool) -> None:
     state = with_volume(existing, owner).state
-    tenant = Principal(name="ci", grants=(AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+    tenant = Principal(
+        name="ci", grants=(AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),), find_withheld=withhold_no_stack
+    )
     deploy = build_deploy(state, a_stack(MOUNT, data=f"{{name: '{name}'}}"), 0)
 
     if is_allowed:

@@ -23,7 +23,7 @@ from swarmlet.features.images.upstream import client as upstream_client
 from swarmlet.features.images.upstream import location
 from swarmlet.features.sessions.policy import admit_debug_container
 from swarmlet.main.cli import app
-from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.images import REGISTRY_LOGINS, UNBUILT_DIGEST
 from swarmlet.model.objects import Task
@@ -40,7 +40,9 @@ from tests.features.images.upstream.upstream_builders import Deployer, registry
 PLAN = "PUT /v1/dry-run/stacks/shop"
 UNBUILT = f"swarmlet.internal/shop/web:latest@{UNBUILT_DIGEST}"
 HUB = '[[registry]]\nprefix = "docker.io"\nlocation = "{address}"\ninsecure = true\n'
-DEPLOYER_OF_SHOP = Principal("token:ci", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+DEPLOYER_OF_SHOP = Principal(
+    "token:ci", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),), find_withheld=withhold_no_stack
+)
 
 
 async def push(deployer: Deployer, name: str, version: str = "1") -> str:

@@ -14,7 +14,7 @@ from lab.signing import Repository, public_pem
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.images.upstream.resolver import TIMEOUT_S
-from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.images import IMAGE_PINS
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
@@ -23,7 +23,9 @@ from tests.features.images.upstream.upstream_builders import Deployer, registry
 NEWER = "has a newer image, which is not used. To get it, run 'swarmlet deploy --pull'."
 HUB = '[[registry]]\nprefix = "docker.io"\nlocation = "{address}"\ninsecure = true\n'
 SIGNER = "PUT /v1/policies/shop/signers/ci"
-DEPLOYER = Principal("token:ci", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+DEPLOYER = Principal(
+    "token:ci", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),), find_withheld=withhold_no_stack
+)
 
 
 def move(repository: Repository, version: str = "moved") -> str:

@@ -14,7 +14,7 @@ from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.api.service_views import revision_views
 from swarmlet.main.cli import app
-from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, ObservedNode, ObservedState, Phase, TaskStatus
@@ -96,7 +96,7 @@ async def test_history_hides_changed_values_from_viewers(tmp_path: Path) -> None
             await all_is_rolled_out(agent)
 
         def changes_for(role: AccessRole) -> dict[str, tuple[str | None, str | None]]:
-            principal = Principal("ada", (AccessGrant(role=role, stacks=("shop",)),))
+            principal = Principal("ada", (AccessGrant(role=role, stacks=("shop",)),), find_withheld=withhold_no_stack)
             newest, _ = revision_views(agent.consensus.replica.state, agent.vault, ServiceId("shop.web"), principal)
             return {change.key: (change.before, change.after) for change in newest.changes}
 
