@@ -45,7 +45,8 @@ class ImagesComponent(AgentComponent):
             config.images.min_free,
         )
         agent.provide(self.services)
-        source = agent.provide(ImageSource(self.services), ImageProvider)
+        source: ImageProvider = ImageSource(self.services)
+        agent.provide(source, ImageProvider)
         distributor = self.services.distributor
         builder = _create_builder(config, runtime, distributor, source) if runtime.name == "podman" else None
         cluster.network.serve(BUILD_RPC, partial(serve_build, agent, builder))
