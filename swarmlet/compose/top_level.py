@@ -158,9 +158,9 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     snapshot_interval_s = key(
         duration_at_least(duration, 2.0), _DEFAULT_VOLUME_OPTIONS.snapshot_interval_s, name="snapshot_interval"
     )
-    """How often a btrfs volume gets a point in time. Default: 1m."""
+    """How often a btrfs volume gets a point in time. The shortest in the stack applies. Default: 1m."""
     keep_snapshots_s = key(duration, _DEFAULT_VOLUME_OPTIONS.keep_snapshots_s, name="keep_snapshots")
-    """For how long a thinned series of them is kept. Default: 24h. `0s` takes none."""
+    """For how long a thinned series of them is kept. The longest applies. Default: 24h. `0s` takes none."""
     declared_backup = key(read_backup, None, name="backup", nested_fields=BackupFields)
     """Settings for its stack's [backups](../guides/backups.md). `schedule`, `time_zone`, `repository`, `keep`, `test`
     and `test_interval` apply to the whole stack. `false` leaves this volume out.

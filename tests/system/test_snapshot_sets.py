@@ -47,7 +47,7 @@ def read_snapshots(shop: Stack, agent: Agent, volume: str) -> dict[str, tuple[in
         if tree["kind"] == "snapshot" and tree["is_complete"]:
             pool = volumes_directory(agent) / ("btrfs.pool" if tree["is_btrfs"] else "")
             script = f"cd {pool / volume_id / tree['directory']}/data; ls | grep -c file-; tail -n 1 rows"
-            done = subprocess.run([*agent.host.enter_mounts, "sh", "-c", script], check=False, capture_output=True)
+            done = subprocess.run([*agent.host.enter_mounts(), "sh", "-c", script], check=False, capture_output=True)
             last_file, last_row, *_ = *map(int, done.stdout.split()), 0, 0
             contents[tree["name"]] = last_file, last_row
     return contents
