@@ -85,7 +85,12 @@ VOLUME = NODE | {"stack": "x", "volume_class": "local", "state": "ready", "node"
 PLAN = {"changes": True, "settled": True, "services": [], "tasks": [], "other_stacks": [], "images": []}
 ANY_VIEW = VOLUME | {"ssh": "x", "revision": 1, "items": [VOLUME | {"is_prunable": True}]}
 """Passes for a node, a volume and a list of volumes."""
-BACKUP_SET = dict.fromkeys(BackupSetView.model_fields, "1") | {"id": "x", "backups": {}, "test": None}
+BACKUP_SET = dict.fromkeys(BackupSetView.model_fields, "1") | {
+    "id": "x",
+    "backups": {},
+    "removed_volumes": [],
+    "test": None,
+}
 BACKUPS = dict.fromkeys(StackBackupsView.model_fields, "1") | {"sets": [BACKUP_SET], "last_test": None}
 POINT = {"id": "x", "kind": "snapshot", "taken_at": 1, "deployment": 1, "volumes": {}}
 VIEWS = {

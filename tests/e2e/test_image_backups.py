@@ -79,7 +79,7 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         assert "./code sent" in voter.cli(*deploy).stderr
         for _ in range(2):
             last = max((repository.state_saved_at for repository in client.call(LIST_REPOSITORIES)), default=0)
-            voter.cli("backup", "run", "shop_data")
+            voter.cli("backup", "shop")
             assert client.call(LIST_REPOSITORIES)[0].state_saved_at > last, "the command waits for the state"
         password.write_text(voter.cli("backup", "repository", "password", "default").stdout)
         repository = f"{voter.data_directory}-volumes/_backups/default"

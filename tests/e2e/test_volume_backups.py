@@ -63,7 +63,7 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, rows)
 
-        assert "is in repository default on node" in await cli(trio, "backup", "run", NAME)
+        assert "stored on node" in await cli(trio, "backup", "--volume", NAME)
 
         record = records_of(trio.inputs.state)[NAME].value
         assert record.backups[0].node != trio.node(0)
@@ -95,7 +95,7 @@ async def test_backups_on_nodes_stay_usable_when_their_repository_moves_to_a_buc
             await cli(trio, "backup", "repository", "set", "default", bucket)
 
             (trio.data(0) / "rows").write_bytes(b"tuesday")
-            assert "is not saved" not in await cli(trio, "backup", "run", NAME)
+            assert "is not saved" not in await cli(trio, "backup", "--volume", NAME)
             assert await restore_rows(trio, on_node.id, primary=0) == b"monday"
 
 
@@ -104,7 +104,7 @@ def record_of(trio: Trio) -> VolumeBackups:
 
 
 async def back_up(trio: Trio) -> Backup:
-    await cli(trio, "backup", "run", NAME)
+    await cli(trio, "backup", "--volume", NAME)
     return record_of(trio).backups[-1]
 
 
@@ -123,7 +123,7 @@ async def test_a_planted_empty_truncated_mismatched_or_damaged_backup_fails_its_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upkeep, "RECHECK_S", 3_600.0)  # a check of the repository would correct the planted records
-    rows, test = os.urandom(4096), ("backup", "test", NAME)
+    rows, test = os.urandom(4096), ("backup", "test", STACK)
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, rows[::-1])
         mismatched = await back_up(trio)
@@ -138,13 +138,13 @@ async def test_a_planted_empty_truncated_mismatched_or_damaged_backup_fails_its_
             backups = (good.model_copy(update={"id": planted.id}),)
             step = records_of(trio.inputs.state)[NAME].build_update(backups=backups)
             assert (await trio.agents[2].context.consensus.submit(step)).succeeded
-            result = await cli(trio, *test, f"--backup={planted.id}", fails=planted != good)
+            result = await cli(trio, *test, f"--backup={good.set_id}", fails=planted != good)
             assert ("matches its source" if planted == good else "differs from its source") in result
 
         for pack in repository_of(trio, good).glob("data/*/*"):
             pack.chmod(0o600)
             os.truncate(pack, pack.stat().st_size // 2)
-        assert "the test restore of backup" in await cli(trio, *test, fails=True)
+        assert "the test restore of backup" in await cli(trio, *test, f"--backup={good.set_id}", fails=True)
         assert "its test restore failed" in " ".join(trio.agents[2].context.problems())
 
 
@@ -159,13 +159,15 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
         kept, removed, lost = [await back_up(trio) for _ in range(3)]
         snapshots = repository_of(trio, kept) / "snapshots"
 
-        await cli(trio, "backup", "rm", NAME, removed.id, "--yes")
+        await cli(trio, "backup", "rm", STACK, removed.set_id, "--yes")
         await until("its data is deleted", lambda: not list(snapshots.glob(f"{removed.id}*")))
         next(snapshots.glob(f"{lost.id}*")).unlink()
 
         problem = f"the repository no longer has its backup {lost.id}"
         await until("the loss is reported", lambda: problem in " ".join(trio.agents[2].context.problems()))
-        assert f"backup {kept.id} restored" in await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
+        assert f"backup {kept.set_id} restored" in await cli(
+            trio, "restore", "--volume", NAME, "--from=latest", "--yes"
+        )
 
 
 @pytest.mark.full
@@ -200,7 +202,7 @@ async def test_a_remote_repository_is_checked_used_and_never_fails_silently(
 ) -> None:
     if reason := backup_servers.why_no_s3() if kind == "s3" else backup_servers.why_no_sftp():
         pytest.skip(reason)
-    set_default, run = ("backup", "repository", "set", "default"), ("backup", "run", NAME)
+    set_default, run = ("backup", "repository", "set", "default"), ("backup", "--volume", NAME)
     with ExitStack() as servers:
         async with three_agents(tmp_path) as trio:
             await import_rows(trio, b"monday")
@@ -238,7 +240,7 @@ async def test_a_remote_repository_is_checked_used_and_never_fails_silently(
 
             # coolify#7779: uploads that fail must not be reported as a success.
             shutil.rmtree(data.parent / "keys")
-            assert "the backup of shop_data failed: restic" in await cli(trio, *run, fails=True)
+            assert "the backup of shop failed: restic" in await cli(trio, *run, fails=True)
             assert "its last backup failed" in await cli(trio, "backup", "ls")
             assert "its last backup failed" in " ".join(trio.agents[2].context.problems())
 
@@ -311,7 +313,7 @@ async def test_a_replicated_volume_is_backed_up_from_a_snapshot_and_restored(tmp
     async with three_agents(tmp_path) as trio:
         await replicate(trio)
 
-        assert "(files, " in await cli(trio, "backup", "run", NAME)
+        assert "(files, " in await cli(trio, "backup", "--volume", NAME)
         await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes")
 
         await trio.wait_for_role(0, CopyRole.PRIMARY)

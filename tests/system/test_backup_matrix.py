@@ -51,9 +51,9 @@ def test_acknowledged_writes_are_restored(shop: Stack, name: str, layout: str, r
     with writing(shop, "db", database) as acknowledged:
         if layout == "shared":
             shop.shell("app", "echo picture >/srv/app/upload")
-        backup = shop.cli("backup", "run", "shop_data", check=False)
+        backup = shop.cli("backup", "shop", check=False)
 
-    view = shop.cluster.agents[0].get("/v1/volume-backups/shop_data")
+    view = shop.cluster.agents[0].get("/v1/stack-backups/shop")
     if (name, layout) == ("sqlite", "misplaced"):  # its files are in the container, where nothing can protect them
         assert backup.returncode == 1 and "it is empty, although shop.db runs" in output(backup)
         assert view["state"] == "failed" and "it is empty" in view["last_test"]["error"]
@@ -61,7 +61,7 @@ def test_acknowledged_writes_are_restored(shop: Stack, name: str, layout: str, r
     assert backup.returncode == 0, output(backup)
     assert (view["state"], view["last_test"]["has_started_services"]) == ("ok", True)
     is_dumped = name in ("postgres", "mariadb") and (layout, replicas) == ("one", 1)
-    assert (view["backups"][-1]["method"] != "files") == is_dumped, view["dump_error"]
+    assert (view["sets"][-1]["backups"]["shop_data"]["method"] != "files") == is_dumped, view["dump_error"]
 
     shop.remove("--volumes")
     shop.cli("restore", "shop", "--at", "now", "--yes")

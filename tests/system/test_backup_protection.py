@@ -18,6 +18,8 @@ pytestmark = pytest.mark.full
 POSTGRES, REDIS = DATABASES["postgres"], DATABASES["redis"]
 BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
 REPLICATED = {"x-swarmlet": {"replicas": 2, "sync_interval": "1s", "lease": SHORT_LEASE}}
+NOT_BACKED_UP = {"x-swarmlet": {"backup": False}}
+ONLY_REPLICATED = {"x-swarmlet": REPLICATED["x-swarmlet"] | {"backup": False}}
 SMALL_DISK = "size=4g"
 POWER_CUTS = 20
 UNLOADABLE = """
@@ -40,6 +42,7 @@ def hosts() -> Iterator[Cluster]:
         last.host.power_off()  # a host copies the mount table when it boots
         last.host.power_on()
         cluster.start()
+        cluster.agents[0].cli("backup", "repository", "set", "default", "nodes")
         yield cluster
 
 
@@ -47,9 +50,9 @@ def hosts() -> Iterator[Cluster]:
 def shop(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
     yield from a_stack(hosts, tmp_path)
     # The backups of a removed volume would postpone the first backup of the next one.
-    for view in hosts.agents[0].get("/v1/volume-backups")["items"]:
-        for backup in view["backups"]:
-            hosts.agents[0].cli("backup", "rm", view["volume"], backup["id"], "--yes", check=False)
+    for view in hosts.agents[0].get("/v1/stack-backups")["items"]:
+        for backup_set in view["sets"]:
+            hosts.agents[0].cli("backup", "rm", view["stack"], backup_set["id"], "--yes", check=False)
 
 
 def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:
@@ -70,9 +73,8 @@ def wait_for_first_backup(shop: Stack) -> dict[str, Any]:
 
 def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_access_rules(shop: Stack) -> None:
     web = IDLE | {"ports": ["6900:80"], "healthcheck": {"test": "true"}}
-    deployed = shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}, "web": web}, data=BACKED_UP)
+    shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}, "web": web}, data={})
     first = wait_for_first_backup(shop)
-    assert "no backup" not in output(deployed)
     assert (first["state"], first["backups"][0]["method"], first["last_test"]["has_started_services"]) == (
         "ok",
         "postgres",
@@ -80,7 +82,7 @@ def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_acces
     )
     run_client(shop, "db", POSTGRES, "write(1); cursor.execute(\"ALTER SYSTEM SET work_mem = '7MB'\")")
     shop.shell("db", f"echo 'host all mallory all reject' >>{DATA}/pg_hba.conf")
-    shop.cli("backup", "run", "shop_data")
+    shop.cli("backup", "shop")
     run_client(shop, "db", POSTGRES, "write(2)")
 
     shop.cli("restore", "shop", "--at", "now", "--as", "drill")
@@ -120,12 +122,12 @@ def test_loading_a_dump_follows_no_link_in_a_host_path(shop: Stack) -> None:
 
 
 def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:
-    deployed = shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}}, data={})
-    assert "the data of shop.db has no backup" in output(deployed)
+    shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}}, data={})
+    wait_for_first_backup(shop)
     run_client(shop, "db", POSTGRES, "write(1)")
     shop.shell("db", f"echo key >{DATA}/server.key")
 
-    backup = output(shop.cli("backup", "run", "shop_data"))
+    backup = output(shop.cli("backup", "shop"))
 
     assert "(files, " in backup and f"a dump would omit {DATA}/server.key" in backup
     assert shop.cli("backup", "download", "shop_data", "-", "--path", "server.key").stdout == "key\n"
@@ -144,9 +146,10 @@ def test_files_replace_a_dump_that_would_not_restore_the_same_data(
 ) -> None:
     database = DATABASES[name]
     shop.deploy({"db": database.service | {"volumes": [f"data:{database.data}"]}}, data={})
+    wait_for_first_backup(shop)
     run_client(shop, "db", database, program)
 
-    backup = output(shop.cli("backup", "run", "shop_data"))
+    backup = output(shop.cli("backup", "shop"))
 
     assert "(files, " in backup and cause in backup
 
@@ -156,7 +159,7 @@ def test_redis_is_flushed_through_its_socket_unless_it_is_only_a_cache(shop: Sta
     shop.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
     shop.shell("db", "redis-cli -s /data/redis.sock set day monday")
 
-    shop.cli("backup", "run", "shop_data")
+    shop.cli("backup", "shop")
     shop.shell("db", "rm /data/dump.rdb; redis-cli -s /data/redis.sock config set save ''")
     shop.cli("volume", "snapshot", "shop_data")
 
@@ -168,11 +171,12 @@ def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stac
     mounts = ["data:/data", "./redis.conf:/etc/redis.conf:ro"]
     deployed = shop.deploy({"db": REDIS.service | {"command": ["/etc/redis.conf"], "volumes": mounts}}, data=REPLICATED)
     assert "without '--appendonly yes'" in output(deployed)
+    wait_for_first_backup(shop)
     run_client(shop, "db", REDIS, "write(1)")
-    shop.cli("backup", "run", "shop_data")
+    shop.cli("backup", "shop")
     run_client(shop, "db", REDIS, "write(2); connection.config_set('requirepass', 'unknown')")
 
-    suspect = shop.cli("backup", "run", "shop_data", check=False)
+    suspect = shop.cli("backup", "shop", check=False)
 
     assert suspect.returncode == 1 and "it may lack data of shop.db (cannot log in" in output(suspect)
     shop.cli("restore", "--volume", "shop_data", "--from", backups_of(shop)["backups"][-2]["id"], "--yes")
@@ -182,6 +186,7 @@ def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stac
 def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) -> None:
     service = POSTGRES.service | POSTGRES.with_second_volume | {"volumes": [f"data:{DATA}", f"second:{SECOND}"]}
     shop.deploy({"db": service}, data={}, second={})
+    wait_for_first_backup(shop)
     old_wal, wal = str(shop.directory / "old.tar"), str(shop.directory / "new.tar")
     run_client(shop, "db", POSTGRES, "write(1)")
     shop.cli("volume", "export", "shop_second", old_wal)
@@ -189,11 +194,11 @@ def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) 
     shop.cli("stack", "stop", "shop")
     shop.cli("volume", "export", "shop_second", wal)
     shop.cli("volume", "import", "shop_second", old_wal, "--replace", "--yes")
-    shop.cli("backup", "run", "shop_data")
+    shop.cli("backup", "shop")
     shop.cli("volume", "import", "shop_second", wal, "--replace", "--yes")
     shop.cli("stack", "start", "shop")
 
-    failed = shop.cli("backup", "test", "shop_data", check=False)
+    failed = shop.cli("backup", "test", "shop", check=False)
 
     assert failed.returncode == 1 and "db did not start on the restored data" in output(failed)
     assert backups_of(shop, "second")["state"] == "failed"
@@ -227,14 +232,14 @@ def test_a_backup_does_not_interrupt_a_job(shop: Stack) -> None:
     shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}, "job": job}, "--detach", data={})
     shop.shell("app", "test -e /data/log")
 
-    assert "frozen for" in output(shop.cli("backup", "run", "shop_data"))
+    assert "frozen for" in output(shop.cli("backup", "shop"))
 
     assert shop.shell("app", "touch /data/done; cat /data/log") == "start"
     shop.cluster.wait_converged("shop", WITHIN_S)
 
 
 def test_a_freeze_ends_when_the_agent_dies(shop: Stack) -> None:
-    shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}}, data={})
+    shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}}, data=NOT_BACKED_UP)
     shop.shell(
         "app", "head -c 300m /dev/urandom >/data/large; (while echo >>/data/large; do sleep 0.1; done) >&- 2>&- &"
     )
@@ -257,9 +262,10 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
     # Without CONFIG, a backup does not learn that this disk is a tmpfs, which it would report instead.
     command = [*REDIS.service["command"], "--rename-command", "CONFIG", "HIDDEN"]
-    services["cache"] = REDIS.service | {"command": command, "volumes": ["cache:/data"]} | pinned
-    shop.deploy(services, data={}, files={}, cache={})
-    run_client(shop, "cache", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
+    cache = Stack(shop.cluster, "cache", shop.directory)
+    cache.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]} | pinned}, data={})
+    shop.deploy(services, data=NOT_BACKED_UP, files={})
+    run_client(cache, "db", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()
     shop.cli("backup", "repository", "set", "disk", "/srv/backups")
     ledger.create()
@@ -271,23 +277,23 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     run("mount", "-o", f"remount,size={measure_mib('used') + 150}m", disk)
     try:
         with ledger.writing():
-            failed = shop.cli("backup", "run", "shop_files", "--repository", "disk", check=False)
+            failed = shop.cli("backup", "shop", "--repository", "disk", check=False)
             assert failed.returncode == 1 and "are kept for the services" in output(failed)
             assert measure_mib("avail") > 100
-            suspect = shop.cli("backup", "run", "shop_cache", "--repository", "disk", check=False)
+            suspect = shop.cli("backup", "cache", "--repository", "disk", check=False)
             assert suspect.returncode == 1 and "its disk has no room to save it" in output(suspect)
-            run_client(shop, "cache", REDIS, "write(1)")
+            run_client(cache, "db", REDIS, "write(1)")
     finally:
         run("mount", "-o", f"remount,{SMALL_DISK}", disk)
     ledger.verify()
     assert "No space left" not in shop.cli("logs", "shop.db").stdout
-    assert "is in repository disk" in output(shop.cli("backup", "run", "shop_files", "--repository", "disk"))
+    assert "is in repository disk" in output(shop.cli("backup", "shop", "--repository", "disk"))
 
 
 def test_a_database_is_not_replicated_until_it_has_initialized(shop: Stack) -> None:
     (shop.directory / "wait.sql").write_text("\\! until [ -e /tmp/go ]; do sleep 0.2; done\n")
     mounts = [f"data:{DATA}", "./wait.sql:/docker-entrypoint-initdb.d/wait.sql:ro"]
-    shop.deploy({"db": POSTGRES.service | {"volumes": mounts}}, data=REPLICATED)
+    shop.deploy({"db": POSTGRES.service | {"volumes": mounts}}, data=ONLY_REPLICATED)
     volume = shop.volume()
     eventually(
         "the volume says what it waits for",
@@ -314,7 +320,7 @@ def test_postgres_on_two_replicated_volumes_starts_after_every_power_cut(shop: S
         "deploy": {"mode": "global"},
         "x-swarmlet": {"pin_to_data": False},
     }
-    shop.deploy({"db": service, "checkpoints": client}, data=REPLICATED, second=REPLICATED)
+    shop.deploy({"db": service, "checkpoints": client}, data=ONLY_REPLICATED, second=ONLY_REPLICATED)
     ledger.create()
 
     with ledger.writing():

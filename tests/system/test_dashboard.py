@@ -325,10 +325,17 @@ def test_node_is_drained_only_after_confirmation(page: Page, lab: Cluster) -> No
 
 
 @pytest.mark.full
-def test_volume_is_backed_up(page: Page, lab: Cluster) -> None:
-    lab.agents[0].cli("backup", "repository", "set", "default", "/srv")  # its service is pinned to node1
+def test_backing_up_asks_for_a_destination_and_shows_its_password(page: Page, lab: Cluster) -> None:
     visit(page, "volumes/shop_data")
-    act(page, "Back up")
+    page.get_by_role("button", name="Back up", exact=True).click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Kind").select_option("directory")  # its service is pinned to node1
+    dialog.get_by_label("Path").fill("/srv")
+    dialog.get_by_role("button", name="Set the destination").click()
+
+    expect(dialog).to_contain_text("Keep this password", timeout=120_000)
+    expect(dialog).to_contain_text(lab.agents[0].cli("backup", "repository", "password", "default").stdout.strip())
+    dialog.get_by_role("button", name="Close").click()
     expect(card(page, "Backups")).to_contain_text("default on node", timeout=300_000)
 
 

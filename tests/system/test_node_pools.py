@@ -60,7 +60,7 @@ def deploy(cloud: ServerCloud, replicas: int, database_constraints: list[str] | 
         **({} if database_constraints is None else database),
     }
     file = cloud.lab.workspace.path / "compose.yaml"
-    file.write_text(json.dumps({"services": services, "volumes": {"data": {}}}))
+    file.write_text(json.dumps({"services": services, "volumes": {"data": {"x-swarmlet": {"backup": False}}}}))
     cloud.cli("deploy", "shop", "-f", str(file), f"--timeout={WITHIN_S}")
 
 

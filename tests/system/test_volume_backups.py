@@ -42,14 +42,13 @@ services:
 secrets:
   password: {file: password}
 volumes:
-  postgres: {x-swarmlet: {backup: {schedule: "@yearly"}}}
-  mariadb: {x-swarmlet: {backup: {schedule: "@yearly"}}}
-  redis: {x-swarmlet: {backup: {schedule: "@yearly"}}}
-  files: {x-swarmlet: {backup: {schedule: "@yearly"}}}
+  postgres: {x-swarmlet: {backup: {schedule: "@yearly", method: postgres}}}
+  mariadb: {x-swarmlet: {backup: {method: mysql}}}
+  redis:
+  files:
   hooked:
     x-swarmlet:
       backup:
-        schedule: "@yearly"
         method: hook
         dump: cat /hooked/rows /hooked/more | gzip
         load: gunzip >/hooked/rows; touch /hooked/more
@@ -121,11 +120,12 @@ def test_each_method_backs_up_and_passes_its_test_restore(three_hosts: Cluster, 
     agent.cli("deploy", "--file", str(tmp_path / "compose.yaml"), "--timeout", "600", "shop", timeout_s=SLOW_S)
     add_rows(agent, "monday")
 
-    for volume, method in METHODS.items():
-        view = json.loads(agent.cli("backup", "run", f"shop_{volume}", "-o", "json", timeout_s=SLOW_S).stdout)
+    view = json.loads(agent.cli("backup", "shop", "-o", "json", timeout_s=SLOW_S).stdout)
 
-        assert view["backups"][-1]["method"] == method, view["dump_error"]
-        assert (view["state"], view["last_test"]["has_started_services"]) == ("ok", True)
+    newest = view["sets"][-1]
+    assert {volume: newest["backups"][f"shop_{volume}"]["method"] for volume in METHODS} == METHODS
+    assert not newest["is_one_instant"]
+    assert (view["state"], view["last_test"]["has_started_services"]) == ("ok", True)
 
 
 def test_a_dump_that_fails_halfway_is_no_backup(three_hosts: Cluster, url: str) -> None:
@@ -133,7 +133,7 @@ def test_a_dump_that_fails_halfway_is_no_backup(three_hosts: Cluster, url: str) 
     shell(agent, "hooked", "rm /hooked/more")
     before = agent.get("/v1/volume-backups/shop_hooked")["backups"]
 
-    failed = agent.cli("backup", "run", "shop_hooked", check=False)
+    failed = agent.cli("backup", "shop", check=False, timeout_s=SLOW_S)
 
     assert failed.returncode == 1
     assert "the dump command exited with status 1: cat: /hooked/more: No such file" in failed.stderr
@@ -167,7 +167,7 @@ def test_a_destroyed_cluster_is_restored_from_s3_and_its_password(
 ) -> None:
     agent, password = three_hosts.agents[0], tmp_path / "password"
     shell(agent, "postgres", ACCESS["postgres"][1].replace("DAY", "wednesday"))
-    agent.cli("backup", "run", "shop_postgres", timeout_s=SLOW_S)
+    agent.cli("backup", "shop", timeout_s=SLOW_S)
     newest = agent.get("/v1/volume-backups/shop_postgres")["finished_at"]
     eventually(
         "the state is saved", lambda: agent.get("/v1/backup-repositories")["items"][0]["state_saved_at"] > newest, 120

@@ -13,7 +13,7 @@ from tests.system.databases import IDLE, WITHIN_S, Stack, image_store, output
 pytestmark = pytest.mark.full
 
 METHODS = {"local": "postgres", "replicated": "files"}
-"""The backup method that each database gets by default."""
+"""The backup method of each database. The first declares its dump, which is then taken before the files."""
 
 
 def gateway_of(cluster: Cluster) -> str:
@@ -40,9 +40,11 @@ def restore_cluster(cluster: Cluster, url: str, password_file: Path) -> None:
 def interrupt_a_backup(shop: Stack, bucket: Path) -> None:
     """Cut the power of a host while restic holds a lock: https://github.com/backube/volsync/issues/1042."""
     cluster, home = shop.cluster, shop.volume("files").primary()
+    shop.cli("backup", "shop")
+    packs = set(bucket.glob("**/shop_files/data/*/*"))
     shop.shell("files", "head -c 100m /dev/urandom >/data/large")
-    shop.cli("backup", "run", "shop_files", "--detach")
-    eventually("restic uploads", lambda: list(bucket.glob("**/shop_files/data/*/*")), WITHIN_S)
+    shop.cli("backup", "shop", "--detach")
+    eventually("restic uploads", lambda: set(bucket.glob("**/shop_files/data/*/*")) - packs, WITHIN_S)
     home.lose_host()
     assert list(bucket.glob("**/shop_files/locks/*"))
     boot(cluster, home)
@@ -70,17 +72,24 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
         ledgers = {name: shop.ledger() for name in METHODS}
         services = {name: ledger.service(f"{name}:{DATA}") for name, ledger in ledgers.items()}
         services["files"] = IDLE | {"volumes": ["files:/data"]}
-        shop.deploy(services, local={}, replicated={"x-swarmlet": {"replicas": 2}}, files={})
+        shop.deploy(
+            services,
+            local={"x-swarmlet": {"backup": {"method": "postgres"}}},
+            replicated={"x-swarmlet": {"replicas": 2}},
+            files={},
+        )
 
         interrupt_a_backup(shop, tmp_path / "s3")
         shop.shell("files", "echo monday >/data/day")
-        shop.cli("backup", "run", "shop_files")
+        local, replicated = ledgers.values()
+        local.create()
+        replicated.create()
+        with local.writing(), replicated.writing():
+            expected = {name: dict(ledger.commits) for name, ledger in ledgers.items()}
+            backup = output(shop.cli("backup", "shop"))
         for name, ledger in ledgers.items():
-            ledger.create()
-            with ledger.writing():
-                expected = dict(ledger.commits)
-                assert f"({METHODS[name]}," in output(shop.cli("backup", "run", f"shop_{name}"))
-            ledger.commits = expected
+            assert f"shop_{name} ({METHODS[name]}," in backup
+            ledger.commits = expected[name]
 
         for agent in old.agents:
             agent.lose_host()
@@ -98,7 +107,7 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
         assert new.stalls() == []
 
         before = sorted((tmp_path / "s3").glob("**/snapshots/*"))
-        assert "is read-only" in output(shop.cli("backup", "run", "shop_files", check=False))
+        assert "is read-only" in output(shop.cli("backup", "shop", check=False))
         assert sorted((tmp_path / "s3").glob("**/snapshots/*")) == before
         shop.cli("backup", "repository", "take-over", "default", "--yes")
-        shop.cli("backup", "run", "shop_files")
+        shop.cli("backup", "shop")

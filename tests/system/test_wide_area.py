@@ -44,7 +44,10 @@ class Shop:
             **IDLE,
             "deploy": {"placement": {"constraints": [f"node.hostname=={self.host.name}"]}},
         }
-        volumes = {"local": {}, "replicated": {"x-swarmlet": {"replicas": 2}}}
+        volumes = {
+            "local": {"x-swarmlet": {"backup": False}},
+            "replicated": {"x-swarmlet": {"replicas": 2, "backup": False}},
+        }
         self._cordon_others("cordon")
         self._apply(services, volumes)
         self._cordon_others("uncordon")

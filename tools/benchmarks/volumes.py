@@ -57,7 +57,7 @@ def measure_backups(ledger: Ledger, volume: Volume, rounds: int) -> list[float]:
     for _ in range(rounds):
         with ledger.writing():
             began_at = ledger.wait_for_commit()
-            agent.cli("backup", "run", volume.name, "--detach")
+            agent.cli("backup", "run", volume.inspect()["stack"], "--detach")
             path = f"/v1/volume-backups/{volume.name}"
             eventually("it is stored", lambda p=path: agent.get(p)["state"] in ("testing", "ok"), COPY_TIMEOUT_S, 0.5)
             waits_s.append(ledger.longest_outage_s(began_at))

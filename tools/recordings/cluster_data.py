@@ -171,7 +171,7 @@ def _back_up(agent: Agent) -> None:
         return read_rows(agent, "backup-repositories")[0]["state_saved_at"] > read_backups()["finished_at"]
 
     eventually("the first backup is tested", lambda: read_backups()["last_test"], WITHIN_S)
-    agent.cli("backup", "run", VOLUME)
+    agent.cli("backup", "shop")
     eventually("the repository has the cluster's state", is_state_saved, WITHIN_S)
 
 

@@ -20,6 +20,8 @@ class BackupSetView(ApiModel):
     """Before deduplication and compression."""
     backups: dict[str, BackupView]
     """By volume."""
+    removed_volumes: list[str]
+    """Its volumes that have been removed since, even if new ones have their names."""
     is_complete: bool
     """Otherwise a volume's backup is lost, and the stack is never restored from the rest."""
     is_standalone: bool

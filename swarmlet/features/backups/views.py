@@ -16,6 +16,7 @@ from swarmlet.features.volumes.protection.records import (
     is_being_tested,
     list_sets,
     list_stack_records,
+    record_of,
     repositories_of,
 )
 from swarmlet.features.volumes.protection.schedules import (
@@ -133,12 +134,19 @@ def _build_set_view(snapshot: ClusterSnapshot, backup_set: BackupSet, *, is_comp
     backups = {name: build_backup_view(snapshot, backup) for name, backup in backup_set.backups.items()}
     warnings = [f"{name}: {backup.warning}" for name, backup in backups.items() if backup.warning]
     tests = [backup.test for backup in backups.values() if backup.test]
+    removed_volumes = []
+    for name, backup in backup_set.backups.items():
+        stored = snapshot.state.volumes.get(name)
+        record = record_of(snapshot.state, stored.value) if stored else None
+        if stored is None or record is None or record.owner_of(backup) != stored.value.id:
+            removed_volumes.append(name)
     return BackupSetView(
         id=backup_set.id,
         taken_at=backup_set.taken_at,
         repository=backup_set.repository,
         size_bytes=sum(backup.size_bytes for backup in backups.values()),
         backups=backups,
+        removed_volumes=removed_volumes,
         is_complete=is_complete,
         is_standalone=backup_set.is_standalone,
         is_one_instant=backup_set.is_one_instant,

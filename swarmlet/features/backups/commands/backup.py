@@ -199,7 +199,11 @@ def _describe_newest_backup_age(view: StackBackupsView) -> str:
 
 
 def _describe_volumes(backup_set: BackupSetView) -> str:
-    return ", ".join(f"{name} ({backup.method})" for name, backup in backup_set.backups.items())
+    phrases = []
+    for name, backup in backup_set.backups.items():
+        remark = ", removed" if name in backup_set.removed_volumes else ""
+        phrases.append(f"{name} ({backup.method}{remark})")
+    return ", ".join(phrases)
 
 
 def _describe_limits(backup_set: BackupSetView) -> str:

@@ -1,0 +1,90 @@
+"""A stack is backed up as one set across nodes, and by default once the cluster has a destination."""
+
+import json
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.cluster import Agent, cluster, eventually
+from tests.system.databases import IDLE, WITHIN_S, Stack, host_of, only_on, output
+
+pytestmark = pytest.mark.full
+
+RECEIVE_ROWS = "touch /data/rows; while true; do nc -l -p 7000 >>/data/rows; done"
+WRITE_FILES = "n=0; while true; do n=$((n + 1)); echo x >/data/$n; echo $n; usleep 5000; done | nc db 7000"
+"""Stores a file, and then sends its row to the other service."""
+BACKUP_COUNT = 3
+
+
+def wait_for_backup(agent: Agent) -> dict[str, Any]:
+    def find() -> dict[str, Any] | None:
+        view: dict[str, Any] = agent.get("/v1/stack-backups/shop")
+        is_idle = view["state"] not in ("none", "requested", "running", "testing")
+        return view if is_idle and view["cluster_state"] != "saving" else None
+
+    return dict(eventually("the stack is backed up", find, 3 * WITHIN_S, 0.5))
+
+
+def download(shop: Stack, volume: str, set_id: str) -> dict[str, bytes]:
+    """Return the files of one volume in a backup, by name."""
+    file = shop.directory / f"{volume}-{set_id}.tar"
+    shop.cli("backup", "download", f"shop_{volume}", str(file), f"--backup={set_id}")
+    files = {}
+    with tarfile.open(file) as archive:
+        for member in archive:
+            if content := archive.extractfile(member):
+                files[Path(member.name).name] = content.read()
+    return files
+
+
+def test_no_backup_of_a_stack_on_two_nodes_has_a_row_without_its_file(tmp_path: Path) -> None:
+    with cluster(2, "podman") as lab:
+        lab.start()
+        shop, (first, second) = Stack(lab, "shop", tmp_path), lab.agents
+        for agent in lab.agents:
+            (host_of(agent).srv / "backups").mkdir()
+        web = IDLE | {"command": ["sh", "-c", WRITE_FILES], "volumes": ["files:/data"], "deploy": only_on(first)}
+        db = IDLE | {"command": ["sh", "-c", RECEIVE_ROWS], "volumes": ["rows:/data"], "deploy": only_on(second)}
+        untested = {"x-swarmlet": {"backup": {"repository": "disk", "test": "none"}}}
+        shop.cli("backup", "repository", "set", "disk", "/srv/backups")
+        shop.deploy({"web": web | {"depends_on": ["db"]}, "db": db}, files={}, rows=untested)
+        wait_for_backup(first)
+        shop.shell("db", "test -s /data/rows")
+
+        assert "only with its stack" in output(shop.cli("backup", "--volume", "shop_rows", check=False))
+        row_counts = []
+        for _ in range(BACKUP_COUNT):
+            backup_set = json.loads(shop.cli("backup", "shop", "-o", "json").stdout)["sets"][-1]
+
+            rows = download(shop, "rows", backup_set["id"])["rows"].decode().split("\n")[:-1]
+            files = download(shop, "files", backup_set["id"])
+            assert backup_set["is_complete"] and backup_set["is_one_instant"]
+            assert set(rows) <= files.keys()
+            row_counts.append(len(rows))
+        assert 0 < row_counts[0] < row_counts[1] < row_counts[2], "the writer ran throughout"
+
+
+def test_one_server_goes_from_no_backups_to_a_default_backup(tmp_path: Path) -> None:
+    with cluster(1, "podman") as lab:
+        lab.start()
+        shop, (agent,) = Stack(lab, "shop", tmp_path), lab.agents
+        app = IDLE | {"command": ["sh", "-c", "echo monday >>/data/days; exec sleep 3600"], "volumes": ["data:/data"]}
+        shop.deploy({"app": app}, data={})
+
+        status = shop.cli("status").stdout
+        assert "Nothing is backed up" in status and "'nodes'" not in status
+        assert "swarmlet backup repository set default" in output(shop.cli("backup", "shop", check=False))
+        assert "no other node" in output(shop.cli("backup", "repository", "set", "default", "nodes", check=False))
+        assert agent.get("/v1/alerts")["items"] == []
+
+        (host_of(agent).srv / "backups").mkdir()
+        shop.cli("backup", "repository", "set", "default", "/srv/backups")
+
+        view = wait_for_backup(agent)
+        assert (view["schedule"], view["cluster_state"], view["error"]) == ("@daily", "saved", "")
+        assert view["last_test"]["has_started_services"]
+        assert download(shop, "data", view["latest"]) == {"days": b"monday\n"}
+        assert view["latest"] in shop.cli("backup", "ls", "shop").stdout
+        assert "Nothing is backed up" not in shop.cli("status").stdout
