@@ -324,7 +324,7 @@ async def test_old_snapshots_make_room_for_a_new_one_and_other_nodes_report_that
             (trio.data(0) / "rows").write_bytes(b"4" * 40 * mib)
 
             [estimate] = await estimate_snapshot(trio.agents[2].context, [trio.volume])
-            sizes = estimate.size_bytes, estimate.copy_bytes, estimate.room_bytes
+            sizes = estimate.size_bytes or 0, estimate.copy_bytes, estimate.room_bytes
             assert estimate.has_room and [round(size / mib) for size in sizes] == [40, 40, 38 + 60]
             assert (await take(4)).error == ""
 

@@ -51,7 +51,7 @@ class SetRequest(FrozenModel):
 class SnapshotCost(FrozenModel):
     """A node's answer to `ESTIMATE_SNAPSHOT`. `SnapshotEstimate` describes the fields."""
 
-    size_bytes: int = Field(ge=0, lt=1 << 63)
+    size_bytes: int | None = Field(ge=0, lt=1 << 63)
     copy_bytes: int = Field(ge=0, lt=1 << 63)
     room_bytes: int = Field(ge=0, lt=1 << 63)
     has_room: bool

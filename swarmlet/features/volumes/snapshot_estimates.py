@@ -20,8 +20,8 @@ class SnapshotEstimate:
 
     node: NodeId
     volumes: tuple[str, ...]
-    size_bytes: int = 0
-    """The size of the live data, without btrfs volumes that have too many files to measure quickly."""
+    size_bytes: int | None = None
+    """The size of the live data. None if a btrfs volume has too many files to measure quickly."""
     copy_bytes: int = 0
     """The data that the snapshot cannot share with the previous one. A btrfs volume adds nothing."""
     room_bytes: int = 0
@@ -50,7 +50,7 @@ async def measure_size(agent: AgentContext, volume: Volume) -> int | None:
     inputs = agent.take_snapshot().reconcile_input
     if volume.volume_class in MANAGED_CLASSES and volume.is_provisioned and is_available(inputs, volume.node):
         (estimate,) = await estimate_snapshot(agent, [volume])
-        if not estimate.error:
+        if estimate.size_bytes is not None:
             return estimate.size_bytes
     return find_used_bytes(inputs, volume)
 

@@ -38,7 +38,8 @@ class MirrorTrees(NamedTuple):
 class Forecast:
     """The size of some volumes, and the space and time that their next snapshot needs."""
 
-    size_bytes: int
+    size_bytes: int | None
+    """None if a btrfs volume has too many files to measure quickly."""
     copy_bytes: int
     duration_s: float
     bases: dict[VolumeId, str]

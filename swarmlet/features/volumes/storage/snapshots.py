@@ -9,7 +9,8 @@ The first volume's snapshot is marked as complete last, so if it is complete, al
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -76,7 +77,7 @@ class Snapshotter:
 
     async def forecast(self, refs: Sequence[VolumeRef]) -> Forecast:
         """Measure a new snapshot of volumes."""
-        btrfs_bytes = 0
+        btrfs_sizes = []
         plain_directories = []
         with ExitStack() as in_use:
             for ref in refs:
@@ -85,13 +86,20 @@ class Snapshotter:
                 in_use.enter_context(self._disk.using(data, marker.mirror_base))
                 await self._disk.require_files(ref.id, data)
                 if data.is_btrfs:
-                    with suppress(StorageError):
-                        btrfs_bytes += await self._disk.measure(ref.id, data, timeout_s=BTRFS_SIZE_TIMEOUT_S)
+                    btrfs_sizes.append(await self._measure_quickly(ref, data))
                 else:
                     plain_directories.append(MirrorTrees(ref.id, data, None, marker.mirror_base))
             cost = await self._mirrors.estimate(plain_directories)
-        cost.size_bytes += btrfs_bytes
-        return await self._mirrors.forecast(plain_directories, cost)
+        forecast = await self._mirrors.forecast(plain_directories, cost)
+        known_sizes = [size_bytes for size_bytes in btrfs_sizes if size_bytes is not None]
+        is_size_known = len(known_sizes) == len(btrfs_sizes)
+        return replace(forecast, size_bytes=cost.size_bytes + sum(known_sizes) if is_size_known else None)
+
+    async def _measure_quickly(self, ref: VolumeRef, data: Tree) -> int | None:
+        try:
+            return await self._disk.measure(ref.id, data, timeout_s=BTRFS_SIZE_TIMEOUT_S)
+        except StorageError:
+            return None
 
     async def take(
         self, refs: Sequence[VolumeRef], request: SnapshotRequest, freeze: Freeze, progress: Progress
@@ -212,12 +220,15 @@ class Snapshotter:
         """Copy until little is left, and return how long the last pass took."""
         plain_directories = _list_mirror_trees(parts)
         copy_began = time.monotonic()
-        pass_s = 0.0
+        pass_s = math.inf
         for _ in range(PASSES_MAX):
             began = time.monotonic()
             for trees in plain_directories:
                 await self._mirrors.run_pass(trees, count, is_final=False)
-            if (pass_s := time.monotonic() - began) < QUICK_PASS_S:
+            previous_pass_s = pass_s
+            pass_s = time.monotonic() - began
+            # Visiting many files, or comparing a busy database, takes as long in every pass.
+            if pass_s < QUICK_PASS_S or pass_s > previous_pass_s / 2:
                 break
         await self._mirrors.learn_rate(plain_directories, cost, copy_began)
         return pass_s

@@ -121,7 +121,7 @@ async def test_unchanged_files_are_shared_without_being_read(store: VolumeStore)
     reports = [0]
     await store.take_snapshots([FIRST], SnapshotRequest("second"), progress=lambda read, _: reports.append(read))
 
-    assert forecast.size_bytes >= 5 * MIB and MIB <= forecast.copy_bytes < 1.1 * MIB
+    assert (forecast.size_bytes or 0) >= 5 * MIB and MIB <= forecast.copy_bytes < 1.1 * MIB
     assert reports[-1] < 4 * MIB
     assert [(root / "upload").stat().st_nlink for root in (live, first)] == [1, 2]
     assert MIB <= await store.measure_snapshots([(ID, "first")]) < 1.1 * MIB
