@@ -179,12 +179,16 @@ async def test_the_helper_accepts_only_its_operations_on_its_trees(store: Volume
         "environment": {"RESTIC_REPOSITORY": "rest:http://127.0.0.1:1"},
         "files": {},
     }
+    mirror: dict[str, object] = {"live": tree, "snapshot": f"{ID}/new", "base": None, "is_final": False}
 
     for operation, arguments, reason in (
         ("sh", {}, "no such operation"),
         *(("remove", {"tree": name}, "not the name of a tree") for name in ("../outside", str(outside), ID, "v1/..")),
         ("remove", {"tree": "linked/outside"}, "symbolic link"),
         ("tar-create", {"tree": f"{ID}/swapped", "is_snapshot": False}, "symbolic link"),
+        ("mirror", mirror | {"snapshot": f"{ID}/swapped"}, "symbolic link"),
+        ("mirror", mirror | {"snapshot": tree}, "not another tree of the same volume"),
+        ("mirror", mirror | {"base": "v2/other"}, "not another tree of the same volume"),
         ("btrfs-receive", {"tree": tree}, "not the name of a tree"),
         ("rsync-send", {"tree": tree, "is_thorough": False, "options": ["-L"]}, "unexpected keyword"),
         ("restic-backup", restic | {"arguments": ["backup", "--password-command=id"]}, "does not run restic"),

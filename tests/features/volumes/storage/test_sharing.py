@@ -7,6 +7,7 @@ import os
 import tarfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -71,19 +72,20 @@ async def check_hidden_writes(store: VolumeStore) -> None:
             if (live / "mapped").stat().st_mtime_ns != before.st_mtime_ns:
                 os.utime(live / "mapped", ns=(before.st_atime_ns, before.st_mtime_ns))
 
-        async def commit_last(work: Work, _limit_s: float) -> None:
-            commit(b"3")
+        async def commit_last(value: bytes, work: Work, _limit_s: float) -> None:
+            commit(value)
             await work()
 
-        commit(b"1")  # leaves the page dirty, so that by itself the next write would set no time at all
+        commit(b"0")  # leaves the page dirty, so that by itself the next write would set no time at all
         await settle(live)
-        snapshots = [await take(store, "first")]
+        snapshots = [await take(store, "first", partial(commit_last, b"1"))]
+        await settle(live)
+        snapshots.append(await take(store, "idle"))
         commit(b"2")
         snapshots.append(await take(store, "second"))
-        snapshots.append(await take(store, "third", commit_last))
 
     for name in ("written", "mapped"):
-        assert [(snapshot / name).read_bytes()[:1] for snapshot in snapshots] == [b"1", b"2", b"3"]
+        assert [(snapshot / name).read_bytes()[:1] for snapshot in snapshots] == [b"1", b"1", b"2"]
 
 
 async def test_a_database_that_is_rewritten_with_its_size_and_time_unchanged_is_captured(store: VolumeStore) -> None:
