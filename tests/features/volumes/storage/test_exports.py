@@ -15,7 +15,6 @@ from swarmlet.model.volumes import Volume
 from tests.features.volumes.storage.support import FIRST, ID, LOCAL, copy_of, create
 
 
-@pytest.mark.needs("rsync")
 async def test_an_export_s_snapshot_expires_without_cutting_its_download(
     store: VolumeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,7 +58,6 @@ async def test_a_group_is_captured_as_it_is_during_the_freeze(store: VolumeStore
     assert [await read_rows(store, ref) for ref in (FIRST, WAL)] == ["1", "1"]
 
 
-@pytest.mark.needs("rsync")
 async def test_a_freeze_that_ends_early_leaves_no_snapshot(store: VolumeStore) -> None:
     await create_pair(store, LOCAL)
 

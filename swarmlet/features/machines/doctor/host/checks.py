@@ -45,7 +45,7 @@ PROGRAMS = {
 }
 """For each helper program: its Debian package and the features that need it."""
 VOLUME_PROGRAMS = {
-    "rsync": ("rsync", "moves and snapshots of volumes"),
+    "rsync": ("rsync", "moves and restores of volumes"),
     "tar": ("tar", "imports and exports of volumes"),
     "btrfs": ("btrfs-progs", "replicated volumes"),
     "restic": ("restic", "backups of volumes"),
