@@ -169,15 +169,22 @@ class Call(Generic[BodyT_co, QueryT_co]):
         """
         if self.endpoint.dry_run is not DryRun.PLAN:
             raise EndpointMisuse(f"the dry run of {self.endpoint.route} tried to commit")
-        # Fail like a real commit would if the transaction exceeds the store's limits.
-        check_transaction(await asyncio.to_thread(deduplicate_templates, transaction, self.state.copy()))
-        plan = await self.request.app[PLANNER](self, transaction, parsed, reveals)
+        plan = await self.plan_change(transaction, parsed, reveals=reveals)
         plan.warnings += warnings
         plan.sent_paths += sent_paths
         plan.risks += risks
+        raise DryRunEnded(plan)
+
+    async def plan_change(
+        self, transaction: Transaction, parsed: "ParsedStack | None" = None, *, reveals: bool = False
+    ) -> PlanView:
+        """Return the simulated effects of a transaction."""
+        # Fail like a real commit would if the transaction exceeds the store's limits.
+        check_transaction(await asyncio.to_thread(deduplicate_templates, transaction, self.state.copy()))
+        plan = await self.request.app[PLANNER](self, transaction, parsed, reveals)
         # The plan must not reveal the tasks of stacks that the caller may not read.
         plan.other_stacks = [task for task in plan.other_stacks if self.principal.can_read(task.service)]
-        raise DryRunEnded(plan)
+        return plan
 
     def end_dry_run(self, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()) -> NoReturn:
         """End the dry run of a change that is not a transaction, or that schedules no tasks."""

@@ -140,7 +140,7 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     operations: tuple[PublicName, ...] = ()
     """The ids of the volume operations that copy the parent's data."""
     warnings: tuple[EncryptedText, ...] = ()
-    """Messages about data of the parent that the clone lacks, or has from another point in time."""
+    """Messages about data of the parent that the clone lacks."""
     lacks_database: bool = False
     """One of the parent's databases was not copied, and starts empty in the clone."""
     error: EncryptedText = ""

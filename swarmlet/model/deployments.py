@@ -8,6 +8,7 @@ It is *activated* by the one transaction that gives the stack its services. Unti
 activated deployment holds everything that a rollback to it needs. `Stack.deployment` names the current one.
 """
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Self
 
@@ -16,7 +17,7 @@ from pydantic import Field
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
 from swarmlet.model.ids import RevisionHash, StackName, VolumeId
 from swarmlet.model.secrets import Ciphertext
-from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicLocation, PublicName
 
 DEPLOYMENTS = "deployments/"
@@ -200,6 +201,20 @@ class RestorePointKind(StrEnum):
     """The data that a restore has replaced."""
 
 
+class RestoreRecord(FrozenModel):
+    """What a restore was asked for, by which a repeated request is recognized."""
+
+    stack: StackName
+    """The stack whose data it restores, which for a clone is the parent."""
+    point: PublicName
+    """The id of the restore point."""
+    kind: RestorePointKind
+    taken_at: float
+    words: EncryptedText
+    """How the user has named it, such as `at 10 minutes ago`."""
+    volumes: tuple[PublicName, ...] = ()
+
+
 class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """One attempt to change a stack. Times are Unix times, and services are named without their stack."""
 
@@ -271,18 +286,20 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
 
     # Only for a rollback.
     rollback_to: int = 0
-    """The number of the earlier deployment that the whole stack returns to."""
+    """The number of the earlier deployment that the whole stack returns to. 0 if only a saved cluster state has it."""
     rolled_back_service: PublicName = ""
     """The service, if only one returns to an earlier revision."""
     data_at: float = 0.0
     """The time of the restored data, or 0 if none is restored."""
+    restore: RestoreRecord | None = None
+    """Set for a restore, and for the first deployment of a clone that a restore has made."""
     notes: tuple[EncryptedText, ...] = ()
     """Messages about the changes that it does not undo."""
 
     @property
     def is_rollback(self) -> bool:
         """Whether it returns the stack, or one service, to an earlier state."""
-        return bool(self.rollback_to or self.rolled_back_service)
+        return bool(self.rollback_to or self.rolled_back_service or self.data_at)
 
     @property
     def is_only_rehearsal(self) -> bool:
@@ -325,3 +342,30 @@ class DeploymentInput(StoredModel, key=DEPLOYMENT_INPUTS + "{stack}/{number}/{pa
     number: int
     part: int
     content: Ciphertext
+
+
+def find_undone(activated: Sequence[Deployment]) -> set[int]:
+    """Return the numbers of the deployments that rollbacks and restores have undone, and not returned to since.
+
+    Args:
+        activated: A stack's deployments, in the order of their activation.
+    """
+    undone = set[int]()
+    for index, deployment in enumerate(activated):
+        if not deployment.is_rollback:
+            continue
+        service = deployment.rolled_back_service
+        for earlier in reversed(activated[:index]):
+            if earlier.number == deployment.rollback_to:
+                undone.discard(earlier.number)
+                break
+            # The rollback of one service undoes the deployments that had the template which it has reverted.
+            if service and _get_template(earlier, service) != _get_template(activated[index - 1], service):
+                break
+            undone.add(earlier.number)
+    return undone
+
+
+def _get_template(deployment: Deployment, service: str) -> TaskTemplate | None:
+    spec = deployment.services.get(service)
+    return spec.template if spec else None

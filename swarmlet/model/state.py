@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from swarmlet.model import objects
 from swarmlet.model.clones import CLONES, Clone
-from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
+from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus, find_undone
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, is_test_copy
 from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageBlob, ImageManifest, ImageTag
@@ -340,9 +340,12 @@ class ClusterState:
         return sorted(activated, key=lambda deployment: deployment.position)
 
     def last_healthy_deployment(self, successor: Deployment) -> Deployment | None:
-        """Return the last healthy deployment that its stack was at before an activated one."""
-        for deployment in reversed(self.list_activated_deployments(successor.stack)):
-            if deployment.position < successor.position and deployment.status is DeploymentStatus.HEALTHY:
+        """Return the last healthy deployment that its stack was at before an activated one, and has not undone."""
+        activated = self.list_activated_deployments(successor.stack)
+        undone = find_undone(activated)
+        for deployment in reversed(activated):
+            is_earlier = deployment.position < successor.position
+            if is_earlier and deployment.status is DeploymentStatus.HEALTHY and deployment.number not in undone:
                 return deployment
         return None
 

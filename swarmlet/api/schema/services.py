@@ -69,13 +69,6 @@ class RestartRequest(RequestModel):
     """Restart one task at a time, regardless of the service's `update_config`."""
 
 
-class RollbackRequest(RequestModel):
-    """A request to roll a service back."""
-
-    to: int | None = Field(default=None, ge=1)
-    """The revision number. Null means the last healthy revision before the current one."""
-
-
 class RolloutAction(StrEnum):
     """A manual intervention in a rollout."""
 

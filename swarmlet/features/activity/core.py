@@ -19,7 +19,7 @@ from swarmlet.model.evidence import TerminationCause
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.quantities import format_duration, format_size
+from swarmlet.model.quantities import format_duration, format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import OperationKind, OperationStep
@@ -104,7 +104,9 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
         name = f"deployment {deployment.number} of {stack}"
         if deployment.commit:
             name += f" (commit {deployment.commit[:8]})"
-        if deployment.rollback_to:
+        if deployment.data_at:
+            name += f" (a restore of the data of {format_time(deployment.data_at, 'second')})"
+        elif deployment.rollback_to:
             name += f" (a rollback to deployment {deployment.rollback_to})"
         if deployment.rolled_back_service:
             name += f" (a rollback of {deployment.rolled_back_service})"

@@ -62,6 +62,8 @@ from swarmlet.model.volumes import Volume
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
+from swarmlet.workloads.controllers.stacks.rollback import apply_deployment
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, ensure_state_key
 
 VOLUME_NAME_CHARS_MAX = 256
@@ -152,6 +154,10 @@ class BackupController:
         """
         state = self._state
         vault = self._vault
+        # The restore of a whole stack loads the dump with the database that will run on it, and not the present one.
+        restore = find_blocking_deployment(state, volume.stack)
+        if restore is not None and restore.data_at and volume.operation in restore.operations:
+            state = apply_deployment(state, restore)
         # A restore into a new volume carries the backup policy of the source volume, which has the load command.
         operation = self._state.operation_of(volume)
         policies = operation.restore_from.policies if operation and operation.restore_from else {}

@@ -12,8 +12,6 @@ from swarmlet.features.backups.schema import (
     RepositoryRequest,
     RepositoryView,
     StackBackupsView,
-    StackRestoreReply,
-    StackRestoreRequest,
     VolumeBackupsView,
 )
 from swarmlet.model.access import Permission
@@ -52,15 +50,6 @@ DOWNLOAD_BACKUP = Endpoint(
     body=BackupDownloadRequest,
     produces=(SESSION,),
 )
-RESTORE_STACK = Endpoint(
-    "POST /v1/stack-restores/{stack}",
-    in_cluster(Permission.ADMINISTER),
-    body=StackRestoreRequest,
-    reply=StackRestoreReply,
-    shown_by="swarmlet backup ls",
-    timeout_s=3600,
-)
-"""The response follows the download of the stack's images."""
 LIST_REPOSITORIES = Endpoint("GET /v1/backup-repositories", in_cluster(Permission.READ), reply=list[RepositoryView])
 SET_REPOSITORY = Endpoint(
     "PUT /v1/backup-repositories/{repository}",

@@ -43,8 +43,6 @@ from swarmlet.features.backups.schema import (
     RepositoryRequest,
     RepositoryView,
     StackBackupsView,
-    StackRestoreReply,
-    StackRestoreRequest,
     VolumeBackupsView,
 )
 from swarmlet.features.backups.views import build_stack_view, build_volume_view
@@ -226,14 +224,6 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
             await restic.read_stream(backup.id, path, partial(send_output, client))
 
     return await run_transfer(call, f"download of backup {backup.id} of {name}", send)
-
-
-@routes.handle(endpoints.RESTORE_STACK)
-async def restore_stack(call: Call[StackRestoreRequest]) -> StackRestoreReply:
-    """Deploy a stack as it was saved in a repository, and start to restore its volumes."""
-    from swarmlet.features.backups.stack_restore import restore_stack
-
-    return await restore_stack(call, call.body)
 
 
 @routes.view(endpoints.LIST_REPOSITORIES)

@@ -5,7 +5,6 @@ from pydantic import Field
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.model.backups import RepositoryAccess
-from swarmlet.model.ids import NAME_PATTERN
 
 LATEST = "latest"
 
@@ -144,34 +143,6 @@ class BackupRestoreReply(ApiModel):
     revision: int
     operation: str
     backup: str
-
-
-class StackRestoreRequest(RequestModel):
-    """A request to restore a stack's definition and volumes."""
-
-    repository: str = Field(default="", max_length=64)
-    """Read only this repository. Empty uses the newest backups that the cluster knows, or else `default`."""
-    state: str = Field(default="", max_length=64)
-    """The restic snapshot of the saved cluster state. Empty uses the newest one that has the stack."""
-    name: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
-    """Restore an isolated copy under this name, and leave the original as it is."""
-
-
-class StackRestoreReply(ApiModel):
-    """A committed restore of a stack. Its volumes are restored in the background."""
-
-    revision: int
-    saved_at: float
-    """When the stack's definition was saved."""
-    data_at: float | None
-    """When the oldest of the restored backups was taken; null if there is none."""
-    volumes: dict[str, str]
-    """The backup that is being restored, by volume."""
-    operations: list[str] = Field(default_factory=list)
-    """For a copy: the volume operations that restore them."""
-    revisions: dict[str, str]
-    """The target revision of each service."""
-    warnings: list[str]
 
 
 class RepositoryRequest(RequestModel):

@@ -1,43 +1,32 @@
-"""Restore a stack from the cluster state that is saved in a backup repository.
+"""Read a stack from the cluster states that are saved in a backup repository, for a restore that needs more than data.
 
-1. The pushed and loaded images of its services are restored if the cluster lacks them.
-2. The stack's volumes are recorded, and its missing external secrets are created. From then on no task can start on an
-   empty volume of those names.
-3. The saved services are deployed like any others, through admission. The same transaction marks the volumes for a
-   restore, which the leader then starts. No task runs on the stack's volumes until all are restored.
+That is so if the stack was removed or comes from another cluster, or if the deployment has left its history. The
+restore itself is an ordinary one (`features.deployments`). Before it, this cluster gets what the saved deployment refers to:
 
-Repeating it after a failure is safe. Under another name, an isolated copy is deployed instead (`stack_copies`).
+1. the records of its backups;
+2. the pushed and loaded images and the uploaded files that the registry lacks;
+3. its secrets and configs, in the transaction that begins the restore.
+
+None of them changes a running service, so a restore that fails can simply be repeated.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from aiohttp import web
 from msgspec.structs import replace
-from typing_extensions import override
 
 from swarmlet.api.access.forwarding import NETWORK
-from swarmlet.api.call import Call, note_for_audit
-from swarmlet.api.transactions import commit_change
+from swarmlet.api.call import Call
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
-from swarmlet.compose import ParsedStack
 from swarmlet.features.backups.core.access import STATE_PATH
 from swarmlet.features.backups.core.methods import BackupFailed
-from swarmlet.features.backups.core.recovery import (
-    add_known_backups,
-    build_backups_import,
-    build_pending_restore,
-    build_volume_import,
-    choose_repository,
-    describe_suspect_backup,
-    find_stack_volumes,
-    select_saved_records,
-)
+from swarmlet.features.backups.core.recovery import add_known_backups, build_backups_import, select_saved_records
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.dumps import Write
 from swarmlet.features.backups.keys import decrypt_access, find_repository_by_password
@@ -49,261 +38,234 @@ from swarmlet.features.backups.repositories import (
     open_repository,
     open_volume_repository,
 )
-from swarmlet.features.backups.schema import StackRestoreReply, StackRestoreRequest
-from swarmlet.features.backups.stack_copies import CopyRequest, SourceCluster, StackCopier
+from swarmlet.features.backups.restic import Restic, Snapshot
+from swarmlet.features.backups.stack_copies import SourceCluster
 from swarmlet.features.images.backup import FileRestorer, select_files
 from swarmlet.features.images.catalog.health import count_file_copies
 from swarmlet.features.images.catalog.queries import find_image, find_manifest, list_files, tags_of, walk_manifests
+from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
-from swarmlet.features.stacks.deploy.workflow import StackUpdate
-from swarmlet.features.volumes.protection.records import find_state_nodes
-from swarmlet.model.backups import Backup
-from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
-from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretValue
+from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
+from swarmlet.model.backups import VolumeBackups
+from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretKind, StateKey
 from swarmlet.model.service.container import FileMount
-from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
-from swarmlet.model.volumes import Volume
-from swarmlet.workloads.admission.policies.inheritance import build_policy_copy, find_restrictions_to_inherit
-from swarmlet.workloads.controllers.stacks.commands import services_of_stack
-from swarmlet.workloads.controllers.stacks.deployments import list_services
-from swarmlet.workloads.encryption.templates import ensure_state_key
-from swarmlet.workloads.seeds import find_desired_seed
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.commands import admit_stack
+from swarmlet.workloads.encryption.templates import encrypt_templates
+
+
+class StateLocation(NamedTuple):
+    """A saved cluster state, and the node that stores it, if any."""
+
+    snapshot: Snapshot
+    node: NodeId
 
 
 class SavedStack(NamedTuple):
     """A stack in a cluster state from a repository."""
 
+    name: StackName
     cluster: SourceCluster
     saved_at: float
-    volumes: list[tuple[Volume, list[Backup]]]
-    """The stack's volumes that had data, each with its usable backups, oldest first."""
+    location: StateLocation
+    records: list[VolumeBackups]
+    """The stack's backups: those in the repository, and those that this cluster knows."""
 
 
-class _RestoringUpdate(StackUpdate):
-    """A deploy whose transaction also marks the stack's volumes for a restore from `backups`."""
+class SavedServices:
+    """The services of a saved deployment, on their way into this cluster. Its methods raise `AdmissionError`."""
 
-    backups: dict[str, Backup]
+    def __init__(self, call: Call, saved: SavedStack, specs: Mapping[str, ServiceSpec]) -> None:
+        self._agent = call.agent
+        self._saved = saved
+        self._spec = StackSpec(name=saved.name, services=saved.cluster.decrypt_services(saved.name, specs))
+        self._images = ImagePinner(call.agent, call.principal, saved.name)
+        self._images.refuses_missing = False  # an image that was deleted upstream must not block the restore
+        self._writes: SecretWrites | None = None
 
-    @override
-    def _build_restore_changes(self, state: ClusterState) -> Transaction:
-        transaction = Transaction((), ())
-        for name, backup in self.backups.items():
-            transaction = transaction.merge(build_pending_restore(state, name, backup))
-        return transaction
+    @property
+    def warnings(self) -> list[str]:
+        """The problems with their images that `pin_images` has found."""
+        return self._images.warnings
 
+    async def pin_images(self) -> None:
+        """Look the images up, and verify their signatures with this cluster's keys instead of trusting the other's."""
+        self._spec = await self._images.pin_stack(self._spec, is_dry_run=False, digests={})
 
-async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestoreReply:
-    """Restore the stack that the request's path names. Raises `AdmissionError` or `BackupFailed`."""
-    agent = call.agent
-    stack = StackName(call.path["stack"])
-    await call.catch_up()
-    saved_stack = await _fetch_saved_stack(call, stack, request)
-    if request.name:
-        return await _restore_copy(call, saved_stack, stack, StackName(request.name))
+    def build_import(self, inputs: ReconcileInput, key: StateKey | None) -> tuple[dict[str, ServiceSpec], Transaction]:
+        """Return the specs with this cluster's secrets and keys, and the transaction that stores those secrets.
 
-    saved_cluster = saved_stack.cluster
-    volumes = saved_stack.volumes
-    specs = saved_stack.cluster.decrypt_services(stack)
-    files_by_secret_id = _index_secret_files(specs.values())
+        Without a key, as in a dry run, private fields stay plaintext and the services are not admitted.
+        """
+        state = inputs.state
+        vault = self._agent.vault
+        self._writes = writes = SecretWrites(state, vault, inputs.now)
+        services = {name: self._import_secrets(state, writes, spec) for name, spec in self._spec.services.items()}
+        spec = encrypt_templates(state, vault, key, self._spec.model_copy(update={"services": services}))
+        imports = writes.merge_into(Transaction((), ()))
+        if key is None:
+            return dict(spec.services), imports
 
-    def build_imports(state: ClusterState) -> Transaction:
-        """Record the stack's volumes and their backups, and create the external secrets that the cluster lacks."""
-        now = call.now()
-        transaction = Transaction((), (), reason=f"prepare the restore of stack {stack}")
-        writes = SecretWrites(state, agent.vault, now)
-        for secret_id, file in files_by_secret_id.items():
-            if file.is_external and secret_id not in state.tables[SECRETS].objects:
-                writes.set(
-                    Secret(kind=file.kind, name=file.source, stacks=(stack,)), saved_cluster.load_envelope(file.value)
-                )
-        for volume, backups in volumes:
-            transaction = transaction.merge(build_volume_import(state, volume, backups, now))
-        return writes.merge_into(transaction)
+        context = replace(self._agent.admission_context(), unverified=self._images.unverified)
+        admitted, _guards = admit_stack(state.after(imports), spec, inputs.now, context)
+        return {service.name: service for service in admitted.values()}, imports
 
-    await call.commit(build_imports)
+    def merge_into(self, state: ClusterState, start: Transaction) -> Transaction:
+        """Add the last import to the transaction that begins the restore, and guard both against garbage collection."""
+        assert self._writes is not None
+        return self._writes.merge_into(self._images.protect(state, self._spec, start, uploads=()))
 
-    # Deploy the saved services with the saved values of their own secrets, configs and bundles.
-    envelopes = {}
-    for secret_id, file in files_by_secret_id.items():
-        if not file.is_external:
-            envelopes[secret_id] = saved_cluster.load_envelope(file.value)
-    parsed = ParsedStack(stack, specs, errors=(), warnings=())
-    update = _RestoringUpdate(agent, call.principal, parsed, secrets=envelopes, certificates=())
-    update.saved_bundles = {}
-    for name, value in _find_bundles(saved_cluster.state, stack).items():
-        update.saved_bundles[name] = saved_cluster.vault.load_envelope(saved_cluster.state, value)
-    update.backups = _select_newest_backups(saved_stack)
-    update.images.refuses_missing = False  # an image that was deleted upstream must not block the restore
-
-    async def build_restore(_state: ClusterState) -> Transaction:
-        transaction = await update.build_transaction(None, is_dry_run=False)
-        return replace(transaction, reason=f"restore stack {stack}")
-
-    call.revision, _ = await commit_change(agent, build_restore, partial(note_for_audit, call.request))
-    await update.finish()
-    restored_services = list_services(update.effects.after, stack)
-
-    return StackRestoreReply(
-        revision=call.revision,
-        saved_at=saved_stack.saved_at,
-        data_at=_find_oldest_backup_time(saved_stack),
-        volumes={name: backup.id for name, backup in update.backups.items()},
-        revisions={service.id: service.revision for service in restored_services},
-        warnings=[*_warn_about_backups(saved_stack), *update.images.warnings],
-    )
-
-
-def _index_secret_files(specs: Iterable[ServiceSpec]) -> dict[str, FileMount]:
-    """Return the secrets and configs that services mount, by id."""
-    files_by_secret_id = {}
-    for spec in specs:
+    def _import_secrets(self, state: ClusterState, writes: SecretWrites, spec: ServiceSpec) -> ServiceSpec:
+        """Return a spec that refers to this cluster's copies of its secrets, configs and uploaded files."""
+        files = []
         for file in spec.template.files:
-            if not file.path:  # with a path, it is an uploaded bundle instead
-                files_by_secret_id[file.secret_id] = file
-    return files_by_secret_id
+            if file.is_external:
+                value_id = self._import_external_secret(state, writes, file)
+            else:
+                value_id = self._import_value(state, writes, Secret(kind=file.kind, name=file.source), file.value)
+            files.append(file.with_secret_reference(file.source, value_id))
+        mounts = []
+        for mount in spec.template.mounts:
+            value_id = ""
+            if mount.seed_value:
+                seed = Secret(kind=SecretKind.CONFIG, name=mount.seed)
+                value_id = self._import_value(state, writes, seed, mount.seed_value)
+            mounts.append(mount.model_copy(update={"seed_value": value_id}))
+        return spec.with_files(files).with_mounts(mounts)
+
+    def _import_external_secret(self, state: ClusterState, writes: SecretWrites, file: FileMount) -> str:
+        """Return the present value of an external secret, since earlier ones may be revoked, or else create it."""
+        if stored := state.tables[SECRETS].objects.get(file.secret_id):
+            return str(stored.value.current)
+        saved = self._saved.cluster.state.tables[SECRETS].objects.get(file.secret_id)
+        secret = Secret(kind=file.kind, name=file.source, stacks=(self._saved.name,))
+        return self._import_value(state, writes, secret, saved.value.current if saved else file.value)
+
+    def _import_value(self, state: ClusterState, writes: SecretWrites, secret: Secret, saved_id: str) -> str:
+        """Store a saved value, and return its id in this cluster. An existing secret keeps its current value."""
+        value_id = writes.set(secret, self._saved.cluster.load_envelope(saved_id))
+        if stored := state.tables[SECRETS].objects.get(secret.id):
+            writes.select(secret, stored.value.current)
+        return value_id
 
 
-async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: StackName) -> StackRestoreReply:
-    """Restore a saved stack as an isolated copy under another name, leaving the original stack as it is."""
-    agent = call.agent
-    if name == stack or is_test_copy(name) or is_rehearsal(name) or name in call.state.clones:
-        raise web.HTTPBadRequest(text=f"a copy cannot be named {name}: choose another name")
+class SavedStackReader:
+    """Reads one stack from one repository. Its methods raise `AdmissionError` or `BackupFailed`."""
 
-    def build_imports(state: ClusterState) -> Transaction:
-        imports = []
-        for volume, backups in saved.volumes:
-            if backups:
-                imports.append(build_backups_import(state, volume, backups, call.now()))
-        return merge_all(imports, f"prepare the restore of stack {stack} as {name}")
+    def __init__(self, call: Call, stack: StackName, repository: str) -> None:
+        self._call = call
+        self._agent = call.agent
+        self._stack = stack
+        self._repository = require_repository(call.state, repository).value
+        self._access = decrypt_access(call.state, call.agent.vault, self._repository)
+        self._network = call.request.app[NETWORK]
 
-    await call.commit(build_imports)
-    key = await ensure_state_key(agent.consensus, agent.vault)
-    copy = CopyRequest(stack, name, _select_newest_backups(saved))
+    async def read_newest(self) -> SavedStack:
+        """Return the stack as it was last saved, with all its backups."""
+        newest_locations = await self._find_states()
+        location = max(newest_locations, key=lambda location: location.snapshot.created_at)
+        cluster, saved_at = await self._load(location)
 
-    def build(state: ClusterState) -> Transaction:
-        copier = StackCopier(agent.take_snapshot().reconcile_input, agent.vault, key, agent.admission_context())
-        inherited = find_restrictions_to_inherit(state, stack)
-        return copier.build_copy(saved.cluster, copy).merge(build_policy_copy(state, inherited, name))
+        # The saved state may know this repository by another name, and lacks the backups that were made after it.
+        name = self._repository.name
+        former_name = find_repository_by_password(cluster.state, cluster.vault, self._access, name).name
+        records = select_saved_records(cluster.state, self._stack, former_name, name, self._call.state.nodes)
+        nodes = [location.node for location in newest_locations]
+        records = await add_unrecorded_backups(records, name, nodes, self._open_volume)
 
-    await call.commit(build)
+        state = self._call.state
+        records_by_name = {record.name: add_known_backups(state, record) for record in records}
+        for stored in records_of(state).values():
+            if stored.value.stack == self._stack:
+                records_by_name.setdefault(stored.value.name, stored.value)
+        return SavedStack(self._stack, cluster, saved_at, location, list(records_by_name.values()))
 
-    # Report the volume operations that this commit has created.
-    state = agent.consensus.replica.state
-    operation_ids = []
-    backup_ids = dict[str, str]()
-    for stored in state.volume_operations.values():
-        if stored.created == call.revision:
-            operation_ids.append(stored.value.id)
-            if stored.value.restore_from:
-                backup_ids.update(stored.value.restore_from.names)
-    return StackRestoreReply(
-        revision=call.revision,
-        saved_at=saved.saved_at,
-        data_at=_find_oldest_backup_time(saved),
-        operations=operation_ids,
-        volumes=backup_ids,
-        revisions={id_: stored.value.revision for id_, stored in services_of_stack(state, name).items()},
-        warnings=list(_warn_about_backups(saved, is_copy=True)),
-    )
-
-
-def _warn_about_backups(saved: SavedStack, *, is_copy: bool = False) -> Iterator[str]:
-    """Yield a warning for each volume whose newest backup is suspect, or that had data but has no backup."""
-    for volume, backups in saved.volumes:
-        had_data = bool(volume.node)
-        if backups and (warning := describe_suspect_backup(volume.name, backups[-1])):
-            yield warning
-        elif had_data and not backups:
-            policy = volume.options.backup
-            place = f" here (its policy names the repository {policy.repository})" if policy else ""
-            outcome = (
-                "is empty in the copy" if is_copy else f"keeps what it has: see 'swarmlet volume inspect {volume.name}'"
-            )
-            yield f"volume {volume.name} has no backup{place}, so it {outcome}"
-
-
-def _select_newest_backups(saved: SavedStack) -> dict[str, Backup]:
-    """Return the backup to restore for each volume that has one."""
-    newest = {}
-    for volume, backups in saved.volumes:
-        if backups:
-            newest[volume.name] = backups[-1]
-    return newest
-
-
-def _find_oldest_backup_time(saved: SavedStack) -> float | None:
-    """Return when the oldest of the backups to restore was taken."""
-    return min((backups[-1].created_at for _, backups in saved.volumes if backups), default=None)
-
-
-async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestoreRequest) -> SavedStack:
-    """Load the newest saved state that has a stack, and restore the stack's images from it."""
-    agent = call.agent
-    network = call.request.app[NETWORK]
-    inputs = agent.take_snapshot().reconcile_input
-    repository = require_repository(inputs.state, request.repository or choose_repository(inputs.state, stack)).value
-    access = decrypt_access(inputs.state, agent.vault, repository)
-    open_on_node = partial(open_repository, network, agent.outbound, repository.name, access, STATE_PATH)
-
-    candidates = []
-    last_failure = BackupFailed(f"no available node has backups of repository {repository.name}")
-    # Look for saved states on the nodes known to store this repository. If none is known, try all nodes, since one may
-    # have a disk from another cluster.
-    nodes = find_state_nodes(inputs, repository) or [node.id for node in agent.take_snapshot().nodes_up()]
-    for node in nodes:
+    async def read_after_set(self, set_id: str, saved: SavedStack) -> SavedStack:
+        """Return the stack as it was first saved after a set of backups, with the backups of `saved`."""
         try:
-            async with open_on_node(node) as restic:
-                candidates.append((await find_state(restic, stack, request.state), node))
-        except BackupFailed as error:
-            last_failure = error
-    if not candidates:
-        raise last_failure
+            locations = await self._find_states(set_id)
+        except BackupFailed:
+            return saved  # the caller reports that the deployment is unknown
+        # A node that joins a repository later tags its first state with all earlier sets.
+        location = min(locations, key=lambda location: location.snapshot.created_at)
+        if location == saved.location:
+            return saved
+        cluster, saved_at = await self._load(location)
+        return saved._replace(cluster=cluster, saved_at=saved_at, location=location)
 
-    # Each candidate is a restic snapshot with its node. Load the newest.
-    snapshot, node = max(candidates, key=lambda candidate: candidate[0].created_at)
-    async with open_on_node(node) as restic, fetch_state(restic, snapshot) as file:
-        saved, saved_at = await asyncio.to_thread(_load_saved_cluster, file)
-        await _restore_images(call, saved.state, stack, partial(fetch_images, restic, snapshot))
+    async def import_backups(self, saved: SavedStack, volumes: Collection[str]) -> None:
+        """Add the backups of these volumes to the ones that this cluster knows."""
 
-    # Find the volumes' backups. The saved state may know this repository by another name.
-    former_name = find_repository_by_password(saved.state, saved.vault, access, repository.name).name
-    records = select_saved_records(saved.state, stack, former_name, repository.name, inputs.state.nodes)
-    # Unless the user chose an older state, add the backups made after the state was saved.
-    if not request.state:
-        records = await add_unrecorded_backups(
-            records,
-            repository.name,
-            [storage_node for _, storage_node in candidates],
-            lambda record, storage_node: open_volume_repository(
-                network, agent.outbound, access, record, repository.name, storage_node
-            ),
-        )
-    # Unless the user chose a repository either, also add the backups in this cluster's other repositories.
-    if not (request.state or request.repository):
-        records = [add_known_backups(inputs.state, record) for record in records]
-    return SavedStack(saved, saved_at, list(find_stack_volumes(saved.state, stack, records)))
+        def build(state: ClusterState) -> Transaction:
+            records = [record for record in saved.records if record.volume_name in volumes]
+            imports = [build_backups_import(state, record, self._call.now()) for record in records]
+            return merge_all(imports, f"prepare the restore of stack {self._stack}")
+
+        await self._call.commit(build)
+
+    async def import_images(self, saved: SavedStack, specs: Iterable[ServiceSpec]) -> None:
+        """Restore the images and uploaded files of these saved services, unless the registry has them."""
+        async with self._open_states(saved.location.node) as restic:
+            fetch = partial(fetch_images, restic, saved.location.snapshot)
+            await _restore_images(self._call, saved.cluster.state, specs, fetch)
+
+    async def _find_states(self, set_id: str = "") -> list[StateLocation]:
+        """Return each node's newest saved state that has the stack, or else its first one after a set of backups."""
+        snapshot = self._agent.take_snapshot()
+        # If no node is known to store this repository, try all, since one may have a disk from another cluster.
+        nodes = find_state_nodes(snapshot.reconcile_input, self._repository) or [
+            node.id for node in snapshot.nodes_up()
+        ]
+        failure = BackupFailed(f"no available node has backups of repository {self._repository.name}")
+        locations = []
+        for node in nodes:
+            try:
+                async with self._open_states(node) as restic:
+                    locations.append(StateLocation(await find_state(restic, self._stack, set_id=set_id), node))
+            except BackupFailed as error:
+                failure = error
+        if not locations:
+            raise failure
+        return locations
+
+    async def _load(self, location: StateLocation) -> tuple[SourceCluster, float]:
+        async with self._open_states(location.node) as restic, fetch_state(restic, location.snapshot) as file:
+            return await asyncio.to_thread(_load_saved_cluster, file)
+
+    def _open_states(self, node: NodeId) -> AbstractAsyncContextManager[Restic]:
+        name = self._repository.name
+        return open_repository(self._network, self._agent.outbound, name, self._access, STATE_PATH, node)
+
+    def _open_volume(self, record: VolumeBackups, node: NodeId) -> AbstractAsyncContextManager[Restic]:
+        name = self._repository.name
+        return open_volume_repository(self._network, self._agent.outbound, self._access, record, name, node)
 
 
 async def _restore_images(
-    call: Call, saved: ClusterState, stack: StackName, fetch: Callable[[Write], Awaitable[None]]
+    call: Call, saved: ClusterState, specs: Iterable[ServiceSpec], fetch: Callable[[Write], Awaitable[None]]
 ) -> None:
-    """Restore the stack's images that exist only in the cluster's own registry, with their attached artifacts."""
+    """Restore the services' images that exist only in the cluster's own registry, with their attached artifacts."""
     agent = call.agent
     backed_up_files = select_files(saved)  # maps the digest of each image file to its image's repository
     state = agent.consensus.replica.state
     store = agent.get(ImageServices).store
 
-    # Find the images of the stack's services, and those that hold its uploaded project files (bundles).
+    # Find the images of the services, and those that hold their uploaded project files (bundles).
     images = []
-    for stored in services_of_stack(saved, stack).values():
-        images.append(find_image(saved, stored.value.spec.template.image))
-    for value in _find_bundles(saved, stack).values():
-        if bundle := value.bundle:
-            images.append(find_manifest(saved, bundle.repository, bundle.manifest))
+    for spec in specs:
+        template = spec.template
+        images.append(find_image(saved, template.image))
+        value_ids = [file.value for file in template.files] + [mount.seed_value for mount in template.mounts]
+        for value_id in value_ids:
+            stored = saved.tables[SECRET_VALUES].objects.get(value_id)
+            if stored and (bundle := stored.value.bundle):
+                images.append(find_manifest(saved, bundle.repository, bundle.manifest))
     backed_up_images = [image for image in images if image and image.digest in backed_up_files]
     manifests = list(walk_manifests(saved, backed_up_images, with_referrers=True))
 
@@ -328,27 +290,6 @@ async def _restore_images(
             if not find_manifest(state, tag.repository, tag.tag):
                 unused_tags.append(tag)
     await record_images(call, manifests, unused_tags)
-
-
-def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValue]:
-    """Return by name the bundles of a stack: the uploaded contents of the relative paths that its services mount."""
-    values = state.tables[SECRET_VALUES].objects
-    bundles = {}
-    seeds = set()
-    for stored in services_of_stack(state, stack).values():
-        template = stored.value.spec.template
-        for file in template.files:
-            if file.path:  # only a file from a bundle has a path, and its `value` is the bundle's id
-                bundles[file.source] = values[file.value].value
-        for mount in template.mounts:
-            if mount.seed_value:
-                seeds.add(mount.seed)
-
-    # A seed is a bundle that provides the initial content of a volume.
-    for name in seeds:
-        if value := find_desired_seed(state, name):
-            bundles[name] = value
-    return bundles
 
 
 def _load_saved_cluster(file: Path) -> tuple[SourceCluster, float]:

@@ -5,18 +5,19 @@ from msgspec.structs import replace
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
-from swarmlet.features.clones.requests import plan_clone
+from swarmlet.features.clones.requests import EarlierData, plan_clone
 from swarmlet.features.stacks.overrides import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import Principal
 from swarmlet.model.clones import Sanitizer
 from swarmlet.model.ids import StackName, is_rehearsal, service_id
+from swarmlet.model.objects import STACKS
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
 from swarmlet.model.volumes import VOLUME_OPERATIONS
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
-from swarmlet.workloads.encryption.clones import reencrypt_restrictions
+from swarmlet.workloads.encryption.clones import decrypt_restrictions, reencrypt_restrictions
 from swarmlet.workloads.encryption.variables import build_variables_copy
 
 
@@ -33,18 +34,29 @@ class CloneBuilder:
         self._request = request
         self._context = replace(agent.admission_context(), is_copy=True)
 
-    def build(self, snapshot: ClusterSnapshot, preview_of: str = "", domain: str = "") -> Transaction:
+    def list_warnings(self, snapshot: ClusterSnapshot, earlier: EarlierData) -> tuple[str, ...]:
+        """Return the messages about the data that the clone would lack. Raises `AdmissionError`."""
+        inputs = snapshot.reconcile_input
+        planned = plan_clone(inputs, self._parent, self._request, self._principal.name, earlier=earlier)
+        assert planned.clone is not None
+        return planned.clone.warnings
+
+    def build(
+        self, snapshot: ClusterSnapshot, preview_of: str = "", domain: str = "", earlier: EarlierData | None = None
+    ) -> Transaction:
         """Return the transaction. Its cost grows with the stack, so run it in a thread. Raises `AdmissionError`."""
         state = snapshot.state
         inputs = snapshot.reconcile_input
-        planned = plan_clone(inputs, self._parent, self._request, self._principal.name, preview_of, domain)
+        planned = plan_clone(inputs, self._parent, self._request, self._principal.name, preview_of, domain, earlier)
         assert planned.clone is not None
         clone = reencrypt_restrictions(state, self._vault, self._key, planned.clone)
-        planned = planned._replace(clone=clone)
+        # A saved cluster state could not decrypt this cluster's texts.
+        planned = planned._replace(clone=decrypt_restrictions(state, self._vault, clone))
 
         # Copy the stack, with the machinery that also restores a backup under another name.
         copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))
-        copy = copier.build_copy(SourceCluster(state, self._vault), planned)
+        saved_source = earlier.source if earlier else None
+        copy = copier.build_copy(saved_source or SourceCluster(state, self._vault), planned)
         # A rehearsal is a temporary clone on which a release is tried. It needs no variables of its own, because its
         # deploys are made for the parent, with the parent's variables.
         if not is_rehearsal(clone.name):
@@ -59,7 +71,8 @@ class CloneBuilder:
         record = clone.model_copy(update={"operations": tuple(operation_ids), "sanitizer": sanitizer})
 
         transaction = check_tenant_isolation(state, self._principal, copy).merge(build_write(record, None))
-        transaction = transaction.with_preconditions(state.stacks[self._parent].unchanged_precondition)
+        parent_key = STACKS + self._parent
+        transaction = transaction.with_preconditions(RevisionPrecondition(parent_key, state.revision_of(parent_key)))
         return replace(transaction, reason=f"clone {self._parent} as {self._request.name}")
 
     def _build_sanitizer(self, state: ClusterState, clone_name: StackName) -> Sanitizer | None:

@@ -20,13 +20,9 @@ class CloneLifetime(RequestModel):
 
 
 class CloneRequest(CloneLifetime):
-    """A request to clone a stack with its data."""
+    """A request to clone a stack with its present data. A restore under another name clones earlier data."""
 
     name: str = Field(pattern=NAME_PATTERN)
-    at: float | None = Field(default=None, ge=0, le=1e10)
-    """Clone the data and the deployment of this Unix time."""
-    from_backup: bool = False
-    """Take the data from the latest backups, or with `at` from the last ones before it."""
     is_empty: bool = False
     """Copy no data, and leave the services stopped until a deploy or a start."""
     allowances: list[CloneAllowance] = Field(default_factory=list, max_length=len(CloneAllowance))
@@ -51,7 +47,7 @@ class CloneView(ApiModel):
     data_at: float
     allowances: list[str] = Field(default_factory=list)
     warnings: list[str] = Field(default_factory=list)
-    """The data of the parent that it lacks, or has from another time."""
+    """The data of the parent that it lacks."""
     lacks_database: bool = False
 
     @property

@@ -1,15 +1,15 @@
 """Turn a request for a clone into its record and the copy to deploy. All functions raise `AdmissionError`."""
 
-from collections.abc import Iterator, Mapping
-from math import inf
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
 
-from swarmlet.features.backups.stack_copies import CopyRequest, SnapshotSource, find_newest_backups
+from swarmlet.features.backups.stack_copies import CopyRequest, SnapshotSource, SourceCluster
 from swarmlet.features.clones.endpoints import CloneRequest
-from swarmlet.features.stacks.saved_data import find_data_at
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.backups import Backup
 from swarmlet.model.clones import CLONES, Clone, CloneStep
 from swarmlet.model.databases import looks_like_database
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy, stack_of
 from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -30,6 +30,23 @@ REHEARSAL_TTL_S_MAX = 3600.0
 SANITIZER_HOLD = "waits until the clone's sanitizer has succeeded"
 
 
+class EarlierData(NamedTuple):
+    """The data of an earlier time for a clone, with the services that ran on it. The parent need not exist any more."""
+
+    taken_at: float
+    specs: Mapping[str, ServiceSpec]
+    completed: Collection[str]
+    """The init services and jobs whose effects the data has."""
+    snapshots: Mapping[str, SnapshotSource]
+    backups: Mapping[str, Backup]
+    state: ClusterState
+    """A state in which the parent has those services and volumes."""
+    source: SourceCluster | None
+    """The saved cluster state that has the services' secrets, unless this cluster does."""
+    deployment: Deployment
+    """The record for the clone's first deployment."""
+
+
 def plan_clone(
     inputs: ReconcileInput,
     parent: StackName,
@@ -37,70 +54,59 @@ def plan_clone(
     author: str,
     preview_of: str = "",
     domain: str = "",
+    earlier: EarlierData | None = None,
 ) -> CopyRequest:
-    """Choose the services and the data of a clone.
+    """Choose the services and the data of a clone: those of the present, or else the `earlier` ones.
 
     The returned `Clone` record does not name the volume operations and the sanitizer yet.
     """
     state = inputs.state
     name = StackName(request.name)
     now = inputs.now
-    deployment = require_activated(state, parent, None, now)
+    completed = earlier.completed if earlier else require_activated(state, parent, None, now).completed
     check_volumes_are_idle(state, parent)
     _check_name(state, parent, request)
+    if request.is_empty and request.sanitizer:
+        raise refuse(name, "an empty clone has no data to sanitize", RefusalKind.INVALID)
     present_specs = {service.spec.name: service.spec for service in list_services(state, parent)}
-    specs = present_specs
-
-    # Choose the source of the data: backups, the snapshots of an earlier time, or else the present.
-    snapshots = dict[str, SnapshotSource]()
-    backups = dict[str, Backup]()
-    warnings = list[str]()
-    capture_times = [now]  # the oldest of these becomes the time of the clone's data
-    if request.is_empty and (request.from_backup or request.at is not None or request.sanitizer):
-        raise refuse(name, "an empty clone has no data to choose or to sanitize", RefusalKind.INVALID)
-    if request.from_backup:
-        backups = dict(find_newest_backups(state, parent, inf if request.at is None else request.at))
-        if not backups:
-            when = "" if request.at is None else " of that time or before"
-            raise refuse(name, f"{parent} has no backup{when}: see 'swarmlet backup ls'")
-        capture_times += (backup.created_at for backup in backups.values())
-    elif request.at is not None:
-        deployment, saved = find_data_at(inputs, parent, request.at)
-        specs = deployment.services
-        snapshots = {part.volume.name: SnapshotSource(part.node, part.snapshot) for part in saved}
-        capture_times += (part.taken_at for part in saved)
+    specs = earlier.specs if earlier else present_specs
+    snapshots = dict(earlier.snapshots) if earlier else {}
+    backups = earlier.backups if earlier else {}
 
     # Each volume without a source so far gets a new snapshot, or a warning if it cannot be copied.
-    usage = VolumeUsage(state)
+    parent_state = earlier.state if earlier else state
+    usage = VolumeUsage(parent_state)
+    warnings = list[str]()
     lacks_database = False  # whether one of the parent's databases starts empty in the clone
-    parent_volumes = () if request.is_empty else _list_first_volumes(state, usage, parent)
+    parent_volumes = () if request.is_empty else _list_first_volumes(parent_state, usage, parent)
     for volume in parent_volumes:
         if volume.name in snapshots or volume.name in backups:
             continue
         # A single file, such as `nginx.conf`, is shared with the parent, unless it is a database such as `app.sqlite`.
         if FILE_NAME_PATTERN.search(volume.path) and not DATABASE_FILE_PATTERN.search(volume.path):
             warnings.append(f"the clone reads the file {volume.path} of {parent}, and cannot write to it")
-        elif volume.volume_class not in MANAGED_CLASSES or request.from_backup:
-            cause = "it has no backup" if request.from_backup else "it is a host path or a share"
-            warnings.append(f"{volume.path or volume.name} is EMPTY in the clone, because {cause}")
+        elif volume.volume_class not in MANAGED_CLASSES:
+            warnings.append(f"{volume.path or volume.name} is EMPTY in the clone, because it is a host path or a share")
             lacks_database |= bool(DATABASE_FILE_PATTERN.search(volume.path))
             lacks_database |= any(looks_like_database(service.spec) for service in usage.services_of(volume))
+        elif earlier:
+            # Its present data would not fit the rest.
+            warnings.append(f"{volume.name} is EMPTY in the clone, because it was not saved at that time")
         elif not is_available(inputs, volume.node) or is_missing(inputs, volume):
-            raise refuse(name, f"the data of volume {volume.name} is not available: wait, or use 'restore --as'")
+            remedy = f"wait, or run 'swarmlet restore {parent} --at now --as {name}'"
+            raise refuse(name, f"the data of volume {volume.name} is not available: {remedy}")
         else:
             snapshots[volume.name] = SnapshotSource(volume.node, f"{CLONE_SNAPSHOT_PREFIX}{state.revision}")
-            if request.at:
-                warnings.append(f"{volume.name} has no points in time, so its data is of now")
 
     clone = Clone(
         name=name,
         parent=parent,
-        parent_created=state.stacks[parent].created,
+        parent_created=state.stacks[parent].created if parent in state.stacks else 0,
         policy=find_restrictions_to_inherit(state, parent),
         author=author,
         created_at=now,
         expires_at=compute_expiry(name, request.ttl_s, now),
-        data_at=min(capture_times),
+        data_at=earlier.taken_at if earlier else now,
         allowances=tuple(sorted(set(request.allowances))),
         has_routes=request.has_routes,
         preview_of=preview_of,
@@ -110,7 +116,7 @@ def plan_clone(
         lacks_database=lacks_database,
     )
     # Take the restrictions from the parent's present specs, because an earlier deployment may have allowed more access.
-    restrictions = Isolation(state, parent, name, clone=clone).record_restrictions(present_specs)
+    restrictions = Isolation(state, parent, name, clone=clone).record_restrictions(present_specs or specs)
     clone = clone.model_copy(update={"restrictions": restrictions})
 
     # A hold keeps a service from starting, here until the sanitizer has removed the personal data.
@@ -119,9 +125,8 @@ def plan_clone(
         copies = Isolation(state, parent, name, clone=clone).isolate(specs)
         holds = dict.fromkeys(_select_held(name, copies, request.sanitizer), SANITIZER_HOLD)
     # Services that have run to completion, such as a migration, are skipped only if the clone's data has their effects.
-    # A backup may predate them.
-    has_their_effects = not (request.from_backup or request.is_empty or lacks_database)
-    release = Release(author, skipped=deployment.completed if has_their_effects else (), holds=holds)
+    skipped = () if request.is_empty or lacks_database else completed
+    release = Release(author, skipped=skipped, holds=holds, deployment=earlier.deployment if earlier else None)
     return CopyRequest(
         parent,
         name,
@@ -152,6 +157,8 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     A rehearsal is a temporary clone on which a release is tried, and a test copy is the stack of a test restore.
     """
     name = request.name
+    if name in state.clones and name in state.stacks and state.clones[name].value.step is CloneStep.FAILED:
+        raise refuse(name, f"an earlier attempt has failed: remove it with 'swarmlet stack rm {name}', and try again")
     if name in state.clones:
         raise refuse(name, "it exists, or is being removed: choose another name, or see 'swarmlet stack clones'")
     is_held = any(service.hold for service in list_services(state, parent))  # a held service may not start yet

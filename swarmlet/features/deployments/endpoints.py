@@ -68,7 +68,7 @@ class DeploymentView(ApiModel):
     rolled_back_service: str = ""
     """For the rollback of one service, its name."""
     data_at: float = 0.0
-    """For a rollback with data, the time of the restored data."""
+    """For a restore, the time of the restored data."""
     notes: list[str] = Field(default_factory=list)
     """What its rollback does not undo."""
 
@@ -188,26 +188,6 @@ class StackRollbackRequest(RequestModel):
     """Roll back only this service, which is named without its stack."""
 
 
-class RollbackQuery(Query):
-    """The fields of a `StackRollbackRequest`, as query parameters."""
-
-    to: WholeNumber | None = None
-    with_data: Flag = False
-    at: UnixTime | None = None
-
-
-class RollbackPreview(ApiModel):
-    """What a rollback would do."""
-
-    to: int
-    changes_services: bool
-    kept_services: list[str]
-    """The databases that keep their new image."""
-    volumes: dict[str, float]
-    """The time of the data that each restored volume gets."""
-    notes: list[str]
-
-
 class UndoReply(WriteReply):
     """What the replies to a rollback and to a restore have in common. A dry run gets the same reply."""
 
@@ -216,7 +196,7 @@ class UndoReply(WriteReply):
     number: int
     """The deployment of that stack to watch: the new one, or with `is_repeat` the existing one."""
     to: int
-    """The earlier deployment whose code runs afterwards."""
+    """The earlier deployment whose code runs afterwards. 0 if only a backup repository has it."""
     is_repeat: bool = False
     """Whether the request has changed nothing, because deployment `number` has done the same or is doing it."""
     summary: str
@@ -263,7 +243,7 @@ class RestoreRequest(RequestModel):
     before: int | None = Field(default=None, ge=1)
     """Restore the data from just before this deployment."""
     at: float | None = Field(default=None, ge=0, le=1e10)
-    """Restore the newest data from no later than this Unix time."""
+    """Restore the newest data from no later than this Unix time, but none from the middle of a rollout."""
     at_words: str = Field(default="", max_length=100, pattern=r"^[ -~]*$")
     """The user's words for `at`, such as `10 minutes ago` or `now`. The same words again are a repeat."""
     id: str = Field(default="", max_length=100)
@@ -333,9 +313,6 @@ GET_SOURCE = Endpoint(
 )
 DIFF_DEPLOYMENTS = Endpoint(
     "GET /v1/stacks/{stack}/diff", in_stack(Permission.READ), query=DiffQuery, reply=StackDiffView
-)
-PREVIEW_ROLLBACK = Endpoint(
-    "GET /v1/stacks/{stack}/rollback", in_stack(Permission.READ), query=RollbackQuery, reply=RollbackPreview
 )
 ROLL_BACK_STACK = Endpoint(
     "POST /v1/stacks/{stack}/rollback",

@@ -11,9 +11,10 @@ if TYPE_CHECKING:
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
     from swarmlet.features.deployments.component import DeploymentsComponent
-    from swarmlet.features.deployments.routes import history, requests
+    from swarmlet.features.deployments.routes import history, requests, restores, rollbacks
 
-    return AgentParts(routes=[history.routes, requests.routes], components=[DeploymentsComponent])
+    routes = [history.routes, requests.routes, restores.routes, rollbacks.routes]
+    return AgentParts(routes=routes, components=[DeploymentsComponent])
 
 
 DEPLOYMENTS = Feature(

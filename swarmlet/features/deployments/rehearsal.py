@@ -215,7 +215,7 @@ class _Rehearsal:
         def plan_rollback() -> Deployment:
             inputs = self._agent.take_snapshot().reconcile_input
             # Go back to the clone's deployment 1, which is production's current release, and restore no data.
-            return plan_requested_rollback(inputs, self._name, self._principal.name, 1, False, None).deployment
+            return plan_requested_rollback(inputs, self._name, self._principal.name, 1)
 
         planned = plan_rollback()
         # A rollback leaves a database on its new image if that may have converted the files, so it undoes too little.

@@ -15,7 +15,6 @@ from swarmlet.api.schema.services import (
     PlacementExplanation,
     RestartRequest,
     RevisionView,
-    RollbackRequest,
     RolloutRequest,
     ScaleRequest,
     ScalingView,
@@ -100,13 +99,6 @@ LIST_SERVICE_REVISIONS = Endpoint(
     "GET /v1/services/{service}/history", in_stack(Permission.READ), reply=list[RevisionView]
 )
 LIST_STACK_REVISIONS = Endpoint("GET /v1/stacks/{stack}/history", in_stack(Permission.READ), reply=list[RevisionView])
-ROLL_BACK_SERVICE = Endpoint(
-    "POST /v1/services/{service}/rollback",
-    in_stack(Permission.DEPLOY),
-    body=RollbackRequest,
-    dry_run=DryRun.PLAN,
-    shown_by="swarmlet service history {service}",
-)
 CONTROL_ROLLOUT = Endpoint(
     "POST /v1/services/{service}/rollout",
     in_stack(Permission.DEPLOY),

@@ -48,7 +48,6 @@ STACKS = Feature(
         "deploy.workflow",
         "endpoints",
         "overrides",
-        "saved_data",
         "schema",
     ),
 )

@@ -1,15 +1,12 @@
-"""Bring back the volumes of a saved cluster state, for a restored cluster or a restored stack.
+"""Bring back the volumes of a saved cluster state, for a restored cluster, and the backups of a restored stack.
 
 A volume's record keeps naming its former node, so its services wait, and never start empty, until it is restored.
 """
 
-import hashlib
 from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.backups.core.access import volume_path
-from swarmlet.features.backups.core.requests import interrupt_run, refuse
-from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.protection.records import (
     IDLE,
     build_record_write,
@@ -163,16 +160,6 @@ def select_saved_records(
     return records
 
 
-def choose_repository(state: ClusterState, stack: StackName) -> str:
-    """Return the repository that has a stack's newest backup, and therefore also its newest saved cluster state."""
-    backups = list[Backup]()
-    for stored in records_of(state).values():
-        if stored.value.stack == stack:
-            backups += stored.value.backups
-    newest = max(backups, key=lambda backup: backup.created_at, default=None)
-    return newest.repository if newest else DEFAULT_REPOSITORY
-
-
 def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackups:
     """Merge this cluster's knowledge into a record from a saved state: further backups, and lost or deleted backups."""
     stored = records_of(state).get(saved.name)
@@ -184,19 +171,6 @@ def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackup
         lost_ids.append(backup.id)
     ordered = sorted(backups.values(), key=lambda backup: backup.created_at)
     return saved.model_copy(update={"backups": tuple(ordered), "missing": tuple(lost_ids)})
-
-
-def find_stack_volumes(
-    saved: ClusterState, stack: StackName, records: Sequence[VolumeBackups]
-) -> Iterator[tuple[Volume, list[Backup]]]:
-    """Yield each volume of a saved stack that needs a restore, with its usable backups from `records`."""
-    by_volume = {record.volume_name: record for record in records}
-    broken_sets = _find_broken_sets(records)
-    for name, stored in sorted(saved.volumes.items()):
-        volume = stored.value
-        if volume.stack == stack and volume.is_provisioned and not volume.options.is_left_out_of_backups:
-            record = by_volume.get(name) or VolumeBackups(name=name, stack=stack, created_at=0)
-            yield volume, [backup for backup in record.backups_of(volume.id) if backup.set_id not in broken_sets]
 
 
 def describe_suspect_backup(volume: str, backup: Backup) -> str:
@@ -220,54 +194,14 @@ def _find_broken_sets(records: Sequence[VolumeBackups]) -> set[str]:
     return broken_sets
 
 
-def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
-    """Record a saved volume, unless the cluster has it, and add its backups to the known ones.
-
-    Raises `AdmissionError`.
-    """
-    transaction = build_backups_import(state, volume, backups, now)
-    if volume.name not in state.volumes:
-        # The saved volume's replicas and its work in progress are not carried over.
-        fields: dict[str, object] = {"replica_nodes": (), "operation": "", "is_awaiting_restore": False}
-        if _is_in_any_operation(state, volume):
-            # Give the volume a new id, since an operation may still be deleting the data that has the old id.
-            fields["id"] = VolumeId(hashlib.sha256(f"{volume.id} {now!r}".encode()).hexdigest()[:16])
-        transaction = transaction.merge(build_write(volume.model_copy(update=fields), None))
-    return transaction
-
-
-def _is_in_any_operation(state: ClusterState, volume: Volume) -> bool:
-    for stored in state.volume_operations.values():
-        operation = stored.value
-        if any(ref.id == volume.id for ref in operation.volumes):
-            return True
-    return False
-
-
-def build_backups_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
-    """Add the backups of a saved volume to the known ones. Raises `AdmissionError`."""
-    name = volume.name
-    existing = state.volumes.get(volume.name)
-    if existing and existing.value.stack != volume.stack:
-        raise refuse(name, f"volume {name} now belongs to stack {existing.value.stack}: remove it first")
-    if not backups:
-        return Transaction((), ())
-
-    record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=now)
-    backups_by_id = {backup.id: backup for backup in (*backups, *record.backups)}
+def build_backups_import(state: ClusterState, saved: VolumeBackups, now: float) -> Transaction:
+    """Add the backups in a record from a saved state to the known ones."""
+    name = saved.volume_name
+    record = VolumeBackups(name=name, stack=saved.stack, created_at=now, heirs=saved.heirs)
+    for stored in records_of(state).values():
+        if (stored.value.stack, stored.value.volume_name) == (saved.stack, name):
+            record = stored.value
+    usable_backups = [backup for backup in saved.backups if backup.id not in saved.missing]
+    backups_by_id = {backup.id: backup for backup in (*usable_backups, *record.backups)}
     merged = tuple(sorted(backups_by_id.values(), key=lambda backup: backup.created_at)[-BACKUPS_MAX:])
     return build_record_write(state, record.model_copy(update={"backups": merged}))
-
-
-def build_pending_restore(state: ClusterState, name: str, backup: Backup) -> Transaction:
-    """Mark a volume for a restore by the leader. Until that is done, no task runs on any volume of its stack."""
-    stored = records_of(state)[name]
-    volume = require_volume(state, name)
-    pending = {
-        "pending_restore": backup.id,
-        "pending_epoch": volume.epoch,
-        "restore_operation": "",
-        "restore_error": "",
-    }
-    block_tasks = state.volumes[name].build_update(is_awaiting_restore=True)
-    return stored.build_update(**interrupt_run(stored.value), **pending).merge(block_tasks)

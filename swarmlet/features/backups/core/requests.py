@@ -43,7 +43,7 @@ from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes
-from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, RestoreSourceKind, Volume
+from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, RestoreSourceKind, Volume, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list, not_found_error
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -185,16 +185,22 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     record_names = {volume: volume for volume in backup_ids}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names)
     restore = build_restore(inputs, volumes, source, node=node)
+    return NewOperation(restore.operation, restore.transaction.merge(build_restore_marks(state, restore.operation)))
 
-    # Store the operation's id in each volume's backup record, so that the leader follows the restore to its end. A
-    # backup that is running is aborted, because it would supersede the restored one.
-    fields = {"pending_restore": "", "restore_operation": restore.operation.id, "restore_error": ""}
+
+def build_restore_marks(state: ClusterState, operation: VolumeOperation) -> Transaction:
+    """Store a restore's id in the records of the backups that it reads, so that the leader follows it to its end.
+
+    A backup that is running is aborted, because it would supersede the restored one.
+    """
+    fields = {"pending_restore": "", "restore_operation": operation.id, "restore_error": ""}
+    restored_names = operation.restore_from.records if operation.restore_from else {}
     record_writes = []
-    for member_record, _ in records_and_backups:
-        record_writes.append(
-            build_record_write(state, member_record.model_copy(update=interrupt_run(member_record) | fields))
-        )
-    return NewOperation(restore.operation, restore.transaction.merge(merge_all(record_writes)))
+    for stored in records_of(state).values():
+        record = stored.value
+        if record.stack == operation.stack and record.volume_name in restored_names:
+            record_writes.append(build_record_write(state, record.model_copy(update=interrupt_run(record) | fields)))
+    return merge_all(record_writes)
 
 
 def _select_backups_to_restore(

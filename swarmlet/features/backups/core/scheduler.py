@@ -312,6 +312,10 @@ class _SchedulingPass:
     def _is_stack_settled(self, volumes: Sequence[Volume]) -> bool:
         """Return whether the deploy of the volumes' stack is over, and their services have started."""
         state = self._state
+        # A restore by time passes over a backup from the middle of a rollout.
+        deployment = state.current_deployment(volumes[0].stack)
+        if deployment is not None and not deployment.value.status.is_outcome:
+            return False
         for stored in state.services.values():
             service = stored.value
             if service.stack != volumes[0].stack or service.spec.job is not None or service.is_stopped:
@@ -320,9 +324,8 @@ class _SchedulingPass:
             if rollout is None or rollout.value.state is RolloutState.RUNNING:
                 return False
 
-        is_restored = not any(volume.is_awaiting_restore for volume in volumes)
         has_started = find_initializing_volumes(state).isdisjoint(volume.id for volume in volumes)
-        return is_restored and has_started and all(is_available(self._inputs, volume.node) for volume in volumes)
+        return has_started and all(is_available(self._inputs, volume.node) for volume in volumes)
 
     def _may_start_run(self, volumes: Sequence[Volume]) -> bool:
         """Return whether the volumes are idle, and each of their nodes has a free slot for another backup run."""

@@ -184,4 +184,6 @@ def describe_rollback(view: DeploymentView) -> str:
     if view.rolled_back_service:
         return f"a rollback of {view.rolled_back_service}"
     data = f" with the data of {format_time(view.data_at, 'second')}" if view.data_at else ""
+    if data and not view.rollback_to:
+        return f"back to a deployment from a backup{data}"
     return f"back to deployment {view.rollback_to}{data}" if view.rollback_to else ""

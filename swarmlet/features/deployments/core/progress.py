@@ -4,7 +4,7 @@ Everything follows from committed state and from what the nodes report, so a new
 stopped. Invariants:
 - No task of a deployment starts before its snapshot is complete. If that fails, the deployment is rolled back.
 - The cluster restores a snapshot by itself only if that loses nothing (`quiescence`).
-- A rollback with data changes all its volumes and all its services in one transaction, or nothing.
+- A restore changes all its volumes and all its services in one transaction, or nothing.
 - A deployment is `rolled back` only once its rollback has become healthy.
 """
 
@@ -14,7 +14,7 @@ from swarmlet.features.deployments.core import quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import describe_progress
-from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures
+from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef
@@ -398,16 +398,27 @@ def _advance_restore(
     inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
 ) -> Transaction | None:
     """Advance all operations of a restore together, or return None to wait. The last step activates the deployment."""
-    step = advance_jointly(inputs, operations)
-    # The step that leaves `OperationStep.STOPPING` is the one that commits the restored volumes.
-    if step is None or operations[0].step is not OperationStep.STOPPING:
-        return step
-
-    # Each volume keeps the data that is being replaced as a snapshot, so another rollback can bring that back.
-    replaced = {}
+    # Volumes that are created again have no task to stop, so their next step already commits them.
+    creations = []
+    replacements = []
     for operation in operations:
-        for ref in map(operation.next_ref, operation.volumes):
-            replaced[ref.name] = SnapshotRef(volume=ref.id, name=f"{REPLACED_SNAPSHOT_PREFIX}{ref.epoch}")
+        has_data = any(volume.is_provisioned for volume in volumes_of(inputs.state, operation))
+        (replacements if has_data else creations).append(operation)
+    steps = [advance_jointly(inputs, group) for group in (replacements, creations) if group]
+    if None in steps:
+        return None
+    # The step that leaves `OperationStep.STOPPING` is the one that commits the replaced volumes.
+    if replacements and replacements[0].step is not OperationStep.STOPPING:
+        return steps[0]
+    step = merge_all(filter(None, steps))
+
+    # Each volume keeps the data that is being replaced as a snapshot, so another restore can bring that back.
+    replaced = {}
+    for operation in replacements:
+        for volume in volumes_of(inputs.state, operation):
+            if volume.is_provisioned:
+                name = f"{REPLACED_SNAPSHOT_PREFIX}{operation.next_ref(volume.ref).epoch}"
+                replaced[volume.name] = SnapshotRef(volume=volume.id, name=name)
     deployment = stored.value.model_copy(update={"snapshots": replaced})
     try:
         return rollback.build_rollback(inputs.state, deployment, inputs.now, "its data was restored").merge(step)
@@ -416,7 +427,7 @@ def _advance_restore(
 
 
 def _fail_restore(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
-    """End a rollback with data. The next pass cancels its other operations."""
+    """End a restore. The next pass cancels its other operations."""
     reason = f"the data was not restored, so nothing has changed: {error}"
     return build_end(inputs.state, stored, DeploymentStatus.FAILED, inputs.now, reason)
 

@@ -1,24 +1,334 @@
-"""Plan the restore of a stack's data together with the deployment that ran on it. Raises `AdmissionError`."""
+"""Plan the restore of a stack's data together with the deployment that ran on it. Raises `AdmissionError`.
 
-from swarmlet.features.deployments.core import rollbacks
-from swarmlet.model.ids import StackName
-from swarmlet.model.transaction import Transaction
+Snapshots, points in time and backups all take this one path. A restore in place is a deployment with the status
+`restoring`, which `progress` activates in the transaction that commits all its volumes.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.features.backups.core.requests import build_restore_marks
+from swarmlet.features.deployments.core import losses
+from swarmlet.features.deployments.core.rollbacks import describe_git_pause
+from swarmlet.features.deployments.core.timeline import RestorePoint, Selector, choose_restore_point
+from swarmlet.features.volumes.core.cluster import is_data_lost
+from swarmlet.features.volumes.core.operations import NewOperation, find_origins, start_operation
+from swarmlet.features.volumes.core.requests import build_restore, new_volume
+from swarmlet.model.clones import CloneStep
+from swarmlet.model.deployments import Deployment, DeploymentStatus, RestoreRecord, find_undone
+from swarmlet.model.ids import NO_NODE, NodeId, StackName
+from swarmlet.model.objects import STACKS
+from swarmlet.model.quantities import format_time
+from swarmlet.model.revision_links import is_init_service
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, build_write, merge_all
+from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
+from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeOptions
+from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.rollback import require_activated
+from swarmlet.workloads.controllers.stacks import deployments, rollback
+
+NOTES_MAX = 20
 
 
-def plan_restore(inputs: ReconcileInput, stack: StackName, *, before: int, author: str = "") -> rollbacks.RollbackPlan:
-    """Plan a restore to the data from just before a deployment. Without an author, it is the cluster's own.
+class ImportedStack(NamedTuple):
+    """The parts of a saved cluster state that a restore point from a repository needs."""
 
-    The cluster's own restore uses only that deployment's snapshot, and never older data. `plan.deployment` is the new
-    deployment.
-    """
-    later = require_activated(inputs.state, stack, before, inputs.now)
-    activated = inputs.state.list_activated_deployments(stack)
-    earlier = [other for other in activated if other.position < later.position and other.applied_at]
-    return rollbacks.plan_requested_rollback(inputs, stack, author, earlier[-1].number, True, None)
+    services: Mapping[str, ServiceSpec]
+    """The specs of its deployment, with this cluster's secrets and keys."""
+    volumes: Mapping[str, Versioned[Volume]]
 
 
-def build_restore_start(inputs: ReconcileInput, plan: rollbacks.RollbackPlan) -> Transaction:
+class RestorePlan(NamedTuple):
+    """The new deployment of a restore in place, and the data that it restores."""
+
+    deployment: Deployment
+    point: RestorePoint
+    after: ClusterState
+    """The state with the restored services, and with the records of the volumes that must be created again."""
+    emptied: list[Volume]
+    losses: list[str]
+    notes: list[str]
+
+
+class _Batch(NamedTuple):
+    """The key of the volumes that one operation restores."""
+
+    group: str
+    node: NodeId
+    kind: RestoreSourceKind
+    holder: NodeId
+
+
+def plan_restore(inputs: ReconcileInput, stack: StackName, *, before: int, author: str = "") -> RestorePlan:
+    """Plan a restore to the snapshot before a deployment, never to older data. No author means the cluster."""
+    point = choose_restore_point(inputs, stack, Selector(id=f"before-{before}"))
+    return plan_point_restore(inputs, point, author, Selector(before=before).words)
+
+
+def plan_point_restore(
+    inputs: ReconcileInput, point: RestorePoint, author: str, words: str, imported: ImportedStack | None = None
+) -> RestorePlan:
+    """Plan a restore in place. `imported` is needed for a point from a repository."""
+    state = inputs.state
+    stack = point.stack
+    target = require_deployment_of(point)
+    deployments.check_volumes_are_idle(state, stack)
+    if imported is None:
+        deployment = rollback.plan_rollback(state, inputs.observed, target, inputs.now, author, point.volumes)
+    else:
+        deployment = _plan_imported_deployment(inputs, target, author, imported)
+    after = apply_restore(inputs, point, deployment, imported)
+
+    uncovered = losses.find_uncovered_data(inputs, after, point)
+    emptied_names = [volume.name for volume in uncovered.emptied]
+    loss_texts = list(losses.describe_losses(inputs, after, point, uncovered))
+    if author:
+        loss_texts += describe_git_pause(state, stack)
+    notes = list(deployment.notes)
+    if deployment.rollback_to in find_undone(state.list_activated_deployments(stack)):
+        notes.append(f"This returns to deployment {deployment.rollback_to}, which was undone.")
+
+    fields = {
+        "completed": list_completed(after, point, [*uncovered.absent, *emptied_names]),
+        "data_at": point.taken_at,
+        "restore": describe_request(point, words),
+        # The cluster restores by itself only where nothing is lost.
+        "notes": tuple([*loss_texts, *notes] if author else notes)[:NOTES_MAX],
+    }
+    return RestorePlan(deployment.model_copy(update=fields), point, after, uncovered.emptied, loss_texts, notes)
+
+
+def describe_request(point: RestorePoint, words: str) -> RestoreRecord:
+    """Return the record by which a repeat of a request is recognized."""
+    return RestoreRecord(
+        stack=point.stack,
+        point=point.id,
+        kind=point.kind,
+        taken_at=point.taken_at,
+        words=words,
+        volumes=tuple(point.volumes),
+    )
+
+
+def require_deployment_of(point: RestorePoint) -> Deployment:
+    """Return the deployment that ran on a restore point's data."""
+    if point.deployment is None:
+        cause = f"No saved cluster state has the deployment that ran at {format_time(point.taken_at, 'second')}"
+        remedy = "Choose a later time, or restore single volumes with --volume"
+        raise rollback.refuse(point.stack, f"cannot be restored to {point.id}. {cause}. {remedy}")
+    return point.deployment
+
+
+def apply_restore(
+    inputs: ReconcileInput, point: RestorePoint, deployment: Deployment, imported: ImportedStack | None
+) -> ClusterState:
+    """Return the state with a deployment's services, and with new records for a restore point's removed volumes."""
+    state = inputs.state
+    creations = []
+    for name in sorted(point.volumes.keys() - state.volumes.keys()):
+        assert imported is not None, "only a saved state has the records of removed volumes"
+        saved = imported.volumes[name].value
+        # The saved backup policy is encrypted with the saved keys, unlike the one in the imported specs.
+        options = _find_declared_options(deployment, name) or saved.options.model_copy(update={"backup": None})
+        fields = {
+            "volume_class": saved.volume_class,
+            "node": saved.node,
+            "service": saved.service,
+            "slot": saved.slot,
+            "target": saved.target,
+            "driver_options": saved.driver_options,
+            "is_external": saved.is_external,
+        }
+        volume = new_volume(inputs, name, point.stack, options).model_copy(update=fields)
+        creations.append(build_write(volume, None))
+    return rollback.apply_deployment(state.after(merge_all(creations)), deployment)
+
+
+def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Collection[str]) -> tuple[str, ...]:
+    """Return the init services and jobs that do not run again, because the restored data has their effects."""
+    target = require_deployment_of(point)
+    names = []
+    for service in deployments.list_services(after, point.stack):
+        spec = service.spec
+        # The record is from the end of the deployment's time. It may lack a task that went with its node.
+        is_required_to_complete = is_init_service(spec) and spec.replicas > 0
+        was_healthy = point.status is DeploymentStatus.HEALTHY
+        has_completed = spec.name in target.completed or (is_required_to_complete and was_healthy)
+        may_have_been_running = spec.name in target.changed and point.status is DeploymentStatus.ROLLING_OUT
+        fills_empty_volume = not list_written_volumes(after, service).isdisjoint(empty_volumes)
+        if has_completed and not may_have_been_running and not fills_empty_volume:
+            names.append(spec.name)
+    return tuple(names)
+
+
+def build_restore_start(inputs: ReconcileInput, plan: RestorePlan) -> Transaction:
     """Return the transaction that begins a restore. The services stay as they are until all volumes are restored."""
-    return rollbacks.build_restore_start(inputs, plan)
+    state = inputs.state
+    stack = plan.deployment.stack
+    restores = list(_build_operations(inputs, plan))
+    ids = tuple(restore.operation.id for restore in restores)
+    pending = plan.deployment.with_status(DeploymentStatus.RESTORING, inputs.now, operations=ids)
+    steps = [build_write(pending, None), *deployments.prune_attempts(state, stack)]
+    for restore in restores:
+        steps += [restore.transaction, build_restore_marks(state, restore.operation)]
+
+    # Conflict with a concurrent deploy or removal.
+    if stack in state.stacks:
+        steps.append(state.stacks[stack].build_update())
+    else:
+        steps.append(Transaction((RevisionPrecondition(STACKS + stack, 0),), ()))
+    data_time = format_time(plan.point.taken_at, "second")
+    return merge_all(steps, f"restore {stack} to {plan.point.id} of {data_time}, as deployment {pending.number}")
+
+
+def find_repeated_restore(
+    inputs: ReconcileInput, stack: StackName, point_id: str, words: str, *, again: bool
+) -> Deployment | None:
+    """Return the restore that is doing, or has done, what a request asks for. `point_id` is empty while unknown."""
+    state = inputs.state
+    # Nothing has been written to the restored data yet, so even `again` joins this restore.
+    blocking = deployments.find_blocking_deployment(state, stack)
+    if blocking is not None:
+        return blocking if blocking.data_at and _matches(blocking, stack, point_id, words) else None
+
+    current = state.current_deployment(stack)
+    if again or current is None or not current.value.data_at or current.value.status.is_failure:
+        return None
+    is_same = _matches(current.value, stack, point_id, words)
+    return current.value if is_same and _is_restored_data_intact(inputs, current) else None
+
+
+def find_repeated_copy(
+    state: ClusterState, stack: StackName, name: StackName, point_id: str, words: str
+) -> Deployment | None:
+    """Return the first deployment of the copy that an earlier request has restored in the same way."""
+    if name not in state.clones or state.clones[name].value.step is CloneStep.FAILED:
+        return None
+    for deployment in state.list_activated_deployments(name):
+        if deployment.position == 1 and _matches(deployment, stack, point_id, words):
+            return deployment
+    return None
+
+
+def pin_failed_restore(inputs: ReconcileInput, stack: StackName, selector: Selector) -> Selector:
+    """Return the selector for another attempt at a restore whose services have failed, or else the given one.
+
+    Words such as `10 minutes ago` mean a later time by now, which may be after the damage.
+    """
+    current = inputs.state.current_deployment(stack)
+    if current is None or selector.id or not current.value.status.is_failure:
+        return selector
+    record = current.value.restore
+    if record is None or not _matches(current.value, stack, "", selector.words):
+        return selector
+    if not _is_restored_data_intact(inputs, current):
+        return selector  # the restore point may be gone too
+    return Selector(id=record.point, repository=selector.repository)
+
+
+def _matches(deployment: Deployment, stack: StackName, point_id: str, words: str) -> bool:
+    record = deployment.restore
+    return record is not None and record.stack == stack and (record.point == point_id or record.words == words)
+
+
+def _is_restored_data_intact(inputs: ReconcileInput, stored: Versioned[Deployment]) -> bool:
+    """Return whether the volumes of an activated restore still hold what it gave them, with the writes since."""
+    state = inputs.state
+    restore = stored.value
+    assert restore.restore is not None
+    origins = find_origins(state)
+    for name in restore.restore.volumes:
+        volume = state.volumes[name].value if name in state.volumes else None
+        if volume is None or volume.created_at > restore.activated_at or is_data_lost(inputs, volume):
+            return False
+        # A failover may have promoted a replica that had not received the restored data yet.
+        loss = volume.last_loss
+        if loss is not None and loss.since <= restore.activated_at <= loss.until:
+            return False
+        origin = origins.get(volume.id)
+        is_restore = origin is not None and origin.kind is OperationKind.RESTORE
+        if origin and is_restore and state.volume_operations[origin.id].created > stored.created:
+            return False
+    return True
+
+
+def _find_declared_options(deployment: Deployment, volume: str) -> VolumeOptions | None:
+    """Return the settings that a deployment declares for a volume, or for the copy of one of its replicas."""
+    declared_name, _, _copy_suffix = volume.partition("~")
+    for spec in deployment.services.values():
+        if declared_name in spec.volume_options:
+            return spec.volume_options[declared_name]
+    return None
+
+
+def _plan_imported_deployment(
+    inputs: ReconcileInput, target: Deployment, author: str, imported: ImportedStack
+) -> Deployment:
+    """Return the new deployment that runs one from a saved cluster state."""
+    # Numbers begin again after a stack is removed, so this number may now be that of another deployment.
+    namesake = inputs.state.deployments.get(target.stack, {}).get(target.number)
+    is_in_history = namesake is not None and namesake.value.created_at == target.created_at
+    fields = {
+        "services": dict(imported.services),
+        "commit": target.commit,
+        "message": target.message,
+        "commit_author": target.commit_author,
+        "rollback_to": target.number if is_in_history else 0,
+    }
+    return deployments.create_deployment(inputs.state, target.stack, author, inputs.now).model_copy(update=fields)
+
+
+def _build_operations(inputs: ReconcileInput, plan: RestorePlan) -> Iterator[NewOperation]:
+    """Yield the joint operations that restore a plan's volumes."""
+    # Lost and removed volumes need a node that suits the restored services, so choose it in the state that has those.
+    planned_inputs = replace(inputs, state=plan.after)
+    for batch, volumes in _batch_volumes(planned_inputs, plan).items():
+        names = {}
+        if batch.kind is not RestoreSourceKind.EMPTY:
+            names = {volume.name: plan.point.volumes[volume.name].source for volume in volumes}
+        records = {name: name for name in names} if batch.kind is RestoreSourceKind.BACKUP else {}
+        # A dump is loaded by the command that was declared when it was made.
+        policies = {}
+        for name in records:
+            options = _find_declared_options(plan.deployment, name)
+            if options and options.backup:
+                policies[name] = options.backup
+        source = RestoreSource(kind=batch.kind, names=names, records=records, policies=policies, node=batch.holder)
+        trial = build_restore(planned_inputs, volumes, source, is_joint=True)
+        # Later operations of the same placement group then follow this one to its node.
+        planned_inputs = replace(inputs, state=planned_inputs.state.after(trial.transaction))
+
+        claimed_volumes = [planned_inputs.state.volumes[ref.name].value for ref in trial.operation.volumes]
+        fields = {"target": trial.operation.target, "restore_from": source, "is_joint": True}
+        yield start_operation(inputs.state, OperationKind.RESTORE, claimed_volumes, inputs.now, **fields)
+
+
+def _batch_volumes(planned_inputs: ReconcileInput, plan: RestorePlan) -> dict[_Batch, list[Volume]]:
+    """Divide a plan's volumes among operations. Each has one placement group, one present node and one source."""
+    state = planned_inputs.state
+    usage = VolumeUsage(state)
+    batches = defaultdict[_Batch, list[Volume]](list)
+    for name in (*plan.point.volumes, *(volume.name for volume in plan.emptied)):
+        volume = state.volumes[name].value
+        group_names = usage.group_of(volumes=(name,)).volumes
+        members = [state.volumes[member].value for member in group_names if member in state.volumes]
+        intact = [member for member in members if member.is_provisioned and not is_data_lost(planned_inputs, member)]
+        if len({member.node for member in intact}) > 1:
+            names = format_name_list([member.name for member in intact])
+            raise rollback.refuse(volume.stack, f"mounted {names} together then. Move them to one node first")
+        if not volume.epoch and intact:  # it is created again, beside the rest of its group
+            volume = volume.model_copy(update={"node": intact[0].node})
+
+        part = plan.point.volumes.get(name)
+        if part is None:
+            kind = RestoreSourceKind.EMPTY
+        else:
+            kind = RestoreSourceKind.BACKUP if part.backup else RestoreSourceKind.SNAPSHOT
+        holder = part.node if part and part.node else NO_NODE
+        batches[_Batch(group_names[0], volume.node, kind, holder)].append(volume)
+    return batches

@@ -1,6 +1,4 @@
-"""Routes that show a stack's deployments, and roll it back."""
-
-from aiohttp import web
+"""Routes that show a stack's deployments."""
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
@@ -9,25 +7,15 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.routes import Routes
 from swarmlet.api.service_views import change_view
 from swarmlet.features.deployments import endpoints
-from swarmlet.features.deployments.core.rollbacks import (
-    build_restore_start,
-    changes_services,
-    list_kept_services,
-    plan_requested_rollback,
-)
 from swarmlet.features.deployments.endpoints import (
     DeploymentView,
     DiffQuery,
     LogQuery,
     LogView,
-    RollbackPreview,
-    RollbackQuery,
     ServiceDiffView,
     SourceQuery,
     SourceView,
     StackDiffView,
-    StackRollbackReply,
-    StackRollbackRequest,
     UnsettledDeploymentView,
 )
 from swarmlet.features.deployments.logs import DeploymentLogs
@@ -37,12 +25,10 @@ from swarmlet.model.access import Permission
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
-from swarmlet.workloads.admission.tenancy import check_tenant_isolation
-from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment, list_services
+from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
 from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_service_specs
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback, refuse, require_activated, require_deployment
+from swarmlet.workloads.controllers.stacks.rollback import require_activated, require_deployment
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
@@ -143,54 +129,3 @@ def diff_deployments(snapshot: ClusterSnapshot, call: Call[None, DiffQuery]) -> 
             fields = [change_view(change, may_inspect) for change in changes]
             services.append(ServiceDiffView(name=name, action=ChangeAction.CHANGE, fields=fields))
     return StackDiffView(old=old.number, new=new.number, services=services)
-
-
-@routes.view(endpoints.PREVIEW_ROLLBACK, in_thread=True)
-def preview_rollback(snapshot: ClusterSnapshot, call: Call[None, RollbackQuery]) -> RollbackPreview:
-    """Return the deployment and the data that a rollback would return to, and what it would not undo."""
-    stack = StackName(call.path["stack"])
-    query = call.query
-    plan = plan_requested_rollback(snapshot.reconcile_input, stack, "", query.to, query.with_data, query.at)
-    return RollbackPreview(
-        to=plan.deployment.rollback_to,
-        changes_services=changes_services(snapshot.state, plan.deployment),
-        kept_services=list_kept_services(snapshot.state, plan.deployment),
-        volumes={part.volume.name: part.taken_at for part in plan.data},
-        notes=list(plan.deployment.notes),
-    )
-
-
-@routes.handle(endpoints.ROLL_BACK_STACK)
-async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackReply:
-    """Return all services of a stack to an earlier deployment, and on request its volumes too."""
-    stack = StackName(call.path["stack"])
-    request = call.body
-    # `build` runs again after a conflict, and leaves the new deployment's number here.
-    number = 0
-
-    def build(snapshot: ClusterSnapshot) -> Transaction:
-        nonlocal number
-        state = snapshot.state
-        inputs = snapshot.reconcile_input
-        # A rollback releases all holds, which in a clone may be keeping unsanitized data from its clients.
-        is_held = any(service.hold for service in list_services(state, stack))
-        if state.find_unsanitized_clone(stack) or (stack in state.clones and is_held):
-            raise web.HTTPConflict(text=f"the clone {stack} is not complete: see 'swarmlet stack clones'")
-
-        plan = plan_requested_rollback(inputs, stack, call.principal.name, request.to, request.with_data, request.at)
-        deployment = plan.deployment
-        number = deployment.number
-        if not plan.data and not changes_services(state, deployment):
-            causes = [f"has nothing to change for deployment {deployment.rollback_to}", *deployment.notes]
-            raise refuse(stack, "; ".join(causes))
-
-        # The earlier deployment may use a network or a volume that the stack has lost since.
-        services = check_tenant_isolation(state, call.principal, build_rollback(state, deployment, inputs.now))
-        if not plan.data:
-            return services
-        # With data, the services change only when the restore has ended. A plan shows both steps.
-        restore = build_restore_start(inputs, plan)
-        return restore.merge(services) if call.is_dry_run else restore
-
-    await call.commit_in_thread(build)
-    return StackRollbackReply(revision=call.revision, number=number)

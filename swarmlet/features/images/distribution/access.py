@@ -28,6 +28,14 @@ def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: st
     for task in tasks:
         if service := state.services.get(task.service):
             names.add(service.value.spec.template.image)
+    # A node that restores a volume may have to load a dump, with the image that will run on it.
+    for stored in state.volume_operations.values():
+        operation = stored.value
+        if operation.target != node or operation.is_finished or not operation.is_joint:
+            continue
+        for deployment in state.deployments.get(operation.stack, {}).values():
+            if deployment.value.data_at and operation.id in deployment.value.operations:
+                names.update(spec.template.image for spec in deployment.value.services.values())
 
     for name in names:
         image = find_image(state, name)

@@ -1,7 +1,5 @@
 """Routes for services: inspecting, scaling and restarting them, and steering their rollouts."""
 
-from collections.abc import Callable
-
 from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
@@ -13,7 +11,6 @@ from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import (
     RestartRequest,
     RevisionView,
-    RollbackRequest,
     RolloutRequest,
     ScaleRequest,
     ServiceView,
@@ -111,16 +108,6 @@ def stack_history(snapshot: ClusterSnapshot, call: Call) -> list[RevisionView]:
     return views
 
 
-@routes.handle(endpoints.ROLL_BACK_SERVICE)
-async def roll_back(call: Call[RollbackRequest]) -> WriteReply:
-    """Roll a service back to an earlier revision."""
-    request = call.body
-    service = ServiceId(call.path["service"])
-    return await _commit_rollback(
-        call, lambda state: revision_history.roll_back_service(state, service, request.to, call.now())
-    )
-
-
 @routes.handle(endpoints.CONTROL_ROLLOUT)
 async def control_rollout(call: Call[RolloutRequest]) -> WriteReply:
     """Pause, resume or abort a service's rollout."""
@@ -132,18 +119,11 @@ async def control_rollout(call: Call[RolloutRequest]) -> WriteReply:
         case schema.RolloutAction.RESUME:
             return await call.commit(lambda state: revision_history.resume_rollout(state, service, call.now()))
         case schema.RolloutAction.ABORT:
-            return await _commit_rollback(
-                call, lambda state: revision_history.abort_rollout(state, service, call.now())
-            )
+            return await call.commit(lambda state: _build_abort(call, state, service))
 
 
-async def _commit_rollback(call: Call, make: Callable[[ClusterState], Transaction]) -> WriteReply:
-    """Commit the rollback of one service as a deployment of its stack."""
-    service = ServiceId(call.path["service"])
-
-    def build(state: ClusterState) -> Transaction:
-        # The old revision may use a network or a volume that the stack has lost since.
-        rollback = check_tenant_isolation(state, call.principal, make(state))
-        return record_service_rollback(state, rollback, service, call.principal.name, call.now())
-
-    return await call.commit(build)
+def _build_abort(call: Call, state: ClusterState, service: ServiceId) -> Transaction:
+    """Return the transaction that aborts a service's rollout, as a deployment of its stack."""
+    # The old revision may use a network or a volume that the stack has lost since.
+    abort = check_tenant_isolation(state, call.principal, revision_history.abort_rollout(state, service, call.now()))
+    return record_service_rollback(state, abort, service, call.principal.name, call.now())

@@ -73,6 +73,11 @@ def is_missing(inputs: ReconcileInput, volume: Volume) -> bool:
     return report is not None and report.role is CopyRole.MISSING
 
 
+def is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
+    """Return whether a volume has had data that is now out of reach, because its node is away or has lost it."""
+    return volume.is_provisioned and (is_lost(inputs, volume.node, grace_s=0) or is_missing(inputs, volume))
+
+
 def zone_of(inputs: ReconcileInput, node: NodeId) -> str:
     """Return a node's failure domain; empty if it has none."""
     stored = inputs.state.nodes.get(node)

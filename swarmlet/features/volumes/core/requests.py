@@ -13,7 +13,7 @@ from swarmlet.features.volumes.core.cluster import (
     find_refusals,
     group_volumes_on_node,
     is_available,
-    is_lost,
+    is_data_lost,
     is_missing,
     live_report,
     node_name,
@@ -137,7 +137,7 @@ def build_restore(
 
     # Let a volume with intact data decide the target node, so that a single lost volume cannot take the others away
     # from a node that is up. `min` prefers such a volume, because False sorts before True.
-    deciding_volume = min(existing, key=lambda volume: _is_data_lost(inputs, volume), default=volumes[0])
+    deciding_volume = min(existing, key=lambda volume: is_data_lost(inputs, volume), default=volumes[0])
     target = _choose_restore_target(inputs, deciding_volume, node)
     created = [volume.model_copy(update={"node": target}) for volume in volumes if not volume.epoch]
     fields = {"target": target, "restore_from": source, "is_joint": is_joint}
@@ -292,7 +292,7 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     volume = _require_idle(state, require_volume(state, name))
     _require_managed(volume)
     _require_sanitized(state, volume)
-    if not _is_data_lost(inputs, volume):
+    if not is_data_lost(inputs, volume):
         raise _refusal(name, f"its primary {node_name(state, volume.node)} is up: use 'swarmlet volume move {name}'")
 
     # Find the available nodes that have a complete copy of the volume.
@@ -319,7 +319,7 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     promoted_volumes = []
     adopted_epochs = {}
     for member in group_volumes_on_node(state, group, volume.node):
-        if _is_data_lost(inputs, member) and (copy := _find_promotable(inputs, target, member)):
+        if is_data_lost(inputs, member) and (copy := _find_promotable(inputs, target, member)):
             promoted_volumes.append(_require_idle(state, member))
             if copy.has_data:
                 adopted_epochs[member.name] = copy.epoch
@@ -358,7 +358,7 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
     services = {service.id for service in users.services}
     services.update(task.service for task in users.tasks if task.may_start)
     if services:
-        is_lost_data = volume.volume_class is not VolumeClass.NETWORK and _is_data_lost(inputs, volume)
+        is_lost_data = volume.volume_class is not VolumeClass.NETWORK and is_data_lost(inputs, volume)
         # A volume that is in use may be deleted only by force, and only if its data is lost anyway.
         may_delete = force and is_lost_data and not is_prune
         if not may_delete:
@@ -438,10 +438,6 @@ def list_snapshot_holders(inputs: ReconcileInput, ref: VolumeRef, snapshot: str,
     return [*(other for other in others if original and find_info(other) == original), node]
 
 
-def _is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
-    return volume.is_provisioned and (is_lost(inputs, volume.node, grace_s=0) or is_missing(inputs, volume))
-
-
 def _find_promotable(inputs: ReconcileInput, node: NodeId, volume: Volume) -> CopyReport | None:
     """Return a node's report if its copy could become the primary.
 
@@ -465,7 +461,7 @@ def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId)
     primary = node_name(state, volume.node)
     if node in (NO_NODE, volume.node) and is_available(inputs, volume.node):
         return volume.node
-    if volume.is_provisioned and not _is_data_lost(inputs, volume):
+    if volume.is_provisioned and not is_data_lost(inputs, volume):
         next_step = f"use 'swarmlet volume move {volume.name}' first" if node else "try again when it responds"
         raise _refusal(volume.name, f"it is on {primary}, which is not lost: {next_step}")
 

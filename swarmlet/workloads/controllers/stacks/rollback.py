@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
-from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
@@ -77,28 +76,30 @@ def require_activated(state: ClusterState, stack: StackName, number: int | None,
     return deployment
 
 
-def choose_target(
-    state: ClusterState, stack: StackName, number: int | None, now: float, *, with_data: bool
-) -> Deployment:
+def choose_target(state: ClusterState, stack: StackName, number: int | None, now: float) -> Deployment:
     """Return the deployment to roll back to, by default the last healthy one that differs. Raises `AdmissionError`."""
-    current = require_activated(state, stack, None, now)
     if number is not None:
         return require_activated(state, stack, number, now)
 
-    # If the last rollback left the data as it was, a rollback with data completes it, and so has the same target.
-    is_rollback_without_data = bool(current.rollback_to) and not current.data_at
-    if with_data and is_rollback_without_data:
-        return require_activated(state, stack, current.rollback_to, now)
-
-    # Go back through the healthy deployments. Unless data is restored too, skip those whose specs equal the running
-    # ones, because rolling back to them would change nothing.
+    # Skip the deployments whose specs equal the running ones, because rolling back to them would change nothing.
     running_specs = deployments.index_specs_by_name(deployments.list_services(state, stack))
-    target = state.last_healthy_deployment(current)
-    while target and not with_data and target.services == running_specs:
+    target = state.last_healthy_deployment(require_activated(state, stack, None, now))
+    while target and target.services == running_specs:
         target = state.last_healthy_deployment(target)
     if target is None:
         raise refuse(stack, f"has no other healthy deployment to roll back to: see 'swarmlet history {stack}'")
     return target
+
+
+def apply_deployment(state: ClusterState, deployment: Deployment) -> ClusterState:
+    """Return a copy of the state in which a stack has a deployment's services, to look up their volumes in."""
+    stack = deployment.stack
+    services = {}
+    for name, spec in deployment.services.items():
+        id_ = service_id(stack, name)
+        services[id_] = Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
+    activation = deployments.build_activation(state, deployment, deployment.created_at)
+    return state.after(build_service_writes(state, stack, services).merge(activation))
 
 
 def list_later_deployments(state: ClusterState, target: Deployment) -> list[Deployment]:
@@ -162,9 +163,6 @@ def plan_rollback(
         if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
 
-    is_requested_by_user = bool(author)
-    if is_requested_by_user and target.stack in state.tables[GIT_SOURCES].objects:
-        notes.append(f"this pauses deploys from Git until 'swarmlet stack resume {target.stack}'")
     fields = {
         "services": services,
         "source": target.source,
@@ -238,7 +236,8 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
     if not is_automatic:
         steps.append(deployments.build_supersession(state, activated, now))
     transaction = merge_all(steps)
-    return replace(transaction, reason=f"{stack} back to deployment {deployment.rollback_to}: {why}"[:REASON_CHARS_MAX])
+    target = f"deployment {deployment.rollback_to}" if deployment.rollback_to else "a saved deployment"
+    return replace(transaction, reason=f"{stack} back to {target}: {why}"[:REASON_CHARS_MAX])
 
 
 def record_service_rollback(
@@ -282,8 +281,8 @@ def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> Ad
 def _build_service(id_: ServiceId, spec: ServiceSpec, old_service: Service | None, deployment: Deployment) -> Service:
     """Return the service that the rollback `deployment` stores."""
     revision_hash = spec.template.revision()
-    if old_service is not None and old_service.revision == revision_hash:
-        is_skipped = old_service.is_skipped  # the rollback does not change this service's revision
+    if old_service is not None and old_service.revision == revision_hash and not deployment.data_at:
+        is_skipped = old_service.is_skipped  # the rollback does not replace this service's tasks
     else:
         # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
         is_skipped = spec.name in deployment.completed

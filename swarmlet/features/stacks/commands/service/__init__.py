@@ -12,7 +12,7 @@ import typer
 from swarmlet.api.common_endpoints import GET_SERVICE, LIST_SERVICES, LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema import services as schema
-from swarmlet.api.schema.services import RestartRequest, RollbackRequest, ScaleRequest
+from swarmlet.api.schema.services import RestartRequest, ScaleRequest
 from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -39,7 +39,6 @@ from swarmlet.features.stacks.endpoints import (
     LIST_SERVICE_REVISIONS,
     LIST_STACK_REVISIONS,
     RESTART_SERVICE,
-    ROLL_BACK_SERVICE,
     SCALE_SERVICE,
 )
 from swarmlet.model.ids import stack_of

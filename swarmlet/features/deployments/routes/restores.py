@@ -1,0 +1,338 @@
+"""Routes that list a stack's restore points, and restore one in place or as a clone."""
+
+from collections.abc import Mapping
+
+from aiohttp import web
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import check_permission
+from swarmlet.api.call import Call
+from swarmlet.api.routes import Routes
+from swarmlet.features.backups.stack_copies import SnapshotSource
+from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader
+from swarmlet.features.clones.creation import CloneBuilder
+from swarmlet.features.clones.endpoints import CloneRequest
+from swarmlet.features.clones.requests import EarlierData
+from swarmlet.features.deployments import endpoints
+from swarmlet.features.deployments.core import losses, restores
+from swarmlet.features.deployments.core.restores import ImportedStack
+from swarmlet.features.deployments.core.timeline import (
+    RestorePoint,
+    SavedHistory,
+    Selector,
+    choose_restore_point,
+    find_repository,
+    list_restore_points,
+)
+from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
+from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
+from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
+from swarmlet.features.volumes.protection.records import repositories_of
+from swarmlet.model.access import Permission
+from swarmlet.model.backups import DEFAULT_REPOSITORY
+from swarmlet.model.deployments import Deployment, RestorePointKind
+from swarmlet.model.ids import StackName, is_rehearsal
+from swarmlet.model.quantities import format_time
+from swarmlet.model.secrets import StateKey
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.admission.tenancy import check_tenant_isolation
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.deployments import create_deployment
+from swarmlet.workloads.controllers.stacks.rollback import build_rollback
+from swarmlet.workloads.encryption.templates import ensure_state_key
+
+EARLIER_STATES_MAX = 3
+"""How many further saved states a request reads, if the newest one no longer has a backup's deployment."""
+
+routes = Routes()
+
+
+@routes.view(endpoints.GET_TIMELINE, in_thread=True)
+def get_timeline(snapshot: ClusterSnapshot, call: Call[None, TimelineQuery]) -> list[RestorePointView]:
+    """List the times to which a stack's data can be restored, newest first. A removed stack still has its backups."""
+    stack = StackName(call.path["stack"])
+    inputs = snapshot.reconcile_input
+    query = call.query
+    if query.before is not None or query.at is not None:
+        return [_build_view(choose_restore_point(inputs, stack, Selector(query.before, query.at)))]
+    return [_build_view(point) for point in list_restore_points(inputs, stack)]
+
+
+@routes.handle(endpoints.RESTORE_STACK)
+async def restore_stack(call: Call[RestoreRequest]) -> RestoreReply:
+    """Restore a stack's data with the deployment that ran on it, in place or as a clone. A repeat changes nothing."""
+    stack = StackName(call.path["stack"])
+    name = call.body.name
+    if name:
+        # Whoever has a clone can read the data.
+        check_permission(call.principal, Permission.EXEC, stack)
+        check_permission(call.principal, Permission.DEPLOY, name)
+    if name == stack or is_rehearsal(name):
+        raise web.HTTPBadRequest(text=f"a copy cannot be named {name}: choose another name")
+
+    restore = _Restore(call, stack)
+    await restore.prepare()
+    return await carry_out(call, restore.decide)
+
+
+class _Restore:
+    """One request for a restore."""
+
+    def __init__(self, call: Call[RestoreRequest], stack: StackName) -> None:
+        self._call = call
+        self._stack = stack
+        self._request = request = call.body
+        self._selector = Selector(request.before, request.at, request.id, request.at_words, request.repository)
+        self._key: StateKey | None = None
+        self._saved: SavedStack | None = None
+        """The saved cluster state, if this cluster alone does not know enough."""
+        self._saved_services: SavedServices | None = None
+        self._prepared_point = ""
+
+    async def prepare(self) -> None:
+        """Do what precedes the transaction: read the backup repository if necessary, and fetch the stack's images."""
+        call = self._call
+        agent = call.agent
+        await call.catch_up()
+        repository = await call.run_in_thread(self._choose_repository)
+        if (repository or self._request.name) and not call.is_dry_run:
+            self._key = await ensure_state_key(agent.consensus, agent.vault)
+        if not repository:
+            return
+
+        reader = SavedStackReader(call, self._stack, repository)
+        self._saved = await reader.read_newest()
+        point = await call.run_in_thread(self._choose_point)
+        for _ in range(EARLIER_STATES_MAX):
+            if point.deployment is not None:
+                break
+            # The state that was saved just after a backup has its deployment. That may rule the backup out, as one
+            # from the middle of a rollout, so choose again.
+            self._saved = await reader.read_after_set(point.id, self._saved)
+            point = await call.run_in_thread(self._choose_point)
+        deployment = restores.require_deployment_of(point)
+        # What follows is for this very point, so a newer one must not take its place in `decide`.
+        self._prepared_point = point.id
+        if point.is_from_repository:
+            self._saved_services = SavedServices(call, self._saved, deployment.services)
+        if call.is_dry_run:
+            return
+        await reader.import_backups(self._saved, point.volumes)
+        if self._saved_services is not None:
+            await reader.import_images(self._saved, deployment.services.values())
+            if not self._request.name:
+                await self._saved_services.pin_images()
+
+    def decide(self, snapshot: ClusterSnapshot) -> Decision[RestoreReply]:
+        """Return what the request does in a state of the cluster. Raises `AdmissionError`."""
+        inputs = snapshot.reconcile_input
+        check_clone_is_complete(inputs.state, self._stack)
+        # A repeat is recognized before anything is chosen, since its restore point may have expired meanwhile.
+        if repeat := self._find_repeat(inputs, self._selector.id):
+            return self._decide_repeat(inputs, repeat)
+        point = self._choose_point(snapshot)
+        if repeat := self._find_repeat(inputs, point.id):
+            return self._decide_repeat(inputs, repeat)
+        if self._request.name:
+            return self._decide_copy(snapshot, point)
+        return self._decide_in_place(inputs, point)
+
+    def _choose_repository(self, snapshot: ClusterSnapshot) -> str:
+        """Return the repository whose saved cluster states the request needs; empty if it needs none."""
+        inputs = snapshot.reconcile_input
+        if self._find_repeat(inputs, self._selector.id):
+            return ""
+        repository = self._request.repository
+        is_admin = self._call.principal.has_permission(Permission.ADMINISTER)
+        if not repository and not list_restore_points(inputs, self._stack):
+            may_search = is_admin and DEFAULT_REPOSITORY in repositories_of(inputs.state)
+            if self._stack in inputs.state.stacks or not may_search:
+                require_stack(inputs.state, self._stack)
+                return ""
+            repository = DEFAULT_REPOSITORY  # another cluster may have saved the stack there
+        if not repository:
+            point = self._choose_point(snapshot)
+            if point.deployment is not None or self._find_repeat(inputs, point.id):
+                return ""
+            repository = find_repository(point)
+        # A saved state has the secrets of all stacks, and of any earlier stack with this name.
+        if not is_admin:
+            cause = f"the deployment of that time has to be read from the backup repository {repository}"
+            raise web.HTTPForbidden(text=f"{cause}, which needs the permission 'administer': ask an admin")
+        return repository
+
+    def _choose_point(self, snapshot: ClusterSnapshot) -> RestorePoint:
+        inputs = snapshot.reconcile_input
+        selector = self._selector
+        if self._prepared_point:
+            selector = Selector(id=self._prepared_point)
+        elif not (self._request.name or self._request.again):
+            selector = restores.pin_failed_restore(inputs, self._stack, selector)
+        return choose_restore_point(inputs, self._stack, selector, self._get_saved_history())
+
+    def _get_saved_history(self) -> SavedHistory | None:
+        saved = self._saved
+        return SavedHistory(saved.cluster.state, saved.saved_at, saved.records) if saved else None
+
+    def _find_repeat(self, inputs: ReconcileInput, point_id: str) -> Deployment | None:
+        words = self._selector.words
+        if name := StackName(self._request.name):
+            return restores.find_repeated_copy(inputs.state, self._stack, name, point_id, words)
+        return restores.find_repeated_restore(inputs, self._stack, point_id, words, again=self._request.again)
+
+    def _decide_repeat(self, inputs: ReconcileInput, deployment: Deployment) -> Decision[RestoreReply]:
+        record = deployment.restore
+        assert record is not None
+        # The restore point may be gone by now, so the record is all that is certain to be known of it.
+        view = RestorePointView(id=record.point, kind=record.kind, taken_at=record.taken_at, deployment=0, volumes={})
+        for point in list_restore_points(inputs, self._stack):
+            if point.id == record.point:
+                view = _build_view(point)
+
+        data = f"the data of {format_time(record.taken_at, 'second')}"
+        if self._request.name:
+            summary = f"Nothing changes. The clone {deployment.stack} was already made from {data}."
+        elif deployment.status.blocks_volumes:
+            summary = f"Deployment {deployment.number} is already restoring {self._stack} to {data}."
+        else:
+            summary = (
+                f"Nothing changes. Deployment {deployment.number} has already restored {self._stack} to {data}. "
+                "To restore again, and lose the writes since, pass --again."
+            )
+        reply = RestoreReply(
+            revision=0,
+            stack=deployment.stack,
+            number=deployment.number,
+            to=deployment.rollback_to or view.deployment,
+            is_repeat=True,
+            summary=summary,
+            point=view,
+        )
+        return Decision(reply, NOTHING)
+
+    def _decide_in_place(self, inputs: ReconcileInput, point: RestorePoint) -> Decision[RestoreReply]:
+        call = self._call
+        state = inputs.state
+        imported = None
+        imports = NOTHING
+        saved_services = self._saved_services
+        if saved_services is not None:
+            services, imports = saved_services.build_import(inputs, self._key)
+            imported = self._describe_import(services)
+        plan = restores.plan_point_restore(inputs, point, call.principal.name, self._selector.words, imported)
+
+        number = plan.deployment.number
+        summary = f"{self._stack} goes back to {_describe_point(point)}."
+        if not point.volumes.keys().isdisjoint(state.volumes):
+            summary += f" The present data is kept, for 'swarmlet restore {self._stack} --before {number}'."
+        reply = RestoreReply(
+            revision=0,
+            stack=self._stack,
+            number=number,
+            to=plan.deployment.rollback_to,
+            summary=summary,
+            notes=[
+                *plan.notes,
+                *self._describe_outdated_state(point),
+                *(saved_services.warnings if saved_services else ()),
+            ],
+            point=_build_view(point),
+            losses=plan.losses,
+        )
+        # A dry run has not fetched the images and recorded the backups, without which nothing can be admitted.
+        if self._saved is not None and call.is_dry_run:
+            return Decision(reply, NOTHING)
+
+        # The services change only once the data is restored, but are admitted now, as the caller's own change. They may
+        # use a network or a volume that the stack has lost since.
+        activation = build_rollback(state.after(imports), plan.deployment, inputs.now)
+        check_tenant_isolation(state, call.principal, activation)
+        start = restores.build_restore_start(inputs, plan)
+        if saved_services is not None:
+            start = saved_services.merge_into(state, start)
+        return Decision(reply, start, start.merge(activation))
+
+    def _decide_copy(self, snapshot: ClusterSnapshot, point: RestorePoint) -> Decision[RestoreReply]:
+        call = self._call
+        inputs = snapshot.reconcile_input
+        name = StackName(self._request.name)
+        target = restores.require_deployment_of(point)
+        specs = target.services
+        source = None
+        imported = None
+        if point.is_from_repository:
+            assert self._saved is not None
+            source = self._saved.cluster
+            specs = source.decrypt_services(self._stack, specs)
+            imported = self._describe_import(specs)
+        parent = create_deployment(inputs.state, self._stack, "", inputs.now).model_copy(update={"services": specs})
+        after = restores.apply_restore(inputs, point, parent, imported)
+        empty_names = losses.find_uncovered_data(inputs, after, point).names
+
+        record = restores.describe_request(point, self._selector.words)
+        first = create_deployment(inputs.state, name, call.principal.name, inputs.now)
+        earlier = EarlierData(
+            taken_at=point.taken_at,
+            specs=specs,
+            completed=restores.list_completed(after, point, empty_names),
+            snapshots={key: SnapshotSource(part.node, part.source) for key, part in point.volumes.items() if part.node},
+            backups={key: part.backup for key, part in point.volumes.items() if part.backup},
+            state=after,
+            source=source,
+            deployment=first.model_copy(update={"restore": record}),
+        )
+        # The hosts of a stack that does not exist here may still be served by another cluster.
+        request = CloneRequest(name=name, has_routes=self._stack in inputs.state.stacks)
+        builder = CloneBuilder(call.agent, self._key, call.principal, self._stack, request)
+        warnings = builder.list_warnings(snapshot, earlier)
+        # A dry run has not fetched the images and recorded the backups, without which nothing can be admitted.
+        is_built = self._saved is None or not call.is_dry_run
+        reply = RestoreReply(
+            revision=0,
+            stack=name,
+            number=first.number,
+            to=0 if point.is_from_repository else target.number,
+            summary=f"The clone {name} gets {_describe_point(point)}. {self._stack} stays as it is.",
+            notes=self._describe_outdated_state(point),
+            point=_build_view(point),
+            losses=[*losses.describe_flaws(after, point), *(f"{warning}." for warning in warnings)],
+        )
+        return Decision(reply, builder.build(snapshot, earlier=earlier) if is_built else NOTHING)
+
+    def _describe_import(self, services: Mapping[str, ServiceSpec]) -> ImportedStack:
+        assert self._saved is not None
+        return ImportedStack(services, self._saved.cluster.state.volumes)
+
+    def _describe_outdated_state(self, point: RestorePoint) -> list[str]:
+        """Warn if the deployment is from a state that was saved before the backup, and may have been replaced."""
+        if self._saved is None or not point.is_from_repository or self._saved.saved_at >= point.taken_at:
+            return []
+        saved_at = format_time(self._saved.saved_at, "second")
+        return [f"The code is as of {saved_at}, the last time that the cluster's state was saved before this backup."]
+
+
+def _describe_point(point: RestorePoint) -> str:
+    """Name a restore point with its time and its code."""
+    names = {
+        RestorePointKind.SNAPSHOT: f"the snapshot before deployment {point.before_deployment}",
+        RestorePointKind.REPLACED: f"the data that deployment {point.before_deployment} has replaced",
+        RestorePointKind.POINT: "a point in time",
+        RestorePointKind.BACKUP: "a backup",
+    }
+    number = restores.require_deployment_of(point).number
+    code = "the code that ran then" if point.is_from_repository else f"the code of deployment {number}"
+    return f"{names[point.kind]}, as of {format_time(point.taken_at, 'second')}, with {code}"
+
+
+def _build_view(point: RestorePoint) -> RestorePointView:
+    is_in_history = point.deployment is not None and not point.is_from_repository
+    return RestorePointView(
+        id=point.id,
+        kind=point.kind,
+        taken_at=point.taken_at,
+        deployment=point.deployment.number if point.deployment and is_in_history else 0,
+        before_deployment=point.before_deployment,
+        volumes={name: part.source for name, part in point.volumes.items()},
+        unavailable=point.unavailable,
+    )

@@ -1,0 +1,112 @@
+"""The route that returns the code of a stack, or of one service, to an earlier deployment."""
+
+from aiohttp import web
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.call import Call
+from swarmlet.api.routes import Routes
+from swarmlet.features.deployments import endpoints
+from swarmlet.features.deployments.core import rollbacks
+from swarmlet.features.deployments.endpoints import StackRollbackReply, StackRollbackRequest
+from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
+from swarmlet.model.deployments import Deployment
+from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission.refusals import require_service
+from swarmlet.workloads.admission.tenancy import check_tenant_isolation
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.stacks.deployments import list_services, next_deployment_number
+from swarmlet.workloads.controllers.stacks.rollback import build_rollback, refuse, require_activated
+
+routes = Routes()
+
+
+@routes.handle(endpoints.ROLL_BACK_STACK)
+async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackReply:
+    """Return the code of a stack or of one service to an earlier deployment. Repeating it changes nothing."""
+    stack = StackName(call.path["stack"])
+    request = call.body
+
+    def decide(snapshot: ClusterSnapshot) -> Decision[StackRollbackReply]:
+        state = snapshot.state
+        check_clone_is_complete(state, stack)
+        if request.service:
+            require_service(state, service_id(stack, request.service))
+        repeat = rollbacks.find_repeated_rollback(state, stack, request.service)
+        if request.to is None and repeat is not None:
+            kind = "a restore" if repeat.data_at else "a rollback"
+            cause = f"Deployment {repeat.number} of {stack} is already {kind}"
+            return _decide_repeat(repeat, repeat.rollback_to or repeat.number, cause)
+        if request.service:
+            return _decide_for_service(call, snapshot.reconcile_input, stack)
+        return _decide_for_stack(call, snapshot.reconcile_input, stack)
+
+    return await carry_out(call, decide)
+
+
+def check_clone_is_complete(state: ClusterState, stack: StackName) -> None:
+    """Refuse to release a clone's holds, which may be keeping unsanitized data from its clients."""
+    is_restoring = any(stored.value.data_at for stored in state.deployments.get(stack, {}).values())
+    # The holds of a clone's own restore keep nothing from anyone.
+    is_held = not is_restoring and any(service.hold for service in list_services(state, stack))
+    if state.find_unsanitized_clone(stack) or (stack in state.clones and is_held):
+        raise web.HTTPConflict(text=f"the clone {stack} is not complete: see 'swarmlet stack clones'")
+
+
+def _decide_for_stack(
+    call: Call[StackRollbackRequest], inputs: ReconcileInput, stack: StackName
+) -> Decision[StackRollbackReply]:
+    state = inputs.state
+    planned = rollbacks.plan_requested_rollback(inputs, stack, call.principal.name, call.body.to)
+    to = planned.rollback_to
+    kept_services = rollbacks.list_kept_services(state, planned)
+    if not rollbacks.changes_services(state, planned):
+        current = require_activated(state, stack, None, inputs.now)
+        if kept_services and current.rollback_to != to:
+            raise refuse(stack, "; ".join([f"has nothing to change for deployment {to}", *planned.notes]))
+        return _decide_repeat(current, to, f"{stack} is already at deployment {to}")
+
+    # The earlier deployment may use a network or a volume that the stack has lost since.
+    transaction = check_tenant_isolation(state, call.principal, build_rollback(state, planned, inputs.now))
+    reply = StackRollbackReply(
+        revision=0,
+        stack=stack,
+        number=planned.number,
+        to=to,
+        summary=f"{stack} goes back to deployment {to}. Its data stays as it is.",
+        notes=list(planned.notes),
+        kept_services=kept_services,
+    )
+    return Decision(reply, transaction, transaction)
+
+
+def _decide_for_service(
+    call: Call[StackRollbackRequest], inputs: ReconcileInput, stack: StackName
+) -> Decision[StackRollbackReply]:
+    state = inputs.state
+    name = call.body.service
+    target = rollbacks.choose_service_target(inputs, stack, name, call.body.to)
+    transaction = rollbacks.build_service_rollback(inputs, target, name, call.principal.name)
+    if transaction is None:
+        current = require_activated(state, stack, None, inputs.now)
+        return _decide_repeat(current, target.number, f"{stack}.{name} is already as in deployment {target.number}")
+
+    check_tenant_isolation(state, call.principal, transaction)
+    reply = StackRollbackReply(
+        revision=0,
+        stack=stack,
+        number=next_deployment_number(state, stack),
+        to=target.number,
+        summary=f"{stack}.{name} goes back to deployment {target.number}. The rest of {stack} stays as it is.",
+        notes=rollbacks.describe_git_pause(state, stack),
+    )
+    return Decision(reply, transaction, transaction)
+
+
+def _decide_repeat(deployment: Deployment, to: int, cause: str) -> Decision[StackRollbackReply]:
+    stack = deployment.stack
+    summary = f"Nothing changes. {cause}. To go to another deployment of 'swarmlet history {stack}', pass --to."
+    reply = StackRollbackReply(
+        revision=0, stack=stack, number=deployment.number, to=to, is_repeat=True, summary=summary
+    )
+    return Decision(reply, NOTHING)
