@@ -354,7 +354,7 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     is_pruning: bool = False
     prune_error: EncryptedText = ""
     pending_restore: PublicName = ""
-    """The id of a backup that the leader must still restore, after a whole stack or the cluster was restored."""
+    """The id of a backup that the leader must still restore, after the cluster was restored."""
     pending_epoch: int = 0
     """The volume's epoch (content version) when that restore was requested.
 

@@ -226,9 +226,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(objects.NODES, objects.Node, is_node_bound=True),
         # Volumes are not node-bound: a cluster that is restored from a backup must know them, or it would start their
         # services on new, empty volumes.
-        ObjectKind(
-            VOLUMES, Volume, tuple(map(FieldIndex, ("node", "stack", "service", "is_awaiting_restore"))), stack=OF_STACK
-        ),
+        ObjectKind(VOLUMES, Volume, tuple(map(FieldIndex, ("node", "stack", "service"))), stack=OF_STACK),
         ObjectKind(VOLUME_OPERATIONS, VolumeOperation, is_node_bound=True),
         ObjectKind(BACKUP_REPOSITORIES, BackupRepository, encrypted="access"),
         ObjectKind(VOLUME_BACKUPS, VolumeBackups, stack=OF_STACK),

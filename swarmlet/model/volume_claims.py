@@ -168,7 +168,6 @@ def volume_problem(state: ClusterState, task: Task) -> str:
 
 def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
     """Describe the operation that keeps tasks from running on one of the volumes; empty if there is none."""
-    awaiting_restore = state.tables[VOLUMES].by["is_awaiting_restore"].get(True, {})
     for name in names:
         stored = state.volumes.get(name)
         if not stored:
@@ -176,10 +175,6 @@ def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
         volume = stored.value
         if volume.lock:
             return f"volume {name} is locked by a migration (see 'swarmlet stack unlock --help')"
-        # While any volume of a stack awaits its restore, no task may use any of the stack's volumes.
-        unrestored_names = [other for other in awaiting_restore if awaiting_restore[other].value.stack == volume.stack]
-        if unrestored_names:
-            return f"volume {min(unrestored_names)} is not restored yet (see 'swarmlet backup ls')"
         operation = state.operation_of(volume)
         # Early steps of an operation let tasks run, unless the volume has no copy yet that they could mount.
         if operation and (operation.blocks_tasks or not volume.is_provisioned):

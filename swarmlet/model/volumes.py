@@ -159,8 +159,6 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The nodes that should hold a replica, without the primary."""
     operation: PublicName = ""
     """The id of the operation in progress. A volume takes part in at most one at a time."""
-    is_awaiting_restore: bool = False
-    """The stack is being restored and this volume still has its old content, so no task may use the stack's volumes."""
     lock: EncryptedText = ""
     """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None

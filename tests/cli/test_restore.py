@@ -152,7 +152,7 @@ def test_dry_run_prints_one_json_document(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize(
-    "options", ["--before 5 --at now", "--before 5 --node a", "--at 2999-01-01", "--volume a --again"]
+    "options", ["--before 5 --at now", "--before 5 --node a", "--at 2999-01-01", "--volume a --repository b"]
 )
 def test_contradictory_options_are_a_usage_error(agent: Agent, options: str) -> None:
     assert run(f"restore shop {options} --yes").exit_code == 2

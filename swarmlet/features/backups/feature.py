@@ -20,5 +20,13 @@ BACKUPS = Feature(
     _load,
     commands={"backup": "swarmlet.features.backups.commands.backup"},
     subcommands={"cluster": "swarmlet.features.backups.commands.cluster"},
-    public=("commands.repository_options", "commands.volume_restore", "core.requests", "endpoints", "schema", "stack_copies", "stack_restore"),
+    public=(
+        "commands.repository_options",
+        "commands.volume_restore",
+        "core.requests",
+        "endpoints",
+        "schema",
+        "stack_copies",
+        "stack_restore",
+    ),
 )

@@ -46,7 +46,7 @@ from swarmlet.features.backups.schema import (
     VolumeBackupsView,
 )
 from swarmlet.features.backups.views import build_stack_view, build_volume_view
-from swarmlet.features.volumes.core.requests import require_volume
+from swarmlet.features.volumes.core.requests import find_repeated_restore, require_volume
 from swarmlet.features.volumes.protection.problems import find_problems
 from swarmlet.features.volumes.protection.records import (
     has_backups,
@@ -150,12 +150,16 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
     await call.catch_up()
     name = call.path["volume"]
     request = call.body
-    reply_fields: dict[str, str] = {}  # filled by `build`, which `commit` calls again after a conflict
+    replies = list[BackupRestoreReply]()  # `commit` calls `build` again after a conflict, so the last one counts
 
     def build(state: ClusterState) -> Transaction:
         node = find_stored_node(state, request.node).value.id if request.node else NO_NODE
         inputs = call.agent.take_snapshot().reconcile_input
-        _, backup = require_backup(state, name, request.backup)
+        record, backup = require_backup(state, name, request.backup)
+        repeat = find_repeated_restore(inputs, request.name or name, backup.id, again=request.again)
+        if repeat is not None and repeat.stack == record.stack:
+            replies.append(BackupRestoreReply(revision=0, operation=repeat.id, backup=backup.id, is_repeat=True))
+            return Transaction((), ())
         if request.name:
             restore = build_restore_as(inputs, name, backup.id, request.name, node)
             stack = restore.operation.stack
@@ -164,11 +168,11 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
                 raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
         else:
             restore = build_backup_restore(inputs, name, backup.id, node)
-        reply_fields.update(operation=restore.operation.id, backup=backup.id)
+        replies.append(BackupRestoreReply(revision=0, operation=restore.operation.id, backup=backup.id))
         return restore.transaction
 
     await call.commit(build)
-    return BackupRestoreReply(revision=call.revision, **reply_fields)
+    return replies[-1].model_copy(update={"revision": call.revision})
 
 
 @routes.handle(endpoints.TEST_BACKUP)

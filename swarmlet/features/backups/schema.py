@@ -120,6 +120,8 @@ class BackupRestoreRequest(RequestModel):
     """The node for the restored volume. Empty keeps the volume's node, or chooses one if that is lost."""
     name: str = Field(default="", max_length=200)
     """Create a new volume of this name from this backup alone, and leave the original as it is."""
+    again: bool = False
+    """Restore even if the volume's last restore was of this very backup, which loses the writes since."""
 
 
 class BackupTestRequest(RequestModel):
@@ -143,6 +145,8 @@ class BackupRestoreReply(ApiModel):
     revision: int
     operation: str
     backup: str
+    is_repeat: bool = False
+    """Whether the request has changed nothing, because that operation has done the same or is doing it."""
 
 
 class RepositoryRequest(RequestModel):

@@ -6,7 +6,6 @@ Both are one transaction, so that no task of the copy can start on an empty volu
 import secrets
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
-from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,7 +18,7 @@ from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.core.cluster import find_refusals, is_available, may_hold_data
 from swarmlet.features.volumes.core.operations import start_operation
 from swarmlet.features.volumes.core.requests import choose_node, new_volume
-from swarmlet.features.volumes.protection.records import find_set, record_of
+from swarmlet.features.volumes.protection.records import find_set
 from swarmlet.model.backups import Backup, RestoreTestMode, RestoreTestRun, RestoreTestStep
 from swarmlet.model.clones import Clone
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
@@ -355,24 +354,3 @@ class StackCopier:
             policies=convert_sensitive_texts(policies, encrypt),
             is_compared=is_test_copy(request.name),  # a test also compares the files with the backup's manifest
         )
-
-
-def find_newest_backups(state: ClusterState, stack: StackName, until: float = inf) -> Iterator[tuple[str, Backup]]:
-    """Yield the name and the newest backup of each of a stack's volumes that had one at a Unix time."""
-    backups_by_volume = {}
-    for stored in state.volumes.values():
-        volume = stored.value
-        if volume.stack == stack and (record := record_of(state, volume)):
-            backups_by_volume[volume.name] = record.backups_of(volume.id)
-
-    # Backups that were taken together (a set) are consistent only as a whole, so skip a set if any part is too late.
-    later_sets = set()
-    for backups in backups_by_volume.values():
-        for backup in backups:
-            if backup.set_id and backup.created_at > until:
-                later_sets.add(backup.set_id)
-
-    for name, backups in backups_by_volume.items():
-        earlier = [backup for backup in backups if backup.created_at <= until and backup.set_id not in later_sets]
-        if earlier:
-            yield name, earlier[-1]

@@ -1,7 +1,7 @@
 """Read a stack from the cluster states that are saved in a backup repository, for a restore that needs more than data.
 
 That is so if the stack was removed or comes from another cluster, or if the deployment has left its history. The
-restore itself is an ordinary one (`features.deployments`). Before it, this cluster gets what the saved deployment refers to:
+restore itself is an ordinary one (`features.deployments`). First this cluster gets what the deployment refers to:
 
 1. the records of its backups;
 2. the pushed and loaded images and the uploaded files that the registry lacks;

@@ -148,6 +148,8 @@ class VolumeRestoreRequest(VolumeNodeRequest):
     """A request to replace a volume's content with one of its snapshots."""
 
     snapshot: str
+    again: bool = False
+    """Restore even if the volume's last restore was of this very snapshot, which loses the writes since."""
 
 
 class VolumeLockRequest(RequestModel):

@@ -77,8 +77,8 @@ class Releases(FakeCluster):
         assert not cancellation.operations or self.commit(cancellation)
 
     def roll_back(self, to: int | None = None) -> None:
-        plan = plan_requested_rollback(self.inputs, STACK, "ada", to, False, None)
-        assert self.commit(build_rollback(self.state, plan.deployment, self.now))
+        planned = plan_requested_rollback(self.inputs, STACK, "ada", to)
+        assert self.commit(build_rollback(self.state, planned, self.now))
         self.run()
 
     def run(self, rounds: int = 30) -> None:

@@ -61,6 +61,7 @@ from swarmlet.features.volumes.commands.operations import (
     confirm_data_loss,
     describe_replacement,
     finish_operation,
+    print_repeated_restore,
 )
 from swarmlet.features.volumes.commands.transfers import ExportResult
 from swarmlet.features.volumes.endpoints import GET_VOLUME, GET_VOLUME_OPERATION
@@ -346,6 +347,9 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
         confirm_data_loss(_describe_restore(client, view, backup), f"Restore the backup {backup.set_id}?", yes)
     reply = client.call(RESTORE_BACKUP, volume, body=request.model_copy(update={"backup": backup.id}))
     started = client.latest.call(GET_VOLUME_OPERATION, reply.operation)
+    if reply.is_repeat and started.is_finished:
+        print_repeated_restore(started)
+        return
     finish_operation(client, started, f"backup {backup.set_id} restored on {started.target}", detach=detach)
 
 

@@ -7,7 +7,12 @@ from swarmlet.cli.output import format_time
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.backups.commands import backup
 from swarmlet.features.backups.schema import BackupRestoreRequest
-from swarmlet.features.volumes.commands.operations import confirm_data_loss, describe_replacement, finish_operation
+from swarmlet.features.volumes.commands.operations import (
+    confirm_data_loss,
+    describe_replacement,
+    finish_operation,
+    print_repeated_restore,
+)
 from swarmlet.features.volumes.endpoints import GET_VOLUME, RESTORE_VOLUME
 from swarmlet.features.volumes.schema import VolumeRestoreRequest, VolumeSnapshotView
 
@@ -23,18 +28,18 @@ def fetch_snapshots(client: ApiClient, volume: str) -> list[VolumeSnapshotView]:
 
 
 def restore_volume_backup(
-    client: ApiClient, volume: str, backup_id: str, *, name: str, node: str, detach: bool, yes: bool
+    client: ApiClient, volume: str, backup_id: str, *, name: str, node: str, again: bool, detach: bool, yes: bool
 ) -> None:
     """Confirm and restore a backup. With a `name`, create a new volume from it instead."""
-    request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name)
+    request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name, again=again)
     backup.restore_backup(client, volume, request, detach=detach, yes=yes)
 
 
 def restore_volume_snapshot(
-    client: ApiClient, volume: str, snapshot: str, taken_at: float, *, node: str, detach: bool, yes: bool
+    client: ApiClient, volume: str, snapshot: str, taken_at: float, *, node: str, again: bool, detach: bool, yes: bool
 ) -> None:
     """Confirm and restore a snapshot or a point in time."""
-    request = VolumeRestoreRequest(snapshot=snapshot, node=node)
+    request = VolumeRestoreRequest(snapshot=snapshot, node=node, again=again)
     # Only the cluster knows which other volumes are restored together with this one.
     plan = client.plan(RESTORE_VOLUME, volume, body=request)
     losses = [f"The snapshot {snapshot} was taken at {format_time(taken_at, 'second')}."]
@@ -43,4 +48,7 @@ def restore_volume_snapshot(
             losses.append(describe_replacement(client.latest.call(GET_VOLUME, change.name)))
     confirm_data_loss(losses, f"Restore the snapshot {snapshot}?", yes)
     started = client.call(RESTORE_VOLUME, volume, body=request)
+    if started.is_finished:  # a new operation cannot be
+        print_repeated_restore(started)
+        return
     finish_operation(client, started, f"restored on {started.target}", detach=detach)

@@ -12,16 +12,15 @@ from swarmlet.features.volumes.protection.records import (
     build_record_write,
     find_latest,
     find_newest_set,
-    record_of,
     records_of,
     repositories_of,
     tests_of,
 )
 from swarmlet.features.volumes.protection.schedules import list_set_volumes
-from swarmlet.model.backups import BACKUPS_MAX, DEFAULT_REPOSITORY, NODES_URL, Backup, RestoreTestStep, VolumeBackups
-from swarmlet.model.ids import NodeId, StackName, VolumeId, is_test_copy
+from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
+from swarmlet.model.ids import NodeId, StackName, is_test_copy
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write, merge_all
+from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
 

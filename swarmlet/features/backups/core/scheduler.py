@@ -415,9 +415,6 @@ class _SchedulingPass:
     def _require_repository(self, attempt: _Attempt) -> Versioned[BackupRepository]:
         """Return the repository of a run that can start now. Raises `BackupFailed`."""
         for volume in attempt.volumes:
-            # A backup of a half-restored stack would become the newest, and the next restore would choose it.
-            if volume.is_awaiting_restore:
-                raise BackupFailed(f"the restore of its stack has failed: repeat 'swarmlet restore {volume.stack}'")
             if not is_available(self._inputs, volume.node):
                 node = node_name(self._state, volume.node)
                 raise BackupFailed(f"node {node}, which has volume {volume.name}, is not available")

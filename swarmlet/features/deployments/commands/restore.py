@@ -116,8 +116,8 @@ def restore(
         raise typer.BadParameter("pass only one of --before, --at and --from")
     if node and not volume:
         raise typer.BadParameter("--node needs --volume")
-    if volume and (repository or again):
-        raise typer.BadParameter("--repository and --again apply to a whole stack, not to --volume")
+    if volume and repository:
+        raise typer.BadParameter("--repository applies to a whole stack, not to --volume")
     query = TimelineQuery(before=before, at=_parse_past_time(at) if at else None)
 
     if volume:
@@ -125,7 +125,7 @@ def restore(
         if not choice_count:
             _list_volume_choices(client, volume)
         source = _find_volume_source(client, stack, volume, query, id_)
-        _restore_volume(client, volume, source, name=name, node=node, detach=detach, yes=yes)
+        _restore_volume(client, volume, source, name=name, node=node, again=again, detach=detach, yes=yes)
         return
 
     stack = stack or require_project()
@@ -256,7 +256,7 @@ def _find_volume_source(
 
 
 def _restore_volume(
-    client: ApiClient, volume: str, source: _VolumeSource, *, name: str, node: str, detach: bool, yes: bool
+    client: ApiClient, volume: str, source: _VolumeSource, *, name: str, node: str, again: bool, detach: bool, yes: bool
 ) -> None:
     if name and not source.is_backup:
         raise typer.BadParameter(f"--volume with --as needs a backup, but {source.name} is a snapshot")
@@ -265,11 +265,11 @@ def _restore_volume(
     try:
         if source.is_backup:
             volume_restore.restore_volume_backup(
-                client, volume, source.name, name=name, node=node, detach=detach, yes=yes
+                client, volume, source.name, name=name, node=node, again=again, detach=detach, yes=yes
             )
         else:
             volume_restore.restore_volume_snapshot(
-                client, volume, source.name, source.taken_at, node=node, detach=detach, yes=yes
+                client, volume, source.name, source.taken_at, node=node, again=again, detach=detach, yes=yes
             )
     except KeyboardInterrupt:
         print_remarks(["", "swarmlet: A restore that was confirmed continues. Watch it with 'swarmlet volume ls'."])

@@ -399,8 +399,8 @@ def _advance_restore(
 ) -> Transaction | None:
     """Advance all operations of a restore together, or return None to wait. The last step activates the deployment."""
     # Volumes that are created again have no task to stop, so their next step already commits them.
-    creations = []
-    replacements = []
+    creations = list[VolumeOperation]()
+    replacements = list[VolumeOperation]()
     for operation in operations:
         has_data = any(volume.is_provisioned for volume in volumes_of(inputs.state, operation))
         (replacements if has_data else creations).append(operation)

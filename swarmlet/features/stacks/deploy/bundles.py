@@ -72,10 +72,6 @@ class BundleWrites:
         self._values = {name: self._choose_value(name, path) for name, path in parsed.relative_paths.items()}
         """The id of the version that the services get, by the name of the bundle."""
 
-    def add_saved(self, name: str, envelope: SecretEnvelope) -> None:
-        """Store a bundle from a backup of the cluster state, whose chunks have been restored."""
-        self._values[name] = self._writes.set(Secret(kind=SecretKind.CONFIG, name=name), envelope)
-
     def add_references(self, spec: StackSpec) -> StackSpec:
         """Return the spec with the ids of its bundles."""
         services = {name: self._add_references(service) for name, service in spec.services.items()}

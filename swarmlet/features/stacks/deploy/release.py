@@ -34,12 +34,10 @@ def describe_release(
     vault: Vault,
     key: StateKey | None,
     author: str,
-    request: DeployRequest | None,
+    request: DeployRequest,
     parsed: "ParsedStack",
 ) -> Release:
     """Return what to record of a deploy. Without a key (dry run), there is no source. Raises `AdmissionError`."""
-    if request is None:
-        return Release(author)
     stack = StackName(parsed.name)
     current = state.current_deployment(stack)
 

@@ -51,11 +51,10 @@ from swarmlet.features.stacks.deploy.risks import (
     merge_risks,
 )
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes, refresh_sizes
-from swarmlet.features.volumes.protection.records import build_restore_release
 from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
 from swarmlet.model.access import Principal
 from swarmlet.model.databases import identify_image
-from swarmlet.model.deployments import Deployment, Risk, RiskKind
+from swarmlet.model.deployments import Deployment, Risk
 from swarmlet.model.deployments import Origin as DeploymentOrigin
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import SERVICES, Task
@@ -114,14 +113,11 @@ class StackUpdate:
         parsed: "ParsedStack",
         secrets: Mapping[str, SecretEnvelope],
         certificates: Sequence[ValidatedCertificate],
-        files: "UntrustedFiles | None" = None,
-        request: DeployRequest | None = None,
-        kept: Collection[str] = (),
+        files: "UntrustedFiles",
+        request: DeployRequest,
+        kept: Collection[str],
     ) -> None:
-        """`files` and `request` are None for a stack that is restored from a backup.
-
-        `kept` has the ids of the secrets and configs whose present values an edit keeps.
-        """
+        """`kept` has the ids of the secrets and configs whose present values an edit keeps."""
         self._agent = agent
         self._principal = principal
         self.parsed = parsed
@@ -132,12 +128,10 @@ class StackUpdate:
         self._kept = kept
         self._stack = StackName(parsed.spec.name)
         self._salt = new_salt()
-        self.images = ImagePinner(agent, principal, self._stack, pulls=request is not None and request.pulls)
+        self.images = ImagePinner(agent, principal, self._stack, pulls=request.pulls)
         self._earlier_listings: EarlierListings = {}
         self._snapshot_risk: Risk | None = None
         """Why the volumes cannot have a snapshot, according to the last measurement."""
-        self.saved_bundles: Mapping[str, SecretEnvelope] = {}
-        """For a restore: the indexes of the stack's bundles, by name."""
         self.bundles: BundleWrites
         """The relative paths according to the transaction that was built last."""
         self.effects: UpdateEffects
@@ -229,7 +223,7 @@ class StackUpdate:
         agent = self._agent
         images = self.images
         try:
-            digests = self._request.digests if self._request else {}
+            digests = self._request.digests
             spec = await images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run, digests=digests)
             self._earlier_listings = await load_earlier_listings(agent, self.parsed)
             context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
@@ -247,8 +241,6 @@ class StackUpdate:
             if lacks_key or self._snapshot_risk:
                 transaction = await self._run_in_thread(partial(build, key))
         except AdmissionError as refused:
-            if self._files is None:
-                raise
             raise await add_source_locations(refused, self._files) from refused
         if self.bundles.missing and not is_dry_run:
             return Transaction((), ())
@@ -266,13 +258,13 @@ class StackUpdate:
         inputs = effects.before.reconcile_input
         copied_volumes = [volume for volume in volumes if volume.name not in converted_names]
         estimates = await estimate_snapshot(self._agent, copied_volumes)
-        is_requested = self._request is not None and self._request.snapshot is True
+        is_requested = self._request.snapshot is True
         return judge_snapshot(inputs, self._stack, volumes, estimates, is_time_limited=not is_requested)
 
     def _takes_snapshot(self, state: ClusterState, deployment: Deployment | None) -> bool:
         """Return whether the stack's volumes get a snapshot, if the deploy starts a task."""
-        # A restore keeps the data that it replaces, and a clone's data is a disposable copy.
-        if self._request is None or self._stack in state.clones or self._snapshot_risk is not None:
+        # A clone's data is a disposable copy.
+        if self._stack in state.clones or self._snapshot_risk is not None:
             return False
         # Going without one is like accepting a risk, which neither a commit nor a coding agent may do.
         may_decline = deployment is None or deployment.origin is DeploymentOrigin.USER
@@ -303,8 +295,7 @@ class StackUpdate:
             release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
         transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
         transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
-        restore_changes = self._build_restore_changes(state)
-        transaction = secret_writes.merge_into(transaction.merge(restore_changes))
+        transaction = secret_writes.merge_into(transaction)
 
         # Compare the states before and after the transaction.
         after = state.after(transaction)
@@ -314,9 +305,9 @@ class StackUpdate:
         is_unchanged = previous is not None and previous.value.number == current.value.number
         activated = None if is_unchanged else current.value
         warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
-        if self._request is not None and not self._request.edits:
+        if not self._request.edits:
             warnings += warn_about_replaced_edit(state, current.value)
-        risks = list(self._find_risks(state, after, restore_changes))
+        risks = list(self._find_risks(state, after))
         self.effects = UpdateEffects(snapshot, after, activated, is_blocked, merge_risks(risks), warnings)
         return transaction
 
@@ -329,7 +320,7 @@ class StackUpdate:
         # A request that is merely repeated joins the deployment that it has begun, instead of superseding it.
         if current is None or not (current.value.status.is_outcome or has_own_record):
             return []
-        starts = self._request is None or self._request.starts
+        starts = self._request.starts
         names = []
         for service in list_services(state, self._stack):
             should_run = starts or not service.is_stopped
@@ -337,20 +328,17 @@ class StackUpdate:
                 names.append(service.spec.name)
         return names
 
-    def _find_risks(self, before: ClusterState, after: ClusterState, restore_changes: Transaction) -> Iterator[Risk]:
+    def _find_risks(self, before: ClusterState, after: ClusterState) -> Iterator[Risk]:
         """Yield the ways in which the deploy could lose data. Each needs an approval."""
         if self._stack in before.clones:
             return  # a clone's data is a disposable copy
-        if restore_changes.operations:
-            text = "the stack's restore has failed, so some volumes start with UNRESTORED data"
-            yield Risk(kind=RiskKind.DETACHES_DATA, subject=self._stack, text=text)
         yield from find_file_deletions(self.bundles.sent)
         yield from find_detached_data(before, after, self._stack)
         yield from find_moved_databases(before, after, self._agent.vault, self._stack)
         if self._snapshot_risk is not None:
             yield self._snapshot_risk
         # With --no-snapshot, the user has already chosen to go without one.
-        if self._request is None or self._request.snapshot is not False:
+        if self._request.snapshot is not False:
             yield from find_unsaved_upgrades(before, after, self._stack)
 
     def _find_protection_warnings(self, snapshot: ClusterSnapshot, after: ClusterState) -> list[str]:
@@ -362,10 +350,6 @@ class StackUpdate:
         inputs = replace(snapshot.reconcile_input, state=after)
         return find_protection_warnings(inputs, self._stack, services)
 
-    def _build_restore_changes(self, state: ClusterState) -> Transaction:
-        """Return the writes that let services start on volumes whose restore has failed."""
-        return build_restore_release(state, self._stack)
-
     def _encrypt_secrets(
         self, state: ClusterState, spec: StackSpec, key: StateKey | None, secrets: Mapping[str, SecretEnvelope]
     ) -> tuple[StackSpec, SecretWrites]:
@@ -373,8 +357,6 @@ class StackUpdate:
         agent = self._agent
         writes = SecretWrites(state, agent.vault, agent.clocks.now())
         self.bundles = BundleWrites(state, agent.vault, writes, self.parsed, self._earlier_listings)
-        for name, envelope in self.saved_bundles.items():
-            self.bundles.add_saved(name, envelope)
         spec = self.bundles.add_references(spec)
         spec = encrypt_stack_files(state, writes, spec, secrets)
         spec = encrypt_templates(state, agent.vault, key, spec)
@@ -387,7 +369,7 @@ class StackUpdate:
         hosts: list[str] = []
         for certificate in self._certificates:
             hosts += certificate.chain.names
-        starts = self._request is None or self._request.starts
+        starts = self._request.starts
         now = self._agent.clocks.now()
         transaction = stacks.build_deploy(state, spec, now, context, self._salt, starts, release)
         check_tenant_isolation(state, self._principal, transaction)

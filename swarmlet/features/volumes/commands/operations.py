@@ -10,7 +10,7 @@ import typer
 from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
-from swarmlet.cli.output import ProgressPrinter, format_count, print_result
+from swarmlet.cli.output import ProgressPrinter, format_count, format_time, print_result
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
@@ -100,6 +100,13 @@ def finish_operation(client: ApiClient, operation: VolumeOperationView, outcome:
     else:
         operation = wait_for_operation(client, operation, progress)
         print_result(operation, f"{names}: {outcome} after {progress.elapsed_s:.1f} s")
+
+
+def print_repeated_restore(operation: VolumeOperationView) -> None:
+    """Say that a request has changed nothing, because this finished operation has restored the same."""
+    names = ", ".join(operation.volumes)
+    cause = f"That was already restored at {format_time(operation.started_at, 'second')}"
+    print_result(operation, f"{names}: Nothing changes. {cause}. To lose the writes since, pass --again.")
 
 
 def confirm_data_loss(losses: Iterable[str], question: str, yes: bool) -> None:

@@ -200,10 +200,6 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
     node = node_name(inputs.state, volume.node)
     is_member = volume.node in inputs.state.nodes
     is_node_away = absence_s(inputs, volume.node) is not None
-    if volume.is_awaiting_restore and (is_node_away or is_missing(inputs, volume)):
-        advice = f"see 'swarmlet backup ls {volume.stack}'"
-        yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
-        return
 
     # Offer only the remedies that can work for this volume.
     remedies = []

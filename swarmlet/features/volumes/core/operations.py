@@ -201,6 +201,5 @@ def _find_changes(state: ClusterState, operation: VolumeOperation, volume: Volum
         "epoch": operation.next_ref(volume.ref).epoch,
         "volume_class": class_after(operation, volume),
         "is_provisioned": True,
-        "is_awaiting_restore": volume.is_awaiting_restore and operation.kind is not OperationKind.RESTORE,
         "replica_nodes": tuple(node for node in holders if node != operation.target and node in state.nodes),
     }

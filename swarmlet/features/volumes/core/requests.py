@@ -24,6 +24,7 @@ from swarmlet.features.volumes.core.operations import (
     NewOperation,
     build_failure,
     describe_operation,
+    find_origins,
     new_operation,
     start_operation,
 )
@@ -51,6 +52,7 @@ from swarmlet.model.volumes import (
     SnapshotInfo,
     Volume,
     VolumeClass,
+    VolumeOperation,
     VolumeOptions,
     VolumeRef,
 )
@@ -153,12 +155,45 @@ def build_snapshot_restore(inputs: ReconcileInput, name: str, snapshot: str, nod
     return build_restore(inputs, [inputs.state.volumes[member].value for member in names], source, node=node)
 
 
+def find_repeated_restore(
+    inputs: ReconcileInput, name: str, source: str, *, again: bool, taken_at: float = 0.0
+) -> VolumeOperation | None:
+    """Return the operation that is restoring a snapshot or a backup into a volume, or that has made it what it is.
+
+    Args:
+        source: The name of the snapshot, or the id of the backup.
+        again: Whether only a restore in progress counts.
+        taken_at: The time of a snapshot, whose name may have been that of an earlier one.
+    """
+    stored = inputs.state.volumes.get(name)
+    if stored is None:
+        return None
+    volume = stored.value
+    operation = inputs.state.operation_of(volume)
+    if operation is None or operation.kind is not OperationKind.RESTORE:
+        is_needed_again = again or is_data_lost(inputs, volume)
+        operation = None if is_needed_again else find_origins(inputs.state).get(volume.id)
+    if operation is None or operation.restore_from is None or operation.started_at < taken_at:
+        return None
+    return operation if operation.restore_from.names.get(name) == source else None
+
+
+def list_snapshots_and_points(report: CopyReport | None) -> list[SnapshotInfo]:
+    """Return a copy's named snapshots and its points in time. The volumes' points of one time are a set."""
+    if report is None:
+        return []
+    snapshots = list(report.snapshots)
+    for time in report.points:
+        name = f"{POINT_SNAPSHOT_PREFIX}{time}"
+        snapshots.append(SnapshotInfo(name=name, created_at=time, epoch=report.epoch, set_id=name))
+    return snapshots
+
+
 def find_snapshot_set(inputs: ReconcileInput, volume: Volume, snapshot: str, node: NodeId) -> dict[str, str]:
     """Return by volume name the given snapshot, and then the snapshots on a node that were taken together with it."""
 
     def list_snapshots(member: Volume) -> Sequence[SnapshotInfo]:
-        report = live_report(inputs, node, member)
-        return report.snapshots if report else ()
+        return list_snapshots_and_points(live_report(inputs, node, member))
 
     set_id = next((info.set_id for info in list_snapshots(volume) if info.name == snapshot), "")
     names = {volume.name: snapshot}
@@ -417,11 +452,11 @@ def find_snapshot_node(inputs: ReconcileInput, volume: Volume, snapshot: str, no
     """Return the available node that holds a snapshot, preferring the primary. `node` limits the search."""
     known_names = set[str]()
     holders = (node,) if node else (volume.node, *sorted(inputs.state.nodes))
-    # The names accumulate for the error message. The first node that adds the wanted name is its holder.
+    # The names accumulate for the error message, which leaves out the many points in time.
     for holder in holders:
         if report := live_report(inputs, holder, volume):
             known_names.update(info.name for info in report.snapshots)
-        if snapshot in known_names:
+        if any(info.name == snapshot for info in list_snapshots_and_points(report)):
             return holder
     raise not_found_error("snapshot", VOLUMES + volume.name, snapshot, sorted(known_names))
 

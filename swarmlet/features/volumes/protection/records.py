@@ -20,7 +20,7 @@ from swarmlet.model.service.schedule import parse_schedule
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.model.volume_claims import PlacementGroup
-from swarmlet.model.volumes import VOLUMES, Volume, VolumeOperation
+from swarmlet.model.volumes import Volume, VolumeOperation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 IDLE = {"run": None, "request": None, "restore_operation": "", "restore_error": "", "is_pruning": False}
@@ -234,19 +234,6 @@ def build_record_write(state: ClusterState, record: VolumeBackups, reason: str =
 
 def _archive_name(volume: str, stack: StackName) -> str:
     return f"{volume}@{stack}"
-
-
-def build_restore_release(state: ClusterState, stack: StackName) -> Transaction:
-    """Let a stack's services start again although restores have failed. Restores in progress still block them."""
-    transaction = Transaction((), ())
-    for volume in state.tables[VOLUMES].by["stack"].get(stack, {}).values():
-        if not volume.value.is_awaiting_restore:
-            continue
-        record = record_of(state, volume.value)
-        is_in_progress = record and (record.pending_restore or record.restore_operation)
-        if not is_in_progress:
-            transaction = transaction.merge(volume.build_update(is_awaiting_restore=False))
-    return transaction
 
 
 def next_scheduled(policy: BackupPolicy, after: float) -> float:

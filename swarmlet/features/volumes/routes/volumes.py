@@ -22,6 +22,7 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.features.volumes import endpoints, schema
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
+from swarmlet.features.volumes.core.cluster import live_report
 from swarmlet.features.volumes.core.operations import CANCELLED, NewOperation
 from swarmlet.features.volumes.endpoints import VolumeRemovalQuery
 from swarmlet.features.volumes.schema import (
@@ -125,14 +126,23 @@ async def promote_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
 
 @routes.handle(endpoints.RESTORE_VOLUME)
 async def restore_volume(call: Call[VolumeRestoreRequest]) -> VolumeOperationView:
-    """Restore a snapshot of a volume and of its placement group. The replaced content becomes another snapshot."""
+    """Restore a snapshot of a volume and of its placement group. The replaced content becomes another snapshot.
+
+    A repeated request changes nothing, and gets the earlier operation.
+    """
     request = call.body
-    volume, _ = await locate_snapshot(call, request.snapshot)
+    volume, holder = await locate_snapshot(call, request.snapshot)
 
     def build(inputs: ReconcileInput) -> NewOperation:
-        return builders.build_snapshot_restore(
-            inputs, volume.name, request.snapshot, resolve_node(inputs, request.node)
+        snapshots = builders.list_snapshots_and_points(live_report(inputs, holder, volume))
+        taken_at = next((info.created_at for info in snapshots if info.name == request.snapshot), 0.0)
+        repeat = builders.find_repeated_restore(
+            inputs, volume.name, request.snapshot, again=request.again, taken_at=taken_at
         )
+        if repeat is not None:
+            return NewOperation(repeat, Transaction((), ()))
+        node = resolve_node(inputs, request.node)
+        return builders.build_snapshot_restore(inputs, volume.name, request.snapshot, node)
 
     return await start_operation(call, build)
 
