@@ -109,7 +109,8 @@ def restore(
     It finds the snapshot, point in time or backup, states what will be lost, and asks. The replaced data is kept.
     Repeating the command changes nothing. Without --before, --at or --from, it lists the choices.
 
-    With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules.
+    With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules. With --volume, --from
+    also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume.
     """
     choice_count = [before is not None, bool(at), bool(id_)].count(True)
     if choice_count > 1:

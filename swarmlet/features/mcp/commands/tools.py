@@ -132,7 +132,8 @@ class Tools:
     async def rollback(self, context: Context, stack: Stack, to: DeploymentNumber = 0) -> str:
         """Return a stack's services to the previous healthy deployment, or to another. Its data stays as it is."""
         await self._check_target(stack)
-        return await self._run_exclusively(context, stack, "rollback", stack, *_format_options(to=to))
+        # The dot keeps the name from being taken for a service of the project, which may be in production.
+        return await self._run_exclusively(context, stack, "rollback", f"{stack}.", *_format_options(to=to))
 
     async def _check_target(self, stack: str) -> None:
         """Raise `ToolError` unless this server may change the stack."""
