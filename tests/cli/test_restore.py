@@ -29,7 +29,7 @@ def a_point(id_: str, kind: str, **fields: object) -> dict[str, Any]:
 
 SNAPSHOT = a_point("snapshot-5", "snapshot", before_deployment=5)
 REPLY = {"revision": 3, "stack": "shop", "number": 6, "to": 4, "summary": "It goes back."}
-RESTORE_REPLY = REPLY | {"point": SNAPSHOT, "losses": [LOSS]}
+RESTORE_REPLY = REPLY | {"point": SNAPSHOT, "losses": [LOSS], "summary": "It goes back, with the code of deployment 4."}
 HEALTHY = {
     "stack": "shop", "number": 6, "status": "healthy", "is_current": True, "origin": Origin.GIT, "created_at": 1,
     "activated_at": 2, "ended_at": 3, "snapshots": ["shop_data"],
@@ -107,7 +107,7 @@ def test_restore_states_the_losses_and_needs_yes_without_a_terminal(agent: Agent
     result = run("restore shop --before 5")
 
     assert format_time(TAKEN_AT, "second") in result.stderr
-    assert "deployment 4" in result.stderr and LOSS in result.stderr
+    assert "with the code of deployment 4" in result.stderr and LOSS in result.stderr
     assert isinstance(result.exception, ActionFailed) and result.exception.kind == "NotConfirmed"
     assert list(agent.bodies) == [DRY_RESTORE]
 

@@ -207,7 +207,7 @@ def test_data_is_restored_from_the_timeline_with_its_release(page: Page, lab: Cl
     button(page.get_by_role("article", name="Data before deployment 5"), "Restore").click()
     dialog = page.get_by_role("dialog")
     expect(dialog).to_contain_text(re.compile("Data as of.*Deployment 1.*swarmlet restore shop --before 5"))
-    expect(dialog.locator(".notice.bad")).to_contain_text("shop_data")
+    expect(dialog.locator(".notice.bad")).to_contain_text("Everything written since")
     check_page(page)
 
     button(dialog, "Restore").click()

@@ -119,7 +119,7 @@ def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(gues
 
     restore = ("restore", "guestbook", "--before", str(guestbook.history()[0]["number"]))
     refused = guestbook.cli(*restore, check=False)
-    assert refused.returncode == 1 and "guestbook_data loses all writes since" in output(refused)
+    assert refused.returncode == 1 and "Everything written since" in output(refused)
     guestbook.cli(*restore, "--yes")
 
     assert guestbook.visit() == ["Ada", "Grace", "Ada"]

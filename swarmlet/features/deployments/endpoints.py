@@ -16,7 +16,7 @@ from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequ
 from swarmlet.features.deployments.core.log import LINE_CHARACTERS_MAX, LogLine
 from swarmlet.model.access import Permission
 from swarmlet.model.deployments import DeploymentStatus, Origin, RehearsalReport, RestorePointKind, StatusChange
-from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 
 BUILD_SILENCE_S_MAX = 60.0
 """A deployment that is building fails if its client sends nothing to its log for this long, not even an empty list."""
@@ -184,7 +184,7 @@ class StackRollbackRequest(RequestModel):
 
     to: int | None = Field(default=None, ge=1)
     """The number of a deployment. Default: the previous healthy one that was not undone."""
-    service: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
+    service: str = Field(default="", pattern=f"^$|{SERVICE_NAME_PATTERN}")
     """Roll back only this service, which is named without its stack."""
 
 

@@ -16,7 +16,7 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
-from swarmlet.cli.output import ProgressPrinter, format_age, format_time, print_result
+from swarmlet.cli.output import ProgressPrinter, format_time, print_result
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
@@ -26,7 +26,13 @@ from swarmlet.features.backups.endpoints import GET_VOLUME_BACKUPS
 from swarmlet.features.backups.schema import LATEST
 from swarmlet.features.clones.commands.clone import wait_until_created
 from swarmlet.features.deployments.commands.timeline import show_timeline
-from swarmlet.features.deployments.commands.undo import format_notes, print_detached, print_dry_run, print_remarks
+from swarmlet.features.deployments.commands.undo import (
+    format_notes,
+    print_detached,
+    print_dry_run,
+    print_remarks,
+    print_repeat,
+)
 from swarmlet.features.deployments.commands.watching import Watcher, require_success
 from swarmlet.features.deployments.endpoints import (
     GET_TIMELINE,
@@ -109,8 +115,8 @@ def restore(
     It finds the snapshot, point in time or backup, states what will be lost, and asks. The replaced data is kept.
     Repeating the command changes nothing. Without --before, --at or --from, it lists the choices.
 
-    With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules. With --volume, --from
-    also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume.
+    With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules. With --volume,
+    --from also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume.
     """
     choice_count = [before is not None, bool(at), bool(id_)].count(True)
     if choice_count > 1:
@@ -190,11 +196,10 @@ def _request_restore(client: ApiClient, stack: str, request: RestoreRequest, *, 
 def _describe_restore(reply: RestoreReply) -> list[str]:
     if reply.is_repeat:
         return [reply.summary]
-    taken_at = reply.point.taken_at
-    lines = [reply.summary, f"  data  as of {format_time(taken_at, 'second')} ({format_age(taken_at)} ago)"]
-    lines.append(f"  code  deployment {reply.to}" if reply.to else "  code  as saved with that data")
-    lines += [f"  loss  {loss}" for loss in reply.losses]
-    return [*lines, *format_notes(reply)]
+    # The cluster's sentences have times in UTC, since only the CLI knows the reader's time zone.
+    local_time = f"The data is from {format_time(reply.point.taken_at, 'second')} in your time zone."
+    losses = [f"  - {loss}" for loss in reply.losses]
+    return [reply.summary, local_time, *losses, *format_notes(reply)]
 
 
 def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | None, *, is_copy: bool) -> None:
@@ -214,6 +219,9 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
         command = f"swarmlet restore {stack} --before {view.number}"
         print_remarks([f"The replaced data is kept. '{command}' brings it back."])
     require_success(client, view)
+    if reply.is_repeat:
+        print_repeat(reply, view)
+        return
     stack_view = client.latest.call(GET_STACK, stack)
     data_time = format_time(reply.point.taken_at, "second")
     lines = [f"{stack}: restored to {data_time}, {summarize_health(stack_view.services, progress)}"]
@@ -276,4 +284,4 @@ def _restore_volume(
         print_remarks(["", "swarmlet: A restore that was confirmed continues. Watch it with 'swarmlet volume ls'."])
         raise
     if not (name or detach):
-        print_remarks([f"'swarmlet restore --volume {volume}' lists the snapshot of the replaced data."])
+        print_remarks([f"To bring replaced data back, see 'swarmlet restore --volume {volume}'."])

@@ -13,7 +13,13 @@ from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
-from swarmlet.features.deployments.commands.undo import format_notes, print_detached, print_dry_run, print_remarks
+from swarmlet.features.deployments.commands.undo import (
+    format_notes,
+    print_detached,
+    print_dry_run,
+    print_remarks,
+    print_repeat,
+)
 from swarmlet.features.deployments.commands.watching import Watcher, require_success
 from swarmlet.features.deployments.endpoints import ROLL_BACK_STACK, StackRollbackRequest
 from swarmlet.features.projects.commands.names import require_project, resolve_target
@@ -63,5 +69,8 @@ def rollback(
 
     view = Watcher(client, stack, reply.number, progress, undo="rollback").wait(timeout)
     require_success(client, view)
+    if reply.is_repeat:
+        print_repeat(reply, view)
+        return
     services = client.latest.call(GET_STACK, stack).services
     print_result(reply, f"{target}: back to deployment {reply.to}, {summarize_health(services, progress)}")

@@ -3,10 +3,10 @@
 import sys
 from collections.abc import Iterable
 
-from swarmlet.cli.output import is_machine_readable, print_result
+from swarmlet.cli.output import format_age, is_machine_readable, print_result
 from swarmlet.cli.plan_output import print_plan
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.deployments.endpoints import UndoReply
+from swarmlet.features.deployments.endpoints import DeploymentView, UndoReply
 
 
 def print_remarks(lines: Iterable[str]) -> None:
@@ -34,3 +34,8 @@ def print_dry_run(reply: UndoReply, lines: Iterable[str]) -> None:
 def print_detached(reply: UndoReply) -> None:
     """Print the result of a request that the user does not wait for."""
     print_result(reply, f"{reply.stack}: watch it with 'swarmlet history {reply.stack} {reply.number} --follow'")
+
+
+def print_repeat(reply: UndoReply, view: DeploymentView) -> None:
+    """Print the outcome of the deployment that a request has repeated. It says nothing of the stack's health now."""
+    print_result(reply, f"{reply.stack}: deployment {view.number} ended {view.status} {format_age(view.ended_at)} ago")

@@ -28,7 +28,8 @@ const ROLLBACK: Preview<api.StackRollbackReply> = {
 
 const RESTORE: Preview<api.RestoreReply> = {
   fetch: dryRun,
-  isSame: (a, b) => a.to === b.to && a.is_repeat === b.is_repeat && a.losses.join() === b.losses.join(),
+  // The losses state the age of the data, so their texts differ in each dry run.
+  isSame: (a, b) => a.number === b.number && a.to === b.to && a.losses.length === b.losses.length,
   show: ({ summary, is_repeat, point, to, losses, notes }) => (
     <>
       <p>{summary}</p>
@@ -99,7 +100,7 @@ export const restoreBeside = (stack: string, point: api.RestorePointView): Actio
   ...onStack(stack),
   permission: "exec",
   label: "Restore beside",
-  description: `Start an isolated copy with this data and the code of that time. ${stack} does not change.`,
+  description: "Start an isolated copy with this data and the code of that time. It serves the routes as NAME.HOST.",
   fields: [{ ...STACK_NAME, initial: `${stack}-restored` }],
   preview: RESTORE,
   build: (name) => ({
