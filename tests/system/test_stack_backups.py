@@ -12,8 +12,13 @@ from tests.system.databases import IDLE, WITHIN_S, Stack, host_of, only_on, outp
 
 pytestmark = pytest.mark.full
 
-RECEIVE_ROWS = "touch /data/rows; while true; do nc -l -p 7000 >>/data/rows; done"
-WRITE_FILES = "n=0; while true; do n=$((n + 1)); echo x >/data/$n; echo $n; usleep 5000; done | nc db 7000"
+RECEIVE_ROWS = "exec nc -ll -p 7000 -e sh -c 'cat >>/data/rows'"
+WRITE_FILES = """
+while true; do
+  while true; do n=$$((n + 1)); echo x >/data/$$n; echo $$n || exit; busybox usleep 20000; done | nc db 7000
+  sleep 0.2
+done
+"""
 """Stores a file, and then sends its row to the other service."""
 BACKUP_COUNT = 3
 

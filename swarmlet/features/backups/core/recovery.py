@@ -9,6 +9,7 @@ from typing import NamedTuple
 from swarmlet.features.backups.core.access import volume_path
 from swarmlet.features.volumes.protection.records import (
     IDLE,
+    BackupSet,
     build_record_write,
     find_latest,
     find_newest_set,
@@ -86,7 +87,7 @@ def _select_backups(
     A volume that no service mounts belongs with no other, so it gets its own latest backup.
     """
     usage = VolumeUsage(state)
-    set_by_volume = {}
+    set_by_volume: dict[str, BackupSet | None] = {}
     for stack in {volume.stack for volume in volumes}:
         if set_volumes := list_set_volumes(state, stack, usage):
             newest_set = find_newest_set(records, set_volumes)
