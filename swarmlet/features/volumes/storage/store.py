@@ -69,7 +69,7 @@ class VolumeStore:
         pool_size_bytes: int = POOL_SIZE_BYTES,
         is_rootless_podman: bool = False,
         stall_timeout_s: float = STALL_TIMEOUT_S,
-        make_room: MakeRoom | None = None,
+        make_room: MakeRoom | None = None,  # Optional: without it, a snapshot that does not fit is refused.
     ) -> None:
         self.directory = directory
         # Files of rootless containers belong to subordinate user ids, which only Podman's user namespace can access.

@@ -1,10 +1,12 @@
 """Whatever happens to the live files between passes, every snapshot equals a full copy that was made at its time."""
 
 import os
+import random
 import shutil
 import stat
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,7 +21,8 @@ from swarmlet.features.volumes.storage.helper.digest import BLOCK_BYTES
 from swarmlet.features.volumes.storage.helper.mirror import Mirror
 from tests.tiers import scaled
 
-PATHS = st.sampled_from(["a", "b", "c", "d", "d/a", "d/b", "e", "e/a"])
+NAMES = ["a", "b", "c", "d", "d/a", "d/b", "e", "e/a"]
+PATHS = st.sampled_from(NAMES)
 OFFSETS = st.sampled_from([0, 5000, BLOCK_BYTES + 1])
 FILE_CHANGES = [
     "write",
@@ -56,7 +59,7 @@ def describe(root: Path) -> dict[str, object]:
     return result
 
 
-def change_file(kind: str, path: Path, other: Path, offset: int, value: int) -> None:
+def change_file(kind: str, path: Path, other: Path, offset: int, value: int) -> None:  # noqa: C901
     """Change a live file. All files keep one modification time, so that it reveals nothing."""
     is_file = path.is_file() and not path.is_symlink()
     match kind:
@@ -168,6 +171,27 @@ def test_every_snapshot_equals_a_full_copy(steps: list[tuple[str, str, str, int,
 
         for tree, expected in volume.expected.items():
             assert describe(tree / "data") == expected
+
+
+def test_passes_tolerate_files_that_change_under_them(tmp_path: Path) -> None:
+    volume, is_frozen, choices = Volume(tmp_path), threading.Event(), random.Random(1)
+
+    def write() -> None:
+        while not is_frozen.is_set():
+            path, other = (volume.live / choices.choice(NAMES) for _ in range(2))
+            with suppress(OSError):
+                change_file(choices.choice(FILE_CHANGES), path, other, 5000, choices.randrange(3))
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        for _ in range(50):
+            volume.run_pass()
+    finally:
+        is_frozen.set()
+        writer.join()
+
+    assert describe(volume.take_snapshot()) == describe(volume.live)
 
 
 def test_a_change_time_from_before_a_reboot_proves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,7 +49,7 @@ async def restore(store: VolumeStore, name: str) -> Path:
 
 async def settle(root: Path) -> None:
     """Wait until the files are old enough for their change times to be trusted."""
-    newest_ns = max(path.lstat().st_ctime_ns for path in root.rglob("*"))
+    newest_ns = await asyncio.to_thread(lambda: max(path.lstat().st_ctime_ns for path in root.rglob("*")))
     await asyncio.sleep((newest_ns + TIMESTAMP_RESOLUTION_NS - time.time_ns()) / 1e9 + 0.01)
 
 

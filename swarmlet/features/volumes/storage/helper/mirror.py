@@ -108,7 +108,7 @@ class Mirror:
         earlier_index = _read_index(self._snapshot, self._boot_id)
         # After an interrupted pass, the old index would no longer describe the snapshot.
         (self._snapshot / INDEX_NAME).unlink(missing_ok=True)
-        index = {}
+        index: dict[str, str] = {}
         for path, status, names in _walk(self._live_root, is_final=is_final):
             state = _describe_state(status)
             is_current = earlier_index.pop(path, None) == state
