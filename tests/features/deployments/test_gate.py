@@ -32,6 +32,9 @@ from tests.features.images.registry.registry_builders import Registry
 
 RISK_A, RISK_B = "detaches-data:shop_a", "detaches-data:shop_b"
 
+NO_SNAPSHOT = {"x-swarmlet": {"snapshot": False}}
+"""This agent has no disk for volumes, so it could take none."""
+
 
 @dataclass
 class Shop:
@@ -53,7 +56,7 @@ class Shop:
         self, directory: str, token: str = TOKEN, image: str = "example.invalid/web:1", **fields: object
     ) -> Any:
         service = {"image": image, "volumes": [f"a:/{directory}/a", f"b:/{directory}/b"]}
-        compose = json.dumps({"services": {"web": service}, "volumes": {"a": {}, "b": {}}})
+        compose = json.dumps({"services": {"web": service}, "volumes": {"a": NO_SNAPSHOT, "b": NO_SNAPSHOT}})
         status, text = await self.api.ask(token, "PUT /v1/stacks/shop", json={"compose": compose, **fields})
         assert status == 200, text
         return json.loads(text)

@@ -54,7 +54,8 @@ class Cluster:
         return (await self.agent.consensus.submit(transaction)).succeeded
 
     async def load(self, compose: str, principal: Principal = ADMIN) -> Planner:
-        return await Planner.load(self.agent, SHOP, Inputs(DeployRequest(compose=compose), {}, principal))
+        request = DeployRequest(compose=compose, snapshot=False)  # this agent has no disk for volumes
+        return await Planner.load(self.agent, SHOP, Inputs(request, {}, principal))
 
     async def deploy(self, compose: str) -> Planner:
         planner = await self.load(compose)

@@ -12,8 +12,8 @@ from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import DeploymentStatus, Origin, Risk
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
-from swarmlet.model.objects import Task
-from swarmlet.model.observed import Liveness, Phase, TaskStatus
+from swarmlet.model.objects import NodeStatus, Task
+from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, PublishedPort, ServiceSpec, StackSpec, TaskTemplate
@@ -318,7 +318,7 @@ def test_snapshot_is_a_risk_only_without_room_or_time(
 
 def test_snapshot_of_a_volume_on_a_lost_node_is_a_risk(cluster: StatefulReleases) -> None:
     cluster.deploy_services(app("1"))
-    cluster.set_liveness("n1", Liveness.DEAD)
+    assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_update(status=NodeStatus.DOWN))
 
     risk = judge(cluster, error="unreachable")
 

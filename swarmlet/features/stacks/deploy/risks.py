@@ -9,7 +9,7 @@ from posixpath import normpath
 
 from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.features.volumes.core.cluster import is_available, is_missing, node_name
+from swarmlet.features.volumes.core.cluster import is_data_lost, node_name
 from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
 from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments, looks_like_database
 from swarmlet.model.deployments import Risk, RiskKind
@@ -76,10 +76,7 @@ def judge_snapshot(
         volumes: The volumes of the snapshot.
         is_time_limited: False if the user has asked for the snapshot, however long it takes.
     """
-    unavailable_names = []
-    for volume in volumes:
-        if not is_available(inputs, volume.node) or is_missing(inputs, volume):
-            unavailable_names.append(volume.name)
+    unavailable_names = [volume.name for volume in volumes if is_data_lost(inputs, volume)]
     if unavailable_names:
         cause = f"The data of {format_name_list(unavailable_names)} is not available."
         return _build_snapshot_risk(stack, cause, "deploy again once its node is back")

@@ -82,6 +82,8 @@ class Project:
 
     async def run(self, *arguments: str) -> tuple[int, str]:
         file = ("shop", "-f", str(self.folder / "compose.yaml")) if arguments[0] not in ("policy", "config") else ()
+        if arguments[0] == "deploy":
+            arguments = (*arguments, "--no-snapshot")  # this agent has no worker that could take one
         result = await asyncio.to_thread(CliRunner().invoke, app, [*arguments, *file], env=cli_environment(self.api))
         error = result.exception if isinstance(result.exception, Exception) else ""
         return result.exit_code, f"{result.output}{error}"
@@ -95,7 +97,9 @@ class Project:
         """Deploy the folder as the cluster's Git runner does."""
         stack, given = read_compose_files([self.folder / "compose.yaml"], stack="shop", is_commit=True)
         client = ApiClient(f"127.0.0.1:{self.api.port}", token=TOKEN)
-        reply = await asyncio.to_thread(deploy_with_uploads, client, stack, build_deploy_request(given))
+        request = build_deploy_request(given)
+        request.snapshot = False
+        reply = await asyncio.to_thread(deploy_with_uploads, client, stack, request)
         return reply.sent_paths[0]
 
     def move_to_copy(self) -> None:
