@@ -101,7 +101,7 @@ async def test_each_problem_is_printed_on_its_own_line(
         ("POST", "services/taken.web/restart", None),
         ("PATCH", "services/taken.web", {"replicas": 20_000}),
         ("PATCH", "services/nobody", {"replicas": 1}),
-        ("POST", "services/taken.web/rollback", {}),
+        ("POST", "stacks/taken/rollback", {"service": "web"}),
         ("POST", "jobs/taken.web/runs", {}),
         ("PUT", "voters", {"voters": []}),
     ],

@@ -82,7 +82,7 @@ class Operator:
         self._ask(f"scales to {replicas}", "PATCH", f"/v1/services/{STACK}.web", {"replicas": replicas})
 
     def roll_back(self) -> None:
-        self._ask("rolls back", "POST", f"/v1/services/{STACK}.web/rollback", {})
+        self._ask("rolls back", "POST", f"/v1/stacks/{STACK}/rollback", {"service": "web"})
 
     def act(self) -> None:
         self._rng.choice((self.deploy, self.deploy, self.scale, self.roll_back))()

@@ -266,7 +266,7 @@ async def test_t4_8_rollback_does_not_restore_revoked_access(api: GuardedApi) ->
     await api.deploy(TOKEN, "shop")
 
     status, reported = await api.ask(
-        await api.issue("deployer", "shop"), "POST /v1/services/shop.web/rollback", json={"to": 1}
+        await api.issue("deployer", "shop"), "POST /v1/stacks/shop/rollback", json={"service": "web", "to": 1}
     )
 
     assert status == 403 and "bank_data" in reported, reported

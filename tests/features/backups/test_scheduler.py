@@ -7,26 +7,22 @@ import pytest
 from swarmlet.features.backups.core import scheduler
 from swarmlet.features.backups.core.access import STATE_PATH, derive_password, may_access, volume_path
 from swarmlet.features.backups.core.methods import choose_method
-from swarmlet.features.backups.core.recovery import build_pending_restore, plan_cluster_restore
+from swarmlet.features.backups.core.recovery import plan_cluster_restore
 from swarmlet.features.backups.core.requests import build_backup_restore, build_repository_removal
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.retention import select_expired, select_expired_sets
 from swarmlet.features.backups.core.scheduler import RETRIES, RETRY_DELAY_S
-from swarmlet.features.volumes.core.requests import build_cancel, build_move, build_snapshot
-from swarmlet.features.volumes.protection.records import build_restore_release, list_sets, records_of
+from swarmlet.features.volumes.core.requests import build_move, build_snapshot
+from swarmlet.features.volumes.protection.records import list_sets, records_of
 from swarmlet.model.backups import (
-    NODES_URL,
     BackupMethod,
     BackupPolicy,
-    BackupRepository,
     Retention,
     VolumeBackups,
 )
 from swarmlet.model.ids import NodeId, StackName, VolumeId
 from swarmlet.model.machines import Machine, MachineOffer, MachineState
-from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import build_write
-from swarmlet.model.volume_claims import blocking_operation
 from swarmlet.workloads.admission import AdmissionError
 from tests.features.backups.support import (
     DATA,
@@ -43,7 +39,6 @@ from tests.features.backups.support import (
     report,
     start_run,
 )
-from tests.features.volumes.core.simulation import Simulation
 
 
 def test_a_backup_starts_on_schedule_and_goes_to_another_node_each_time() -> None:
@@ -181,7 +176,8 @@ def test_a_restored_cluster_restores_only_the_backups_that_it_can_reach() -> Non
 def test_a_pending_restore_does_not_replace_data_that_has_arrived_since() -> None:
     sim = cluster_with(HOOK)
     report(sim, start_run(sim))
-    sim.commit(build_pending_restore(sim.state, DATA, lead(sim).backups[0]))
+    backup = lead(sim).backups[0]
+    sim.commit(records_of(sim.state)[DATA].build_update(pending_restore=backup.id, pending_epoch=sim.volume().epoch))
 
     sim.request(lambda inputs: build_move(inputs, DATA, C))
     sim.step(60)
@@ -327,44 +323,6 @@ def test_the_last_backup_that_passed_a_test_restore_does_not_expire() -> None:
     _tested, untested, new = list_sets([record], record.stack)
 
     assert select_expired_sets([record], new, keep) == [untested]
-
-
-def half_restored_stack() -> Simulation:
-    """Return a cluster in which a stack restore has restored `data0`, and has failed for `data1`."""
-    sim = Simulation(1, replicas=(1, 1), is_scripted=True)
-    sim.settle()
-    repository = BackupRepository(name="default", url=NODES_URL, access=Ciphertext(by=DataKeyId("key"), text=""))
-    sim.commit(build_write(repository, None))
-    for day, name in enumerate(sim.names):  # two sets, as for volumes of different services
-        backup = a_backup(sim.volume(name).id, day)
-        sim.commit(build_write(VolumeBackups(name=name, stack="shop", created_at=0, backups=(backup,)), None))
-        sim.commit(build_pending_restore(sim.state, name, backup))
-    sim.restored_files[lead(sim).restore_operation, sim.volume().id] = (-1,)
-    assert not build_restore_release(sim.state, StackName("shop")).operations
-    sim.commit(build_cancel(sim.inputs, sim.volume("data1").operation))
-    sim.step(60)
-    lead(sim)
-    assert [sim.volume(name).epoch for name in sim.names] == [2, 1]
-    return sim
-
-
-def test_no_task_runs_until_all_volumes_of_a_stack_are_restored() -> None:
-    sim = half_restored_stack()
-    assert "data1 is not restored yet" in blocking_operation(sim.state, [DATA])
-    assert not any(stored.value.may_start for stored in sim.state.tasks.values())
-
-    sim.request(lambda inputs: build_backup_restore(inputs, "data1", "latest"))
-
-    sim.settle()
-    assert not blocking_operation(sim.state, sim.names)
-
-
-def test_a_deploy_gives_up_a_failed_stack_restore() -> None:
-    sim = half_restored_stack()
-
-    sim.commit(build_restore_release(sim.state, StackName("shop")))
-
-    assert not blocking_operation(sim.state, sim.names)
 
 
 def test_an_exception_about_one_stack_fails_only_that_stack(monkeypatch: pytest.MonkeyPatch) -> None:

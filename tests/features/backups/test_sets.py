@@ -5,7 +5,7 @@ import pytest
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backups.core.access import may_access, volume_path
 from swarmlet.features.backups.core.listings import Location, merge_listings
-from swarmlet.features.backups.core.recovery import describe_suspect_backup, find_stack_volumes, plan_cluster_restore
+from swarmlet.features.backups.core.recovery import describe_suspect_backup, plan_cluster_restore
 from swarmlet.features.backups.core.requests import (
     build_backup_removal,
     build_backup_request,
@@ -15,7 +15,8 @@ from swarmlet.features.backups.core.requests import (
 )
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.scheduler import plan_backups
-from swarmlet.features.backups.stack_copies import StackCopier, find_newest_backups
+from swarmlet.features.backups.stack_copies import StackCopier
+from swarmlet.features.deployments.core.timeline import list_restore_points
 from swarmlet.features.volumes.core.requests import build_move
 from swarmlet.features.volumes.protection import records
 from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S
@@ -82,9 +83,10 @@ def test_a_set_counts_from_the_time_of_its_last_backup(until_day: float, expecte
         backups = tuple(a_backup(sim.state.volumes[name].value.id, day, set_size=2) for day in days)
         assert sim.commit(records.records_of(sim.state)[name].build_update(backups=backups))
 
-    found = find_newest_backups(sim.state, sim.volume().stack, until_day * DAY_S)
+    points = list_restore_points(sim.inputs, STACK)
 
-    assert {name: int(backup.id) for name, backup in found} == expected
+    found = next((point.volumes for point in points if point.taken_at <= until_day * DAY_S), {})
+    assert {name: int(part.source) for name, part in found.items()} == expected
 
 
 def test_a_volume_that_is_left_out_is_not_backed_up() -> None:
@@ -255,8 +257,7 @@ def test_a_set_that_has_lost_a_part_is_replaced_and_not_used_for_a_recovery() ->
 
     sim.commit(sim.state.tables["volume-backups/"].objects[OTHER].build_update(missing=(broken.id,)))
 
-    found = find_stack_volumes(sim.state, sim.volume().stack, [record(sim), record(sim, OTHER)])
-    assert [backups[-1].id for _, backups in found] == [whole.id, whole.id]
+    assert [point.id for point in list_restore_points(sim.inputs, STACK)] == [whole.id]
     assert lead(sim).run is not None
 
 

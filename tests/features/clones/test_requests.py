@@ -106,7 +106,6 @@ def test_only_databases_start_before_the_sanitizer() -> None:
         ({"name": "rehearsal--bank-1", "has_routes": False}, "that name is reserved"),
         ({"name": "rehearsal--shop-1", "allowances": ["outbound"]}, "always isolated"),
         ({"compose": COMPOSE.replace("*.eu.", "*.")}, "would share [*].shop.example with another stack"),
-        ({"from_backup": True}, "shop has no backup"),
         ({"sanitizer": ["nobody", "scrub"]}, "a sanitizer is a service"),
     ],
 )

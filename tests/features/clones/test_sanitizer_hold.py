@@ -99,7 +99,9 @@ async def test_roles_for_the_parent_count_only_while_it_is_the_same_stack(api: G
         ("POST /v1/volumes/anon_data/move", {}, "sanitizer"),
         ("POST /v1/volume-imports", {"name": "anon_data", "replace": True}, "sanitizer"),
         ("POST /v1/stacks/anon/clones", {"name": "leak"}, "incomplete"),
-        ("POST /v1/stacks/anon/rollback", {"with_data": True}, "not complete"),
+        ("POST /v1/stacks/anon/rollback", {}, "not complete"),
+        ("POST /v1/stacks/anon/restore", {"before": 1}, "not complete"),
+        ("POST /v1/stacks/anon/restore", {"before": 1, "name": "leak"}, "not complete"),
     ],
 )
 async def test_nobody_keeps_a_copy_of_the_data(api: GuardedApi, line: str, body: object, error: str) -> None:

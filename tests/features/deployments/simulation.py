@@ -1,13 +1,16 @@
-"""The volume simulation, with deploys, rollbacks, clones and rehearsals. Run `scripts/simulate releases --help`.
+"""The volume simulation, with deploys, rollbacks, restores and clones. Run `scripts/simulate releases --help`.
 
 The stack has a second placement group on another node. The builders and the leader's cores are the real ones, and
 rollouts, clients and the planner are modelled. Further invariants:
 - No task of a deployment starts before the snapshot for that deployment exists.
 - A deployment is activated at most once, never after it has ended, and never with a risk that nobody has approved.
 - It is `healthy` only if its rollouts are done, and `rolled back` only if its rollback has been healthy.
-- A rollback with data changes all its volumes and its services in one transaction, or none of them.
+- A restore changes all its volumes and its services in one transaction, or none of them.
 - Once the faults stop, every deployment has an outcome or is held, and the services are those of the current one.
 - Every clone disappears with its volumes, and its parent keeps every write.
+
+Every fourth schedule is a `RepeatedRestore` instead: a restore that is interrupted at one of its steps, and repeated
+three times, gives the same result as one run.
 """
 
 import sys
@@ -23,7 +26,14 @@ from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.requests import plan_clone
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.progress import advance_deployments
-from swarmlet.features.deployments.core.rollbacks import build_restore_start, plan_requested_rollback
+from swarmlet.features.deployments.core.restores import (
+    RestoreIntent,
+    build_restore_start,
+    plan_point_restore,
+    resolve_restore,
+)
+from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
+from swarmlet.features.deployments.core.timeline import Selector
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind
 from swarmlet.model.ids import NodeId, VolumeId
@@ -44,26 +54,36 @@ from swarmlet.workloads.controllers.stacks.deployments import (
     list_services,
 )
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
-from tests.features.volumes.core.simulation import SERVICE, STACK, START, Simulation, Violation, main
+from tests.features.volumes.core.modelled_disk import Files
+from tests.features.volumes.core.simulation import SERVICE, SETTLING_S, STACK, START, Simulation, Violation, main
 
 FILES = "files"
 """The volume of the second group. Its service has no task."""
 APPROVER = Principal("bob", ())
 SILENCE_S = 10
 """How long the leader waits for the client of a build."""
+RESTORE_STEPS = (
+    (DeploymentStatus.RESTORING, OperationStep.PREPARING),
+    (DeploymentStatus.RESTORING, OperationStep.STOPPING),
+    (DeploymentStatus.STOPPING, ""),
+    (DeploymentStatus.ROLLING_OUT, ""),
+    (DeploymentStatus.HEALTHY, ""),
+)
+"""The statuses of a restore, each with the step of its volume operations."""
+INTERRUPTIONS = ("power", "kill", "cut", "elect", "blackout", "cancel")
 
 
 class ReleaseSimulation(Simulation):
     """One schedule."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, is_scripted: bool = False) -> None:
         self._clients: set[int] = set()
         """The deployments whose clients are alive."""
         self._approvals: set[tuple[int, str]] = set()
         """The deployment and the risk of each approval that the operator has sent."""
         self._activated: set[int] = set()
         self._once_healthy: set[int] = set()
-        super().__init__(seed)
+        super().__init__(seed, is_scripted=is_scripted)
 
     @override
     def _update_service(self) -> None:
@@ -149,13 +169,21 @@ class ReleaseSimulation(Simulation):
         self.rng.choice([*rollbacks, *others, super()._make_request])()
 
     def _build_rollback(self) -> Transaction:
-        numbers = [None, *self.state.deployments[STACK]]
-        plan = plan_requested_rollback(
-            self.inputs, STACK, "ada", self.rng.choice(numbers), self.rng.random() < 0.8, None
-        )
-        if not plan.data:
-            return build_rollback(self.state, plan.deployment, self.inputs.now)
-        return build_restore_start(self.inputs, plan)
+        inputs = self.inputs
+        number = self.rng.choice(list(self.state.deployments[STACK]))
+        if self.rng.random() < 0.2:
+            planned = plan_requested_rollback(inputs, STACK, "ada", self.rng.choice((None, number)))
+            return build_rollback(self.state, planned, inputs.now)
+        selector = self.rng.choice((Selector(before=number), Selector(at=inputs.now, at_words="now")))
+        return self.build_restore(RestoreIntent(STACK, selector, again=self.rng.random() < 0.3))
+
+    def build_restore(self, intent: RestoreIntent) -> Transaction:
+        """Return the transaction of a request for a restore, which is empty for a repeat."""
+        point = resolve_restore(self.inputs, intent)
+        if isinstance(point, Deployment):
+            self.seen["restore repeated"] += 1
+            return Transaction((), ())
+        return build_restore_start(self.inputs, plan_point_restore(self.inputs, point, "ada", intent.selector.words))
 
     def _build_clone(self) -> Transaction:
         name = self.rng.choice(("copy", f"rehearsal--{STACK}-{self.next_id()}"))
@@ -214,8 +242,8 @@ class ReleaseSimulation(Simulation):
                 }
                 is_applied = self.state.stacks[STACK].value.deployment == number
                 if done != {is_applied}:
-                    raise Violation("a rollback has changed only a part of the stack")
-                self.seen["rollback with data done"] += is_applied
+                    raise Violation("a restore has changed only a part of the stack")
+                self.seen["restore done"] += is_applied
             elif deployment.status is DeploymentStatus.SNAPSHOTTING and after and after.value.applied_at:
                 for name, ref in deployment.snapshots.items():
                     is_wiped = any(id_ == ref.volume for _, id_, _ in self._wiped)
@@ -277,5 +305,95 @@ class ReleaseSimulation(Simulation):
         return super()._find_unsettled()
 
 
+class RepeatedRestore(ReleaseSimulation):
+    """A destructive release, and a restore that a fault interrupts while an impatient user keeps repeating it."""
+
+    def __init__(self, seed: int, step: int | None = None, fault: str | None = None) -> None:
+        """`step` is an index into `RESTORE_STEPS`, and `fault` one of `INTERRUPTIONS`. By default both are random."""
+        self._interruption: tuple[tuple[str, str], str] | None = None
+        self._restored_data: list[dict[str, Files | None]] = []
+        """The data of all volumes right after each commit of a restore."""
+        super().__init__(seed, is_scripted=True)
+        self._step = self.rng.choice(RESTORE_STEPS) if step is None else RESTORE_STEPS[step]
+        self._fault = fault or self.rng.choice(INTERRUPTIONS)
+
+    @override
+    def run(self) -> None:
+        self.settle()
+        self.step(10)
+        self._update_service()
+        self.settle()
+        damaged_at = self.inputs.now
+        self.step(10)
+        first, release = (stored.value for stored in self._list_deployments())
+        expected_data = {}
+        for name, ref in release.snapshots.items():
+            expected_data[name] = self.hosts[self.volume(name).node].copy(ref.volume).snapshots[ref.name]
+
+        # With `at`, the same words mean a later time at each repeat, by when the replaced data is a restore point too.
+        uses_time = self.rng.random() < 0.5
+        age_s = self.inputs.now - damaged_at
+
+        def request() -> None:
+            selector = (
+                Selector(at=self.inputs.now - age_s, at_words="a moment ago") if uses_time else Selector(before=2)
+            )
+            self._propose(lambda: self.build_restore(RestoreIntent(STACK, selector)))
+
+        self._interruption = self._step, self._fault
+        repeats_left = 3
+        for _ in range(SETTLING_S):
+            # The user asks until it has worked, and then three more times.
+            if self.has_leader and self.rng.random() < 0.3:
+                repeats_left -= bool(self._restored_data)
+                request()
+            self.step()
+            if not repeats_left:
+                break
+        self.settle()
+        request()
+        self.settle()
+
+        current = self.state.current_deployment(STACK)
+        assert current is not None
+        if self._interruption is not None:
+            raise Violation(f"the restore has never reached {self._step}")
+        if self._restored_data != [expected_data]:
+            raise Violation(f"the data was restored {len(self._restored_data)} times, or is not that of the snapshot")
+        if (current.value.status, current.value.services) != (DeploymentStatus.HEALTHY, first.services):
+            raise Violation("the restored stack does not run the deployment of its data")
+
+    @override
+    def commit(self, transaction: Transaction) -> bool:
+        before = self.state.current_deployment(STACK)
+        if not super().commit(transaction):
+            return False
+        restores = [stored for stored in self.state.deployments.get(STACK, {}).values() if stored.value.data_at]
+        if not restores or before is None:
+            return True
+        stored = max(restores, key=lambda stored: stored.value.number)
+        restore = stored.value
+        if restore.position > before.value.position:
+            names = [*self.names, FILES]
+            self._restored_data.append({name: self._find_primary_files(self.volume(name)) for name in names})
+
+        operation_steps = {self.state.volume_operations[id_].value.step for id_ in restore.operations}
+        if self._interruption and self._interruption[0] == (restore.status, min(operation_steps, default="")):
+            _, fault = self._interruption
+            self._interruption = None
+            self._interrupt(stored, fault)
+        return True
+
+    def _interrupt(self, restore: Versioned[Deployment], fault: str) -> None:
+        if fault == "cancel":
+            self._propose(lambda: gate.build_cancellation(self.state, restore, APPROVER.name, self.inputs.now))
+        else:
+            self.inject(fault, self.rng.choice((self._leader, self.volume().node, self.volume(FILES).node)))
+
+
+def create_schedule(seed: int) -> ReleaseSimulation:
+    return RepeatedRestore(seed) if seed % 4 == 3 else ReleaseSimulation(seed)
+
+
 if __name__ == "__main__":
-    sys.exit(main(ReleaseSimulation, "releases"))
+    sys.exit(main(create_schedule, "releases"))

@@ -3,19 +3,23 @@
 import pytest
 
 from swarmlet.features.deployments.core.progress import SNAPSHOT_WAIT_S
-from swarmlet.features.deployments.core.rollbacks import RollbackPlan, build_restore_start, plan_requested_rollback
+from swarmlet.features.deployments.core.rollbacks import (
+    build_service_rollback,
+    choose_service_target,
+    find_repeated_rollback,
+)
 from swarmlet.model.deployments import SPECS, DeploymentStatus
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
-from swarmlet.workloads.controllers.services.revision_history import abort_rollout, roll_back_service
+from swarmlet.workloads.controllers.services.revision_history import abort_rollout
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import (
     ACTIVATED_KEPT_MAX,
 )
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback, record_service_rollback
+from swarmlet.workloads.controllers.stacks.rollback import record_service_rollback
 from tests.features.deployments.deployment_builders import STACK, Releases, a_cluster, migrated, service
 from tests.workloads.controllers.controllers_builders import APP, a_stack
 from tests.workloads.controllers.volume_builders import VOLUME, begin_move, finish_move, mounting, report
@@ -186,42 +190,76 @@ def test_history_is_bounded_shares_unchanged_specs_and_goes_with_its_stack(clust
     assert not cluster.state.deployments and not cluster.state.tables[SPECS].objects
 
 
-@pytest.mark.parametrize(
-    ("to", "with_data", "at", "message"),
-    [
-        (7, False, None, "has no deployment 7 in its history; available: 1, 2"),
-        (1, True, None, "has neither a snapshot nor points in time for that: write 'x-swarmlet: {btrfs: true}'"),
-        (2, True, None, "has not changed since deployment 2: pass --at"),
-        (None, False, 5.0, "has neither a snapshot nor points in time"),
-    ],
-)
-def test_impossible_rollback_names_its_cause(
-    cluster: Releases, to: int | None, with_data: bool, at: float | None, message: str
-) -> None:
+def test_rollback_to_an_unknown_deployment_lists_the_known_ones(cluster: Releases) -> None:
     for version in "12":
-        cluster.release(service(f"app:{version}", has_volume=True))
+        cluster.release(service(f"app:{version}"))
 
-    with pytest.raises(AdmissionError) as refused:
-        plan_requested_rollback(cluster.inputs, STACK, "ada", to, with_data, at)
-
-    assert message in str(refused.value)
+    with pytest.raises(AdmissionError, match="has no deployment 7 in its history; available: 1, 2"):
+        cluster.roll_back(7)
 
 
-def test_time_selects_the_last_earlier_point_and_the_deployment_that_ran_on_it(cluster: Releases) -> None:
-    options = {"volume_options": {VOLUME.source: VolumeOptions(btrfs=True)}}
-    cluster.release(service("app:1", has_volume=True, **options))
-    first = int(cluster.now) - 1
-    cluster.release(service("app:2", has_volume=True, **options))
-    half_converted, second = first + 2, int(cluster.now)
-    report(cluster, "n1", points=(first, half_converted, second))
+def test_rollback_after_a_requested_or_an_automatic_one_is_a_repeat(cluster: Releases) -> None:
+    def find_repeat() -> int | None:
+        repeat = find_repeated_rollback(cluster.state, STACK)
+        return repeat.number if repeat else None
 
-    def plan(at: float) -> tuple[int, float]:
-        deployment = plan_requested_rollback(cluster.inputs, STACK, "ada", None, False, at).deployment
-        return deployment.rollback_to, deployment.data_at
+    for version in "12":
+        cluster.release(service(f"app:{version}"))
+    assert find_repeat() is None
 
-    assert [plan(at) for at in (first, second - 1, second + 60)] == [(1, first), (1, first), (2, second)]
-    with pytest.raises(AdmissionError, match=r"has no point in time of volume web_data at .*: its oldest is from"):
-        plan(first - 1)
+    cluster.roll_back()
+    assert find_repeat() == 3
+
+    cluster.release(service("app:bad"))
+    assert find_repeat() == 5
+
+
+def test_rollback_never_returns_to_a_release_that_was_undone(cluster: Releases) -> None:
+    for version in "123":
+        cluster.release(service(f"app:{version}"))
+    cluster.roll_back()
+    # The running specs now equal those of the rollback, so the search goes on, past deployment 3.
+    cluster.release(service("app:2", replicas=2))
+    assert cluster.commit(build_scale(cluster.state, APP, 1))
+
+    cluster.roll_back()
+
+    assert cluster.images() == {"app:1"}
+
+
+def test_failed_deploy_after_a_failed_rollback_does_not_return_to_the_undone_release(cluster: Releases) -> None:
+    for version in "12":
+        cluster.release(service(f"app:{version}"))
+    cluster.bad_images.add("app:1")
+    cluster.roll_back()
+    assert cluster.statuses() == ["healthy", "healthy", "failed"]
+    cluster.bad_images.remove("app:1")
+
+    cluster.release(service("app:bad"))
+
+    assert cluster.history()[-1].rollback_to == 1
+
+
+def roll_back_one(cluster: Releases, name: str, to: int | None = None) -> None:
+    target = choose_service_target(cluster.inputs, STACK, name, to)
+    transaction = build_service_rollback(cluster.inputs, target, name, "bob")
+    assert transaction is not None and cluster.commit(transaction)
+    cluster.run()
+
+
+def test_each_service_goes_back_once_to_its_own_previous_release(cluster: Releases) -> None:
+    for app, worker in ("11", "22", "23"):
+        cluster.release(service(f"app:{app}"), service(f"worker:{worker}"))
+
+    roll_back_one(cluster, "app")
+    assert find_repeated_rollback(cluster.state, STACK, "worker") is None
+    roll_back_one(cluster, "worker")
+
+    assert cluster.images() == {"app:1", "worker:2"}
+    assert find_repeated_rollback(cluster.state, STACK, "app") == cluster.stored(4).value
+    roll_back_one(cluster, "worker", to=3)
+    assert cluster.images() == {"app:1", "worker:3"}
+    assert build_service_rollback(cluster.inputs, cluster.stored(3).value, "worker", "bob") is None
 
 
 def test_rollback_of_one_service_is_a_deployment(cluster: Releases) -> None:
@@ -229,16 +267,14 @@ def test_rollback_of_one_service_is_a_deployment(cluster: Releases) -> None:
         cluster.release(service(f"app:{version}"), service(f"worker:{version}"))
     cluster.open(DeploymentStatus.HELD)
 
-    rollback = roll_back_service(cluster.state, APP, None, cluster.now)
-    assert cluster.commit(record_service_rollback(cluster.state, rollback, APP, "bob", cluster.now))
-    cluster.run()
+    roll_back_one(cluster, "app")
 
     deployment = cluster.history()[-1]
     assert (deployment.author, deployment.rolled_back_service, list(deployment.changed)) == ("bob", "app", ["app"])
     assert cluster.statuses() == ["healthy", "healthy", "superseded", "healthy"]
     assert cluster.images() == {"app:1", "worker:2"}
 
-    cluster.roll_back()
+    cluster.roll_back(2)
     assert cluster.images() == {"app:2", "worker:2"}
 
 
@@ -268,41 +304,3 @@ def test_rollback_across_a_renamed_volume_names_the_data_that_it_leaves_behind(
     cluster.roll_back(1)
 
     assert sum(source in note for note in cluster.history()[-1].notes) == note_count
-
-
-def plan_restore(cluster: Releases) -> RollbackPlan:
-    """Deploy two versions on btrfs, and plan the return to a point in time of the first."""
-    options = {"volume_options": {VOLUME.source: VolumeOptions(btrfs=True)}}
-    cluster.release(service("app:1", has_volume=True, **options))
-    point = int(cluster.now) - 1
-    cluster.release(service("app:2", has_volume=True, **options))
-    report(cluster, "n1", points=(point,))
-    return plan_requested_rollback(cluster.inputs, STACK, "ada", None, False, point)
-
-
-def test_cancelling_a_restore_ends_its_operations_and_changes_nothing(cluster: Releases) -> None:
-    plan = plan_restore(cluster)
-    volume = cluster.state.volumes[VOLUME.source].value
-    assert cluster.commit(build_restore_start(cluster.inputs, plan))
-    cluster.run(2)
-    assert cluster.statuses()[-1] == "restoring"
-
-    cluster.cancel(3)
-    cluster.run()
-
-    assert (cluster.statuses(), cluster.images()) == (["healthy", "healthy", "cancelled"], {"app:2"})
-    assert [stored.value.step for stored in cluster.state.volume_operations.values()] == [OperationStep.FAILED]
-    after = cluster.state.volumes[VOLUME.source].value
-    assert (after.ref, after.operation) == (volume.ref, "")
-
-
-def test_rollback_cannot_be_cancelled_once_its_data_is_restored(cluster: Releases) -> None:
-    plan = plan_restore(cluster)
-    assert cluster.commit(build_rollback(cluster.state, plan.deployment, cluster.now))
-    assert cluster.statuses()[-1] == "stopping"
-
-    with pytest.raises(AdmissionError, match="is a rollback, which cannot be cancelled"):
-        cluster.cancel(3)
-
-    cluster.run_until(3, DeploymentStatus.HEALTHY)
-    assert cluster.images() == {"app:1"}

@@ -2,11 +2,11 @@
 
 import pytest
 
-from swarmlet.features.deployments.core import gate, progress
+from swarmlet.features.deployments.core import gate, progress, restores
 from swarmlet.features.volumes.core.progress import advance_jointly
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.workloads.controllers.stacks.deployments import Verdict
-from tests.features.deployments.simulation import ReleaseSimulation
+from tests.features.deployments.simulation import INTERRUPTIONS, RESTORE_STEPS, ReleaseSimulation, RepeatedRestore
 from tests.features.volumes.core.simulation import Violation
 from tests.tiers import scaled
 
@@ -17,7 +17,22 @@ def test_the_invariants_hold_under_random_faults() -> None:
         ReleaseSimulation(seed).run()
 
 
-def test_a_rollback_that_does_not_wait_for_all_its_volumes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.scaled
+@pytest.mark.parametrize("step", range(len(RESTORE_STEPS)))
+def test_an_interrupted_and_repeated_restore_gives_the_result_of_one_run(step: int) -> None:
+    for fault in INTERRUPTIONS:
+        for seed in range(scaled(5)):
+            RepeatedRestore(seed, step, fault).run()
+
+
+def test_a_restore_that_does_not_recognize_its_repeat_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restores, "find_repeat", lambda *_: None)
+
+    with pytest.raises(Violation, match=r"the data was restored \d+ times"):
+        RepeatedRestore(0).run()
+
+
+def test_a_restore_that_does_not_wait_for_all_its_volumes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(progress, "advance_jointly", lambda inputs, operations: advance_jointly(inputs, operations[:1]))
 
     with pytest.raises(Violation, match="only a part of the stack"):

@@ -34,13 +34,13 @@ UNMARKED_IN_REQUESTS = {
         "ApprovalRequest ForkApprovalRequest "
         "BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
-        "DeploymentIntent.commit "
+        "DeploymentIntent.commit StackRollbackRequest "
         "DeployRequest.edits ImagePullRequest ReleaseRequest ScanRequest ServiceSelection TaintRemoval UpgradeRequest "
-        "StackRestoreRequest.repository StackRestoreRequest.state VariablesChange.expected VolumeCreateRequest.node "
+        "RestoreRequest.repository RestoreRequest.id VariablesChange.expected VolumeCreateRequest.node "
         "VolumeLockRequest.expected VolumeNodeRequest VolumeRestoreRequest VotersRequest"
     ),
     "it is the public name of a new object": (
-        "AccessGrant.stacks BackupRestoreRequest.name ImageLoadRequest ImageTagRequest StackRestoreRequest.name "
+        "AccessGrant.stacks BackupRestoreRequest.name ImageLoadRequest ImageTagRequest RestoreRequest.name "
         "VolumeImportRequest VolumeSnapshotRequest ClientCertificateRequest"
     ),
     "it is a key, a certificate or a ciphertext": (

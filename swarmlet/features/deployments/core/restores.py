@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmlet.features.backups.core.requests import build_restore_marks
 from swarmlet.features.deployments.core import losses
 from swarmlet.features.deployments.core.rollbacks import describe_git_pause
-from swarmlet.features.deployments.core.timeline import RestorePoint, Selector, choose_restore_point
+from swarmlet.features.deployments.core.timeline import RestorePoint, SavedHistory, Selector, choose_restore_point
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.operations import NewOperation, find_origins, start_operation
 from swarmlet.features.volumes.core.requests import build_restore, new_volume
@@ -62,6 +62,38 @@ class _Batch(NamedTuple):
     node: NodeId
     kind: RestoreSourceKind
     holder: NodeId
+
+
+class RestoreIntent(NamedTuple):
+    """What a user has asked for."""
+
+    stack: StackName
+    selector: Selector
+    copy_name: StackName = StackName("")
+    """The name of a clone to restore into. Empty restores in place."""
+    again: bool = False
+
+
+def resolve_restore(
+    inputs: ReconcileInput, intent: RestoreIntent, saved: SavedHistory | None = None
+) -> RestorePoint | Deployment:
+    """Return the restore point to restore, or the deployment that makes the request a repeat."""
+    # A repeat is recognized before anything is chosen, since its restore point may have expired meanwhile.
+    if repeat := find_repeat(inputs, intent, intent.selector.id):
+        return repeat
+    selector = intent.selector
+    if not (intent.copy_name or intent.again):
+        selector = _pin_failed_restore(inputs, intent.stack, selector)
+    point = choose_restore_point(inputs, intent.stack, selector, saved)
+    return find_repeat(inputs, intent, point.id) or point
+
+
+def find_repeat(inputs: ReconcileInput, intent: RestoreIntent, point_id: str) -> Deployment | None:
+    """Return the deployment that has restored this point, or was requested in the same words. The id may be empty."""
+    words = intent.selector.words
+    if intent.copy_name:
+        return _find_repeated_copy(inputs.state, intent.stack, intent.copy_name, point_id, words)
+    return _find_repeated_restore(inputs, intent.stack, point_id, words, again=intent.again)
 
 
 def plan_restore(inputs: ReconcileInput, stack: StackName, *, before: int, author: str = "") -> RestorePlan:
@@ -186,10 +218,10 @@ def build_restore_start(inputs: ReconcileInput, plan: RestorePlan) -> Transactio
     return merge_all(steps, f"restore {stack} to {plan.point.id} of {data_time}, as deployment {pending.number}")
 
 
-def find_repeated_restore(
+def _find_repeated_restore(
     inputs: ReconcileInput, stack: StackName, point_id: str, words: str, *, again: bool
 ) -> Deployment | None:
-    """Return the restore that is doing, or has done, what a request asks for. `point_id` is empty while unknown."""
+    """Return the restore that is doing, or has done, what a request asks for in place."""
     state = inputs.state
     # Nothing has been written to the restored data yet, so even `again` joins this restore.
     blocking = deployments.find_blocking_deployment(state, stack)
@@ -203,7 +235,7 @@ def find_repeated_restore(
     return current.value if is_same and _is_restored_data_intact(inputs, current) else None
 
 
-def find_repeated_copy(
+def _find_repeated_copy(
     state: ClusterState, stack: StackName, name: StackName, point_id: str, words: str
 ) -> Deployment | None:
     """Return the first deployment of the copy that an earlier request has restored in the same way."""
@@ -215,7 +247,7 @@ def find_repeated_copy(
     return None
 
 
-def pin_failed_restore(inputs: ReconcileInput, stack: StackName, selector: Selector) -> Selector:
+def _pin_failed_restore(inputs: ReconcileInput, stack: StackName, selector: Selector) -> Selector:
     """Return the selector for another attempt at a restore whose services have failed, or else the given one.
 
     Words such as `10 minutes ago` mean a later time by now, which may be after the damage.
@@ -228,7 +260,7 @@ def pin_failed_restore(inputs: ReconcileInput, stack: StackName, selector: Selec
         return selector
     if not _is_restored_data_intact(inputs, current):
         return selector  # the restore point may be gone too
-    return Selector(id=record.point, repository=selector.repository)
+    return selector._replace(id=record.point)
 
 
 def _matches(deployment: Deployment, stack: StackName, point_id: str, words: str) -> bool:

@@ -76,7 +76,7 @@ class SavedHistory(NamedTuple):
 
 
 class Selector(NamedTuple):
-    """A user's choice of a restore point. One of the first three fields is set."""
+    """A user's choice of a restore point. An `id` overrides `before` and `at`."""
 
     before: int | None = None
     at: float | None = None
@@ -92,7 +92,7 @@ class Selector(NamedTuple):
             return f"at {' '.join(self.at_words.lower().split())}"
         if self.before is not None:
             return f"before {self.before}"
-        return self.id or f"at {self.at!r}"
+        return self.id if self.at is None else f"at {self.at!r}"
 
 
 def list_restore_points(

@@ -15,7 +15,7 @@ from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.core import losses, restores
-from swarmlet.features.deployments.core.restores import ImportedStack
+from swarmlet.features.deployments.core.restores import ImportedStack, RestoreIntent
 from swarmlet.features.deployments.core.timeline import (
     RestorePoint,
     SavedHistory,
@@ -83,12 +83,12 @@ class _Restore:
         self._call = call
         self._stack = stack
         self._request = request = call.body
-        self._selector = Selector(request.before, request.at, request.id, request.at_words, request.repository)
+        selector = Selector(request.before, request.at, request.id, request.at_words, request.repository)
+        self._intent = RestoreIntent(stack, selector, StackName(request.name), request.again)
         self._key: StateKey | None = None
         self._saved: SavedStack | None = None
         """The saved cluster state, if this cluster alone does not know enough."""
         self._saved_services: SavedServices | None = None
-        self._prepared_point = ""
 
     async def prepare(self) -> None:
         """Do what precedes the transaction: read the backup repository if necessary, and fetch the stack's images."""
@@ -103,17 +103,20 @@ class _Restore:
 
         reader = SavedStackReader(call, self._stack, repository)
         self._saved = await reader.read_newest()
-        point = await call.run_in_thread(self._choose_point)
+        point = await call.run_in_thread(self._resolve)
         for _ in range(EARLIER_STATES_MAX):
-            if point.deployment is not None:
+            if isinstance(point, Deployment) or point.deployment is not None:
                 break
             # The state that was saved just after a backup has its deployment. That may rule the backup out, as one
             # from the middle of a rollout, so choose again.
             self._saved = await reader.read_after_set(point.id, self._saved)
-            point = await call.run_in_thread(self._choose_point)
-        deployment = restores.require_deployment_of(point)
+            point = await call.run_in_thread(self._resolve)
+        if isinstance(point, Deployment):
+            return  # it is a repeat
+
         # What follows is for this very point, so a newer one must not take its place in `decide`.
-        self._prepared_point = point.id
+        self._intent = self._intent._replace(selector=self._intent.selector._replace(id=point.id))
+        deployment = restores.require_deployment_of(point)
         if point.is_from_repository:
             self._saved_services = SavedServices(call, self._saved, deployment.services)
         if call.is_dry_run:
@@ -128,12 +131,9 @@ class _Restore:
         """Return what the request does in a state of the cluster. Raises `AdmissionError`."""
         inputs = snapshot.reconcile_input
         check_clone_is_complete(inputs.state, self._stack)
-        # A repeat is recognized before anything is chosen, since its restore point may have expired meanwhile.
-        if repeat := self._find_repeat(inputs, self._selector.id):
-            return self._decide_repeat(inputs, repeat)
-        point = self._choose_point(snapshot)
-        if repeat := self._find_repeat(inputs, point.id):
-            return self._decide_repeat(inputs, repeat)
+        point = self._resolve(snapshot)
+        if isinstance(point, Deployment):
+            return self._decide_repeat(inputs, point)
         if self._request.name:
             return self._decide_copy(snapshot, point)
         return self._decide_in_place(inputs, point)
@@ -141,19 +141,21 @@ class _Restore:
     def _choose_repository(self, snapshot: ClusterSnapshot) -> str:
         """Return the repository whose saved cluster states the request needs; empty if it needs none."""
         inputs = snapshot.reconcile_input
-        if self._find_repeat(inputs, self._selector.id):
+        check_clone_is_complete(inputs.state, self._stack)
+        if restores.find_repeat(inputs, self._intent, self._request.id):
             return ""
-        repository = self._request.repository
         is_admin = self._call.principal.has_permission(Permission.ADMINISTER)
-        if not repository and not list_restore_points(inputs, self._stack):
-            may_search = is_admin and DEFAULT_REPOSITORY in repositories_of(inputs.state)
-            if self._stack in inputs.state.stacks or not may_search:
+        points = list_restore_points(inputs, self._stack)
+        repository = self._request.repository
+        if not repository and self._stack not in inputs.state.stacks:
+            # The repository may have backups that this cluster does not know, as those of another cluster.
+            known_points = [point for point in points if point.id == self._request.id] or points
+            repository = find_repository(known_points[0]) if known_points else DEFAULT_REPOSITORY
+            if not points and not (is_admin and repository in repositories_of(inputs.state)):
                 require_stack(inputs.state, self._stack)
-                return ""
-            repository = DEFAULT_REPOSITORY  # another cluster may have saved the stack there
         if not repository:
-            point = self._choose_point(snapshot)
-            if point.deployment is not None or self._find_repeat(inputs, point.id):
+            point = self._resolve(snapshot)
+            if isinstance(point, Deployment) or point.deployment is not None:
                 return ""
             repository = find_repository(point)
         # A saved state has the secrets of all stacks, and of any earlier stack with this name.
@@ -162,24 +164,10 @@ class _Restore:
             raise web.HTTPForbidden(text=f"{cause}, which needs the permission 'administer': ask an admin")
         return repository
 
-    def _choose_point(self, snapshot: ClusterSnapshot) -> RestorePoint:
-        inputs = snapshot.reconcile_input
-        selector = self._selector
-        if self._prepared_point:
-            selector = Selector(id=self._prepared_point)
-        elif not (self._request.name or self._request.again):
-            selector = restores.pin_failed_restore(inputs, self._stack, selector)
-        return choose_restore_point(inputs, self._stack, selector, self._get_saved_history())
-
-    def _get_saved_history(self) -> SavedHistory | None:
+    def _resolve(self, snapshot: ClusterSnapshot) -> RestorePoint | Deployment:
         saved = self._saved
-        return SavedHistory(saved.cluster.state, saved.saved_at, saved.records) if saved else None
-
-    def _find_repeat(self, inputs: ReconcileInput, point_id: str) -> Deployment | None:
-        words = self._selector.words
-        if name := StackName(self._request.name):
-            return restores.find_repeated_copy(inputs.state, self._stack, name, point_id, words)
-        return restores.find_repeated_restore(inputs, self._stack, point_id, words, again=self._request.again)
+        history = SavedHistory(saved.cluster.state, saved.saved_at, saved.records) if saved else None
+        return restores.resolve_restore(snapshot.reconcile_input, self._intent, history)
 
     def _decide_repeat(self, inputs: ReconcileInput, deployment: Deployment) -> Decision[RestoreReply]:
         record = deployment.restore
@@ -220,7 +208,7 @@ class _Restore:
         if saved_services is not None:
             services, imports = saved_services.build_import(inputs, self._key)
             imported = self._describe_import(services)
-        plan = restores.plan_point_restore(inputs, point, call.principal.name, self._selector.words, imported)
+        plan = restores.plan_point_restore(inputs, point, call.principal.name, self._intent.selector.words, imported)
 
         number = plan.deployment.number
         summary = f"{self._stack} goes back to {_describe_point(point)}."
@@ -270,7 +258,7 @@ class _Restore:
         after = restores.apply_restore(inputs, point, parent, imported)
         empty_names = losses.find_uncovered_data(inputs, after, point).names
 
-        record = restores.describe_request(point, self._selector.words)
+        record = restores.describe_request(point, self._intent.selector.words)
         first = create_deployment(inputs.state, name, call.principal.name, inputs.now)
         earlier = EarlierData(
             taken_at=point.taken_at,

@@ -70,7 +70,7 @@ async def test_history_lists_revisions_and_a_rollback_adds_one(tmp_path: Path) -
         for image in ("web:1", "web:2"):
             await deploy(client, image)
             await all_is_rolled_out(agent)
-        reply = await client.post("/v1/services/shop.web/rollback", json={"to": 1})
+        reply = await client.post("/v1/stacks/shop/rollback", json={"service": "web", "to": 1})
         assert reply.status == 200
         await all_is_rolled_out(agent)
 
@@ -133,14 +133,14 @@ async def test_missing_service_revision_or_rollout_is_reported(tmp_path: Path) -
         unknown = await client.get("/v1/services/shop.web/history")
         await deploy(client, "web:1")
         await the_leader_looks(agent)
-        nothing = await client.post("/v1/services/shop.web/rollback", json={})
-        number = await client.post("/v1/services/shop.web/rollback", json={"to": 7})
+        nothing = await client.post("/v1/stacks/shop/rollback", json={"service": "web"})
+        number = await client.post("/v1/stacks/shop/rollback", json={"service": "web", "to": 7})
         abort = await client.post("/v1/services/shop.web/rollout", json={"action": "abort"})
 
         assert unknown.status == 404
-        assert nothing.status == number.status == abort.status == 422
-        assert "no other healthy revision" in (await nothing.json())["detail"]
-        assert "no revision 7 in its history; available: 1" in (await number.json())["detail"]
+        assert (nothing.status, number.status, abort.status) == (409, 404, 422)
+        assert "no healthy deployment with another web" in (await nothing.json())["detail"]
+        assert "no deployment 7 in its history; available: 1" in (await number.json())["detail"]
 
 
 async def test_history_names_the_changed_fields_but_not_their_values(tmp_path: Path) -> None:

@@ -519,7 +519,7 @@ class Simulation:
         self.log.append(f"{self.now - START:5.0f} {event}")
 
 
-def main(simulate: type[Simulation] = Simulation, name: str = "volumes") -> int:
+def main(simulate: Callable[[int], Simulation] = Simulation, name: str = "volumes") -> int:
     parser = argparse.ArgumentParser(description="Simulate volume operations under random faults.")
     parser.add_argument("--schedules", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
