@@ -319,3 +319,15 @@ async def test_a_replicated_volume_is_backed_up_from_a_snapshot_and_restored(tmp
         await trio.wait_for_role(0, CopyRole.PRIMARY)
         await cli(trio, "volume", "snapshot", NAME, "restored")
         assert await trio.export(0, "restored") == b"monday"
+
+
+@pytest.mark.full
+def test_the_state_of_a_cluster_without_volumes_is_saved_once_there_is_a_destination(tmp_path: Path) -> None:
+    with cluster(1, "process") as one:
+        one.start()
+        (agent,) = one.agents
+
+        agent.cli("backup", "repository", "set", "default", str(tmp_path))
+
+        eventually("it is saved", lambda: agent.get("/v1/backup-repositories")["items"][0]["state_saved_at"], 180)
+        assert list(tmp_path.glob("cluster/snapshots/*"))

@@ -40,7 +40,6 @@ from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.protection.records import (
     find_state_nodes,
-    has_backups,
     list_set_ids,
     records_of,
     repositories_of,
@@ -268,7 +267,7 @@ class BackupController:
         if nodes := find_state_nodes(inputs, repository):
             failures = [await self._store_state(repository.name, access, node, state, saved) for node in nodes]
             failure = max(failures)  # any that is not empty
-        elif has_backups(state, repository.name):
+        elif set_ids:
             failure = "no node that stores its backups is available"
         else:
             failure = await self._store_state_on_voters(inputs, repository.name, access, saved)

@@ -323,3 +323,13 @@ def test_a_stack_that_opts_out_or_is_a_copy_is_neither_reported_nor_backed_up(is
 )
 def test_the_cluster_state_is_saved_daily_without_any_volume(fields: dict[str, object], is_due: bool) -> None:
     assert is_state_due(BUCKET.model_copy(update=fields), 10 * DAY_S) == is_due
+
+
+def test_a_new_backup_ends_the_pause_after_a_failed_save_of_the_cluster_state() -> None:
+    sim = cluster_with(HOOK)
+    run = start_run(sim)
+    sim.commit(repositories_of(sim.state)["default"].build_update(state_failed_at=sim.now))
+
+    report(sim, run)
+
+    assert repositories_of(sim.state)["default"].value.state_failed_at == 0

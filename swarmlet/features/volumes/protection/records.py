@@ -261,7 +261,9 @@ def build_state_outdated(state: ClusterState, name: str, now: float) -> Transact
     if stored is None or stored.value.is_read_only:
         return Transaction((), ())
     # If the saved state is outdated already (a time other than 0), keep the earlier time.
-    return stored.build_update(state_outdated_at=stored.value.state_outdated_at or now)
+    outdated_at = stored.value.state_outdated_at or now
+    # A failed save is retried at once, since a new backup shows that the repository works, and may add a node to it.
+    return stored.build_update(state_outdated_at=outdated_at, state_failed_at=0.0)
 
 
 def find_storage_nodes(inputs: ReconcileInput, group: PlacementGroup, primary: NodeId) -> list[NodeId]:
