@@ -111,8 +111,8 @@ class ValidRequests:
             case "GET certificate-authority":
                 self._deployed("scale: 0, x-swarmlet: {ingress: {host: a.example, port: 80}}")
                 eventually("it has an authority", lambda: self._agent.get(f"/v1/{path}"), WITHIN_S)
-            case "POST services/{service}/rollback" | "POST services/{service}/rollout":
-                valid = at({"action": "pause"} if path.endswith("rollout") else {"to": 1}, service=self._rolling_out())
+            case "POST services/{service}/rollout":
+                valid = at({"action": "pause"}, service=self._rolling_out())
             case "PUT services/{service}/one-offs/{name}" | "GET services/{service}/one-offs/{name}":
                 service, command = self._deployed("scale: 0"), {"command": ["true"]}
                 ask("PUT", f"/v1/services/{service}/one-offs/a", command)

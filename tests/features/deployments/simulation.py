@@ -97,7 +97,8 @@ class ReleaseSimulation(Simulation):
 
     def _build_deploy(self, deployment: Deployment | None = None) -> Transaction:
         services = {"db": self._describe_service("db", self.names), FILES: self._describe_service(FILES, [FILES])}
-        release = Release("ada", takes_snapshot=True, deployment=deployment)
+        # A first deployment whose snapshot fails has nothing to return to, and stays on hold.
+        release = Release("ada", takes_snapshot=STACK in self.state.stacks, deployment=deployment)
         return build_deploy(self.state, StackSpec(name=STACK, services=services), self.inputs.now, release=release)
 
     def _list_deployments(self) -> list[Versioned[Deployment]]:

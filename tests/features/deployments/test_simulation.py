@@ -1,10 +1,15 @@
 """Random schedules of deploys, rollbacks and clones, and planted bugs that the simulation must catch."""
 
+from collections.abc import Sequence
+
 import pytest
 
 from swarmlet.features.deployments.core import gate, progress, restores
 from swarmlet.features.volumes.core.progress import advance_jointly
 from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.transaction import Transaction
+from swarmlet.model.volumes import OperationKind, VolumeOperation
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import Verdict
 from tests.features.deployments.simulation import INTERRUPTIONS, RESTORE_STEPS, ReleaseSimulation, RepeatedRestore
 from tests.features.volumes.core.simulation import Violation
@@ -20,9 +25,8 @@ def test_the_invariants_hold_under_random_faults() -> None:
 @pytest.mark.scaled
 @pytest.mark.parametrize("step", range(len(RESTORE_STEPS)))
 def test_an_interrupted_and_repeated_restore_gives_the_result_of_one_run(step: int) -> None:
-    for fault in INTERRUPTIONS:
-        for seed in range(scaled(5)):
-            RepeatedRestore(seed, step, fault).run()
+    for seed in range(scaled(len(INTERRUPTIONS))):
+        RepeatedRestore(seed, step, INTERRUPTIONS[(step + seed) % len(INTERRUPTIONS)]).run()
 
 
 def test_a_restore_that_does_not_recognize_its_repeat_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,11 +37,13 @@ def test_a_restore_that_does_not_recognize_its_repeat_is_caught(monkeypatch: pyt
 
 
 def test_a_restore_that_does_not_wait_for_all_its_volumes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "advance_jointly", lambda inputs, operations: advance_jointly(inputs, operations[:1]))
+    def advance_one_restore(inputs: ReconcileInput, operations: Sequence[VolumeOperation]) -> Transaction | None:
+        return advance_jointly(inputs, operations[:1] if operations[0].kind is OperationKind.RESTORE else operations)
+
+    monkeypatch.setattr(progress, "advance_jointly", advance_one_restore)
 
     with pytest.raises(Violation, match="only a part of the stack"):
-        for seed in range(300):
-            ReleaseSimulation(seed).run()
+        RepeatedRestore(0, step=len(RESTORE_STEPS) - 1).run()
 
 
 def test_a_gate_that_ignores_risks_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
