@@ -193,6 +193,9 @@ def judged(case: Any, client: Caller, stack: str | None, status: int, text: str)
     can_rehearse = label in DEPLOY_REQUESTS and "dry-run" not in case.operation.path
     if can_rehearse and isinstance(case.body, dict) and case.body.get("rehearsal") in ("only", "first"):
         role_to_succeed = "admin"  # as for a clone
+    elif label == "POST stacks/{stack}/restore" and isinstance(case.body, dict):
+        is_beyond_deploy = case.body.get("name") or case.body.get("repository")
+        role_to_succeed = "admin" if is_beyond_deploy else least
     else:
         role_to_succeed = least
     is_own = stack == OWN or any(

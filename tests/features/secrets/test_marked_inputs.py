@@ -29,6 +29,7 @@ UNMARKED_IN_SPECS = {
 }
 UNMARKED_IN_REQUESTS = {
     "the marker is in base64": "SecretCreation.value SecretRotation.value",
+    "it is stored only with a restore point, in a field that is declared encrypted": "RestoreRequest.at_words",
     "the test of a Git deploy sets it": "PreviewChanges",
     "it must be an existing object's name, id, digest or value": (
         "ApprovalRequest ForkApprovalRequest "

@@ -1,0 +1,147 @@
+"""The replies and the permissions of the routes that roll back and restore, on an agent without a node's work."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarmlet.features.volumes.protection.records import records_of
+from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
+from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.objects import Node, NodeStatus
+from swarmlet.model.revisions import Revision
+from swarmlet.model.secrets import Ciphertext, DataKeyId
+from swarmlet.model.transaction import build_write, merge_all
+from swarmlet.model.volumes import Volume
+from tests.api.access.access_builders import GuardedApi, a_guarded_api
+from tests.api.api_builders import NODE, TOKEN
+
+STACK = StackName("shop")
+RESTORE = "POST /v1/stacks/shop/restore"
+NOW = {"at": 1e10, "at_words": "now"}
+COMPOSE = "services: {web: {image: 'web:%d', volumes: ['data:/data']}}\nvolumes: {data: }"
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
+    """An API with two healthy deployments of `shop`, and a backup of the first."""
+    async with a_guarded_api(tmp_path) as guarded:
+        consensus = guarded.agent.consensus
+        await deploy(guarded, 1)
+        now = guarded.agent.clocks.now()
+        volume = Volume(name="shop_data", id=VolumeId("1"), stack=STACK, node=NODE, created_at=0, is_provisioned=True)
+        backup = Backup(
+            id="0000000a",
+            set_id="0000000b",
+            created_at=now,
+            method=BackupMethod.FILES,
+            manifest=Manifest(digest="", file_count=1, size_bytes=1),
+            volume_id=volume.id,
+            repository="default",
+        )
+        node = Node(id=NODE, name="node1", status=NodeStatus.UP, status_since=now)
+        access = Ciphertext(by=DataKeyId("key"), text="")
+        writes = [
+            build_write(node, consensus.replica.state.nodes.get(NODE)),
+            build_write(volume, consensus.replica.state.volumes.get(volume.name)),
+            build_write(BackupRepository(name="default", url="s3:host/bucket", access=access), None),
+            build_write(VolumeBackups(name=volume.name, stack=STACK, created_at=0, backups=(backup,)), None),
+        ]
+        assert (await consensus.submit(merge_all(writes))).succeeded
+        await deploy(guarded, 2)
+        yield guarded
+
+
+async def deploy(api: GuardedApi, version: int) -> None:
+    await succeed(api, "PUT /v1/stacks/shop", {"compose": COMPOSE % version, "snapshot": False})
+    stored = api.agent.consensus.replica.state.deployments[STACK][version]
+    healthy = stored.value.with_status(DeploymentStatus.HEALTHY, api.agent.clocks.now())
+    web = api.agent.consensus.replica.state.services["shop.web"].value
+    revision = Revision(service=web.id, number=version, revision=web.revision, spec=web.spec, started_at=0)
+    assert (await api.agent.consensus.submit(build_write(healthy, stored).merge(build_write(revision, None)))).succeeded
+
+
+async def succeed(api: GuardedApi, line: str, body: object, token: str = TOKEN) -> Any:
+    status, text = await api.ask(token, line, json=body)
+    assert status == 200, text
+    return json.loads(text)
+
+
+def list_numbers(api: GuardedApi, stack: str = STACK) -> list[int]:
+    return sorted(api.agent.consensus.replica.state.deployments.get(StackName(stack), ()))
+
+
+@pytest.mark.parametrize("body", [{}, {"to": 1}, {"service": "web"}, {"service": "web", "to": 1}])
+async def test_repeated_rollback_changes_nothing(api: GuardedApi, body: dict[str, object]) -> None:
+    preview = await succeed(api, "POST /v1/dry-run/stacks/shop/rollback", body)
+    assert (preview["to"], preview["plan"]["changes"], list_numbers(api)) == (1, True, [1, 2])
+
+    first = await succeed(api, "POST /v1/stacks/shop/rollback", body)
+    second = await succeed(api, "POST /v1/stacks/shop/rollback", body)
+
+    assert [(reply["number"], reply["is_repeat"]) for reply in (first, second)] == [(3, False), (3, True)]
+    assert "--to" in second["summary"] and list_numbers(api) == [1, 2, 3]
+
+
+async def test_dry_run_of_a_restore_states_its_data_and_losses(api: GuardedApi) -> None:
+    reply = await succeed(api, "POST /v1/dry-run/stacks/shop/restore", NOW)
+
+    assert (reply["to"], reply["point"]["id"], reply["point"]["volumes"]) == (1, "0000000b", {"shop_data": "0000000a"})
+    assert reply["losses"][0].startswith("Everything written since")
+    assert reply["plan"]["changes"] and list_numbers(api) == [1, 2]
+
+
+async def test_concurrent_restores_are_one_deployment(api: GuardedApi) -> None:
+    deployer = await api.issue("deployer", "shop")
+
+    replies = await asyncio.gather(*(succeed(api, RESTORE, NOW, deployer) for _ in range(3)))
+
+    assert sorted((reply["number"], reply["is_repeat"]) for reply in replies) == [(3, False), (3, True), (3, True)]
+
+
+async def test_repeated_restore_under_another_name_returns_the_clone_with_the_old_code(api: GuardedApi) -> None:
+    first = await succeed(api, RESTORE, NOW | {"name": "drill"})
+    second = await succeed(api, RESTORE, {"id": "0000000a", "name": "drill"})
+
+    assert [(reply["stack"], reply["is_repeat"]) for reply in (first, second)] == [("drill", False), ("drill", True)]
+    assert api.agent.consensus.replica.state.services["drill.web"].value.spec.template.image == "web:1"
+    assert (list_numbers(api), list_numbers(api, "drill")) == ([1, 2], [1])
+
+
+@pytest.mark.parametrize(
+    ("role", "stack", "fields"),
+    [
+        pytest.param("viewer", "shop", {}, id="a viewer"),
+        pytest.param("deployer", "*", {"name": "drill"}, id="a copy without exec"),
+        pytest.param("admin", "shop", {"name": "drill"}, id="a copy under a foreign name"),
+        pytest.param("admin", "shop", {"repository": "default"}, id="a saved state without administer"),
+    ],
+)
+async def test_restore_is_refused_without_the_permission(
+    api: GuardedApi, role: str, stack: str, fields: dict[str, str]
+) -> None:
+    token = await api.issue(role, stack)
+
+    for line in (RESTORE, "POST /v1/dry-run/stacks/shop/restore"):
+        assert (await api.ask(token, line, json=NOW | fields))[0] == 403
+
+
+async def test_backup_of_an_earlier_stack_of_that_name_needs_an_admin(api: GuardedApi) -> None:
+    consensus = api.agent.consensus
+    stored = records_of(consensus.replica.state)["shop_data"]
+    await consensus.submit(stored.build_update(backups=(stored.value.backups[0].model_copy(update={"created_at": 1}),)))
+
+    status, text = await api.ask(await api.issue("deployer", "shop"), RESTORE, json=NOW)
+
+    assert status == 403 and "backup repository default" in text
+
+
+async def test_repeated_restore_of_one_backup_gets_the_first_operation(api: GuardedApi) -> None:
+    first = await succeed(api, "POST /v1/volume-backups/shop_data/restore", {})
+    second = await succeed(api, "POST /v1/volume-backups/shop_data/restore", {})
+
+    assert (second["operation"], second["is_repeat"]) == (first["operation"], True)
