@@ -72,8 +72,8 @@ AREAS = {
     # Features.
     "access": "access audit",
     "alerts": "alerts",
-    "backups": "backup_matrix backup_protection image_backups recovery sealed_backups stack_backups "
-    "volume_backups volume_recovery",
+    "backups": "backup_matrix backup_protection image_backups recovery saved_deployments sealed_backups "
+    "stack_backups volume_backups volume_recovery",
     "clones": "clones rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
     "deployments": "clones dashboard_deployments deployments interrupted_restores rehearsal risks undo",

@@ -171,7 +171,7 @@ class ReleaseSimulation(Simulation):
 
     def _build_rollback(self) -> Transaction:
         inputs = self.inputs
-        number = self.rng.choice(list(self.state.deployments[STACK]))
+        number = self.rng.choice(self.state.list_activated_deployments(STACK)).number
         if self.rng.random() < 0.2:
             planned = plan_requested_rollback(inputs, STACK, "ada", self.rng.choice((None, number)))
             return build_rollback(self.state, planned, inputs.now)
@@ -244,7 +244,7 @@ class ReleaseSimulation(Simulation):
                 is_applied = self.state.stacks[STACK].value.deployment == number
                 if done != {is_applied}:
                     raise Violation("a restore has changed only a part of the stack")
-                self.seen["restore done"] += is_applied
+                self.seen["deployment has restored its data"] += is_applied
             elif deployment.status is DeploymentStatus.SNAPSHOTTING and after and after.value.applied_at:
                 for name, ref in deployment.snapshots.items():
                     is_wiped = any(id_ == ref.volume for _, id_, _ in self._wiped)

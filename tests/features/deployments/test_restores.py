@@ -218,6 +218,16 @@ def test_part_of_a_set_is_never_chosen(cluster: RestoringCluster) -> None:
         cluster.choose(Selector(id="before-2"))
 
 
+def test_volume_that_has_passed_to_another_stack_is_not_restored(cluster: RestoringCluster) -> None:
+    cluster.back_up(DATA, DB)
+    cluster.ship(*release("2"))
+
+    assert cluster.commit(cluster.state.volumes[DB].build_update(stack="bank"))
+
+    reasons = [point.unavailable for point in list_restore_points(cluster.inputs, STACK)]
+    assert reasons == ["The volume web_db now belongs to another stack."] * 2
+
+
 def test_point_needs_only_the_volumes_of_its_own_time(cluster: RestoringCluster) -> None:
     point = cluster.take_point()
     cluster.ship(*release("2", mount(EXTRA)))

@@ -32,8 +32,6 @@ from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import deployments, rollback
 
-NOTES_MAX = 20
-
 
 class ImportedStack(NamedTuple):
     """The parts of a saved cluster state that a restore point from a repository needs."""
@@ -129,8 +127,7 @@ def plan_point_restore(
         "completed": list_completed(after, point, [*uncovered.absent, *emptied_names]),
         "data_at": point.taken_at,
         "restore": describe_request(point, words),
-        # The cluster restores by itself only where nothing is lost.
-        "notes": tuple([*loss_texts, *notes] if author else notes)[:NOTES_MAX],
+        "notes": tuple(notes),
     }
     return RestorePlan(deployment.model_copy(update=fields), point, after, uncovered.emptied, loss_texts, notes)
 

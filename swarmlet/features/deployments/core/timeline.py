@@ -253,6 +253,8 @@ def _list_snapshots(inputs: ReconcileInput, history: _History) -> Iterator[Resto
             # A volume that was removed and created again has the same name, but another id.
             if stored is None or stored.value.id != ref.volume:
                 problems.append(f"The volume {name} was removed with its snapshots.")
+            elif stored.value.stack != successor.stack:
+                problems.append(f"The volume {name} now belongs to another stack.")
             elif holder := _find_snapshot(inputs, stored.value, ref.name):
                 node, created_at = holder
                 volumes[name] = SavedVolume(ref.name, node)
@@ -362,7 +364,7 @@ def _find_backup_problem(inputs: ReconcileInput, backup_set: BackupSet) -> str:
     for name, backup in backup_set.backups.items():
         stored = state.volumes.get(name)
         if stored and stored.value.stack != backup_set.stack:
-            return f"The volume {name} now belongs to the stack {stored.value.stack}."
+            return f"The volume {name} now belongs to another stack."
         if backup.repository not in repositories_of(state):
             return f"The repository {backup.repository} was removed."
         if backup.node and not is_available(inputs, backup.node):

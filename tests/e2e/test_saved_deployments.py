@@ -1,0 +1,67 @@
+"""Restores whose deployment only a backup repository has, on real agents with real restic."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import Agent, cluster, eventually
+from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
+
+pytestmark = pytest.mark.full
+COMPOSE = """
+services:
+  db:
+    image: swarmlet-demo:latest
+    scale: 0
+    environment: [RELEASE=%d]
+    configs: [settings]
+    volumes: [data:/data]
+configs:
+  settings: {content: "release %d"}
+volumes:
+  data:
+"""
+
+
+def deploy(agent: Agent, release: int) -> None:
+    number = agent.request("PUT", "/v1/stacks/shop", {"compose": COMPOSE % (release, release)})["deployment"]
+    eventually("it has ended", lambda: agent.get(f"/v1/stacks/shop/deployments/{number}")["ended_at"], 60)
+
+
+def read_stack(agent: Agent, stack: str, tmp_path: Path) -> tuple[str, bytes]:
+    """Return a stack's release and its rows."""
+    archive = tmp_path / f"{stack}.tar"
+    archive.unlink(missing_ok=True)
+    agent.cli("volume", "export", f"{stack}_data", str(archive))
+    rows = subprocess.check_output(["tar", "-xOf", str(archive), "--wildcards", "*rows"])
+    return agent.get(f"/v1/services/{stack}.db/config")["fields"]["environment.RELEASE"], rows
+
+
+def test_backup_is_restored_with_a_deployment_that_has_left_the_history(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    with cluster(2, "process", workers=1) as two:
+        two.start()
+        voter, worker = two.agents
+        (source / "rows").write_text("monday")
+        voter.cli("volume", "import", "shop_data", str(source), "--node", worker.name)
+        deploy(voter, 1)
+        voter.cli("backup", "shop", timeout_s=180)
+        points = voter.get("/v1/stacks/shop/timeline")["items"]
+        monday = next(point["id"] for point in points if point["kind"] == "backup")
+
+        # The newest saved state lacks the first deployment too.
+        for release in range(2, ACTIVATED_KEPT_MAX + 3):
+            deploy(voter, release)
+        (source / "rows").write_text("tuesday")
+        voter.cli("volume", "import", "shop_data", str(source), "--replace", "--yes")
+        voter.cli("backup", "shop", timeout_s=180)
+
+        voter.cli("restore", "shop", "--from", monday, "--yes", timeout_s=180)
+        assert read_stack(voter, "shop", tmp_path) == ("1", b"monday")
+        assert "Nothing changes" in voter.cli("restore", "shop", "--from", monday, "--yes").stderr
+
+        voter.cli("stack", "rm", "shop", "--volumes", "--yes")
+        voter.cli("restore", "shop", "--at", "now", "--as", "drill", timeout_s=180)
+        assert read_stack(voter, "drill", tmp_path) == (str(ACTIVATED_KEPT_MAX + 2), b"tuesday")
