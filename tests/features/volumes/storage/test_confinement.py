@@ -37,6 +37,14 @@ from swarmlet.features.volumes.storage.helper.linux import execute
 enter_jail(Path(sys.argv[1]), is_writable=True)
 execute("sh", "-c", sys.argv[2])
 """
+READS_THROUGH_DESCRIPTORS = """
+import os, sys
+from pathlib import Path
+from swarmlet.features.volumes.storage.helper.operations import _enter_volume
+_enter_volume(Path(sys.argv[1]), "v1/live", "v1/snapshot", None, is_writable=True)
+for descriptor in os.listdir("/proc/self/fd"):
+    print(os.path.exists(f"/proc/self/fd/{descriptor}{'/..' * 30}{sys.argv[2]}"))
+"""
 
 
 @pytest.fixture
@@ -119,6 +127,17 @@ async def test_a_receiver_gets_links_but_not_their_targets(
     await run_pass(store, other, is_final=True, wrap=lambda channel: Tampered(channel, record))
 
     assert b"public data" in sent and b"top secret" not in sent
+
+
+def test_no_link_leads_out_of_the_jail_of_a_snapshot(tmp_path: Path, outside: Path) -> None:
+    """A container can replace a directory with a link to `/proc/self/fd/N/..` while a pass is copying it."""
+    for tree in ("live", "snapshot"):
+        (tmp_path / "v1" / tree / "data").mkdir(parents=True)
+    command = [sys.executable, "-c", READS_THROUGH_DESCRIPTORS, str(tmp_path), str(outside / "secret")]
+
+    is_reachable = subprocess.check_output(command, text=True).split()
+
+    assert set(is_reachable) == {"False"}
 
 
 async def test_a_peer_cannot_choose_arguments(store: VolumeStore, outside: Path) -> None:

@@ -258,14 +258,16 @@ def _enter_volume(directory: Path, live: str, snapshot: str | None, base: str | 
     for tree in trees:
         if _resolve_data(directory, tree).parent.parent != volume_directory or trees.count(tree) > 1:
             raise Refused(f"{tree!r} is not another tree of the same volume")
-    if snapshot and is_writable:
-        _lock(_resolve(directory, snapshot))
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()
     enter_jail(volume_directory, is_writable=is_writable)
 
     def locate(tree: str) -> Path:
         return Path(DATA, Path(tree).name)
 
+    # The lock is taken inside the jail. A container can make a pass follow a link to `/proc/self/fd/N/..`, which would
+    # lead to the host's files if the directory had been opened outside.
+    if snapshot and is_writable:
+        _lock(locate(snapshot))
     # With the live data on a read-only mount of its own, the kernel refuses both writes and hard links to it.
     bind(locate(live), locate(live), MS_RDONLY)
     return Mirror(locate(live), locate(snapshot) if snapshot else None, locate(base) if base else None, boot_id)
