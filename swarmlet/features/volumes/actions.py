@@ -33,7 +33,7 @@ from swarmlet.model.volumes import (
 )
 
 BULK_TRANSFERS_MAX = 3
-"""The most full copies that a node makes at once. Final passes and replication are exempt, since tasks need them."""
+"""The most full copies that a node makes at once. Final passes, replication and deploy snapshots are exempt."""
 STACK_BULK_TRANSFERS_MAX = 2
 """The limit for one stack. It is lower, so that one stack's slow restore hooks cannot block all other stacks."""
 
@@ -250,9 +250,11 @@ def _is_full_copy(action: Action, volume: Volume, operation: VolumeOperation | N
         # Within one node, btrfs restores a snapshot without copying any data.
         is_instant = volume.volume_class is VolumeClass.BTRFS and operation.restore_from.node == operation.target
         return not is_instant and operation.restore_from.kind in (RestoreSourceKind.SNAPSHOT, RestoreSourceKind.BACKUP)
-    if action.kind is ActionKind.SNAPSHOT:
-        # Only btrfs takes a snapshot without copying. A capture must not queue, since other nodes and tasks await it.
-        return volume.volume_class is not VolumeClass.BTRFS and not action.is_final
+    if action.kind is ActionKind.SNAPSHOT and operation:
+        # Other nodes await a capture, and a deployment awaits its joint snapshot. Neither may queue behind a restore or
+        # a move that takes hours. Only btrfs takes a snapshot without copying.
+        is_awaited = action.is_final or operation.is_joint
+        return volume.volume_class is not VolumeClass.BTRFS and not is_awaited
     # The final pass of a move copies only what has changed since the earlier passes.
     return action.kind is ActionKind.COPY and not action.is_final
 
