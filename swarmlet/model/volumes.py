@@ -303,6 +303,8 @@ class SnapshotInfo(FrozenModel):
     epoch: int
     set_id: PublicName = ""
     """The same for the snapshots that are from one instant, also across nodes."""
+    may_lack_writes: bool = False
+    """Whether a running database has failed to write its memory to disk for it."""
 
 
 class CopyReport(FrozenModel):

@@ -4,8 +4,9 @@ A seed is a bundle of files (`model.bundles`), stored like a config of its stack
 version is kept while a task template refers to it, or while it is the last version that its volume has received.
 """
 
-from swarmlet.model.objects import TEMPLATES
+from swarmlet.model.objects import TEMPLATES, Task
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretValue, secret_id
+from swarmlet.model.spec import Mount
 from swarmlet.model.state import ClusterState
 
 
@@ -35,6 +36,14 @@ def find_desired_seed(state: ClusterState, name: str) -> SecretValue | None:
 
     candidates = [versions[id_] for id_ in rolled_back_ids if id_ in versions]
     return max(candidates, key=lambda value: value.version, default=versions.get(current_id))
+
+
+def may_deliver(state: ClusterState, task: Task, mount: Mount, version_id: str) -> bool:
+    """Return whether a starting task may merge a version of a seed into its volume."""
+    # An old task that restarts during the hold would put the new files into the snapshot before their deployment.
+    stored = state.services.get(task.service)
+    is_held = stored is not None and bool(stored.value.hold)
+    return version_id == mount.seed_value or not is_held
 
 
 def find_seeds_in_use(state: ClusterState) -> set[str]:

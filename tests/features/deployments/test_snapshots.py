@@ -18,10 +18,12 @@ from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, PublishedPort, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.volumes import OperationKind, OperationStep, SnapshotInfo, VolumeOptions
-from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
+from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
+from swarmlet.workloads.seeds import may_deliver
 from tests.features.deployments.deployment_builders import STACK, Releases, migrated, service
+from tests.workloads.controllers.controllers_builders import a_stack
 from tests.workloads.controllers.volume_builders import PATH, SHARE, VOLUME, report
 
 DATABASE_VOLUME = VOLUME.model_copy(update={"source": "web_db"})
@@ -33,6 +35,7 @@ class StatefulReleases(Releases):
     """A cluster whose nodes complete each step of a volume operation at once, and know whether a task was ready."""
 
     restore_error: str = ""
+    has_failed_flush: bool = False
     running_at_capture: set[str] = field(default_factory=set)
     """The images that were running when the last snapshot was taken."""
     _snapshots: dict[str, dict[str, SnapshotInfo]] = field(default_factory=dict)
@@ -55,6 +58,10 @@ class StatefulReleases(Releases):
     def deploy_services(self, *services: ServiceSpec) -> None:
         self.release(*services, takes_snapshot=True)
 
+    def forget_served_tasks(self) -> None:
+        """Act like an agent that starts and finds no containers."""
+        self._served_tasks.clear()
+
     def epoch(self) -> int:
         return self.state.volumes[VOLUME.source].value.epoch
 
@@ -68,7 +75,7 @@ class StatefulReleases(Releases):
                     fields = {"operation": operation.id, "error": self.restore_error}
                 if operation.step is OperationStep.CAPTURING and operation.snapshot not in snapshots:
                     info = SnapshotInfo(name=operation.snapshot, created_at=self.now, epoch=1, set_id=operation.set_id)
-                    snapshots[info.name] = info
+                    snapshots[info.name] = info.model_copy(update={"may_lack_writes": self.has_failed_flush})
                     statuses = self._list_statuses()
                     self.running_at_capture = {image for image, status in statuses if status.phase is not Phase.STOPPED}
             if stored.value.node:
@@ -177,6 +184,86 @@ def test_release_that_never_serves_is_undone_with_its_data(
     assert not any(stored.value.hold or stored.value.stops_on_hold for stored in cluster.state.services.values())
 
 
+def test_automatic_restore_is_reported_with_the_data_that_it_leaves(cluster: StatefulReleases) -> None:
+    uploads = PATH.model_copy(update={"target": "/uploads"})
+    cluster.deploy_services(mounting("app:1", VOLUME, uploads), DATABASE)
+
+    cluster.deploy_services(mounting("app:bad", VOLUME, uploads), DATABASE)
+    cluster.run()
+
+    (problem,) = list_deployment_problems(cluster.state, lambda _stack: True)
+    assert problem.count("data was restored") == 1
+    assert "NOT restored: /srv/data" in problem and "unlogged tables" in problem
+
+
+def test_snapshot_that_a_database_was_not_flushed_for_is_only_offered(cluster: StatefulReleases) -> None:
+    redis = mounting("redis:7", DATABASE_VOLUME)
+    cluster.deploy_services(app("1"), redis)
+    cluster.has_failed_flush = True
+
+    cluster.deploy_services(app("bad"), redis)
+    cluster.run()
+
+    assert (cluster.statuses(), cluster.epoch()) == (["healthy", "rolled back", "healthy"], 1)
+
+
+def test_release_that_has_served_is_not_restored_after_its_node_has_forgotten_that(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    cluster.stuck_images.add("app:bad")
+    cluster.activate(app("bad"), takes_snapshot=True)
+    cluster.run(15)
+    (task,) = cluster.running(ServiceId("web.app"))
+    assert cluster.provision(task)
+    cluster.publish(task, Phase.RUNNING)
+    cluster.run(1)
+
+    cluster.forget_served_tasks()
+    cluster.stuck_images.clear()
+    cluster.publish(task, Phase.BACKOFF, restarts=3)
+    cluster.run(120)
+
+    assert cluster.history()[1].status.is_failure and cluster.epoch() == 1
+
+
+def test_task_that_starts_during_the_automatic_restore_ends_it(cluster: StatefulReleases) -> None:
+    others = [DATABASE, service("worker:1", replicas=0)]
+    cluster.deploy_services(app("1"), *others)
+    cluster.activate(app("bad"), *others, takes_snapshot=True)
+    while len(cluster.history()) < 3:
+        cluster.run(1)
+    assert cluster.statuses()[2] == "restoring"
+
+    assert cluster.commit(build_scale(cluster.state, ServiceId("web.worker"), 1))
+    cluster.run()
+
+    assert (cluster.statuses()[:3], cluster.epoch()) == (["healthy", "rolled back", "failed"], 1)
+    assert not any("data was restored" in note for deployment in cluster.history() for note in deployment.notes)
+
+
+def test_repeated_deploy_keeps_the_old_task_stopped_for_the_snapshot(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    cluster.activate(app("2"), takes_snapshot=True)
+    while cluster.images():
+        cluster.run(1)
+
+    repeat = build_deploy(cluster.state, a_stack(app("2")), cluster.now)
+
+    held = cluster.state.after(repeat).services[ServiceId("web.app")].value
+    assert held.stops_on_hold and held.hold.startswith("is stopped")
+
+
+def test_old_task_gets_no_new_files_before_the_snapshot(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    (task,) = cluster.running(ServiceId("web.app"))
+    old_mount = VOLUME.model_copy(update={"seed_value": "old"})
+    cluster.activate(app("2"), takes_snapshot=True)
+
+    assert not may_deliver(cluster.state, task, old_mount, "new")
+    assert may_deliver(cluster.state, task, old_mount, "old")
+    cluster.run()
+    assert may_deliver(cluster.state, task, old_mount, "new")
+
+
 def test_old_task_of_a_service_without_volumes_does_not_start_before_the_restore(cluster: StatefulReleases) -> None:
     stop_first = RolloutPolicy().with_stop_first_order()
     cluster.deploy_services(service("app:1", rollout=stop_first), mounting("postgres:17", VOLUME))
@@ -198,6 +285,7 @@ def publish_port(spec: ServiceSpec) -> ServiceSpec:
         pytest.param(service("worker:1"), id="an unchanged client"),
         pytest.param(mounting("unknown:1", DATABASE_VOLUME), id="an unknown program with a volume"),
         pytest.param(publish_port(DATABASE), id="a database with a published port"),
+        pytest.param(service("redis:7"), id="a database whose data a restart would lose"),
     ],
 )
 def test_data_stays_and_the_restore_is_offered_if_another_task_may_have_written(

@@ -10,7 +10,7 @@ stopped. Invariants:
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from swarmlet.features.deployments.core import quiescence
+from swarmlet.features.deployments.core import losses, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import describe_progress
@@ -21,6 +21,7 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Sna
 from swarmlet.model.ids import StackName, is_rehearsal, stack_of
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Phase
+from swarmlet.model.quantities import format_time
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
@@ -30,6 +31,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, judge_rollouts, list_services
+from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 POLL_S = 0.1
@@ -109,7 +111,10 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
             yield build_stack_removal(state, StackName(clone))
 
     current = state.current_deployment(stack)
-    if blocking is not None:
+    if current and current.value.is_quiescent and quiescence.has_quiescence_ended(inputs, current.value):
+        reason = f"deployment {current.value.number} of {stack}: its data is in use"
+        yield current.build_update(reason, is_quiescent=False, next_generations={})
+    elif blocking is not None:
         yield _advance_volume_work(inputs, blocking)
     elif current is None:
         yield _expire_orphans(inputs, stack)
@@ -186,7 +191,9 @@ def _undo(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction 
         return _roll_back(inputs, stored)
     try:
         plan = plan_restore(inputs, deployment.stack, before=deployment.number)
-        restore_start = build_restore_start(inputs, plan)
+        notes = (*losses.describe_flaws(plan.after, plan.point), *plan.deployment.notes)
+        restore = plan.deployment.model_copy(update={"notes": notes})
+        restore_start = build_restore_start(inputs, plan._replace(deployment=restore))
     except AdmissionError:
         return _roll_back(inputs, stored)  # its notes offer the restore, which then explains what is missing
 
@@ -306,6 +313,10 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
     if len(operations) < len(deployment.operations):
         error = "its volume operation is no longer known"
     if deployment.status is DeploymentStatus.RESTORING:
+        # An unchanged service, such as a scheduled job, can start a task while the snapshot is copied.
+        current = state.current_deployment(deployment.stack)
+        if deployment.origin is Origin.CLUSTER and current and not current.value.is_quiescent:
+            error = error or "a task has started meanwhile, whose writes would have been lost"
         return _fail_restore(inputs, stored, error) if error else _advance_restore(inputs, stored, operations)
 
     # The remaining status is `SNAPSHOTTING`: start the snapshots, and let the services start once all have finished.
@@ -334,7 +345,9 @@ def _begin_capture(
         if any(quiescence.is_pulling(inputs, service) for service in services):
             return None
         steps = [stored.build_update(stops_requested_at=inputs.now)]
-        steps += [inputs.state.services[service.id].build_update(stops_on_hold=True) for service in services]
+        hold = f"is stopped for the last step of the snapshot before deployment {deployment.number}"
+        for service in services:
+            steps.append(inputs.state.services[service.id].build_update(hold=hold, stops_on_hold=True))
         return merge_all(steps, f"deployment {deployment.number} of {deployment.stack}: stop the old tasks")
 
     step = advance_jointly(inputs, operations)
@@ -419,11 +432,22 @@ def _advance_restore(
             if volume.is_provisioned:
                 name = f"{REPLACED_SNAPSHOT_PREFIX}{operation.next_ref(volume.ref).epoch}"
                 replaced[volume.name] = SnapshotRef(volume=volume.id, name=name)
-    deployment = stored.value.model_copy(update={"snapshots": replaced})
+    notes = stored.value.notes
+    if stored.value.origin is Origin.CLUSTER:
+        notes = (*_describe_automatic_restore(inputs.state, stored.value), *notes)
+    deployment = stored.value.model_copy(update={"snapshots": replaced, "notes": notes})
     try:
         return rollback.build_rollback(inputs.state, deployment, inputs.now, "its data was restored").merge(step)
     except AdmissionError as error:
         return _fail_restore(inputs, stored, str(error))
+
+
+def _describe_automatic_restore(state: ClusterState, restore: Deployment) -> Iterator[str]:
+    """Yield the notes that tell the user of a restore that nobody has asked for, and of the data that it leaves."""
+    data_time = format_time(restore.data_at, "second")
+    yield f"the data was restored to the snapshot of {data_time}, since no task had served after it"
+    if uncovered := list_uncovered_data(state, restore.stack):
+        yield f"this data may have been changed, and is NOT restored: {', '.join(uncovered)}"[:REASON_CHARS_MAX]
 
 
 def _fail_restore(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:

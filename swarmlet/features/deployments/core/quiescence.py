@@ -9,8 +9,8 @@ what makes a typical stack quiescent: otherwise the old task would acknowledge w
 
 from collections.abc import Iterator
 
-from swarmlet.features.volumes.core.cluster import is_available
-from swarmlet.model.deployments import Deployment
+from swarmlet.features.volumes.core.cluster import is_available, live_report
+from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import service_id, stack_of
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import DesiredTaskState, Service, Task
@@ -72,18 +72,49 @@ def list_next_generations(state: ClusterState, deployment: Deployment) -> dict[s
 
 def loses_nothing(inputs: ReconcileInput, deployment: Deployment) -> bool:
     """Return whether nobody has been told of a write since the snapshot of a stack's current deployment."""
-    if not deployment.is_quiescent:
+    if not deployment.is_quiescent or _may_snapshot_lack_writes(inputs, deployment):
         return False
     for task in _list_related_tasks(inputs.state, deployment):
         if _is_private_database(inputs.state, deployment, task):
             continue
-        name = task.service.removeprefix(f"{deployment.stack}.")
-        is_new_task = deployment.changed.get(name) == task.revision and not task.is_one_off
         if task.created_at < deployment.activated_at and _has_ended(inputs, task):
             continue  # it had ended before the snapshot, since the stack was quiescent then
-        if not is_new_task or not _has_never_served(inputs, deployment, task):
+        if not _is_new_task(deployment, task) or not _has_never_served(inputs, deployment, task):
             return False
     return True
+
+
+def has_quiescence_ended(inputs: ReconcileInput, deployment: Deployment) -> bool:
+    """Return whether a task is known to have served since the snapshot, or another one than a new task has started.
+
+    The caller must commit that, because the evidence does not last. Tasks are deleted, and an agent that starts and
+    finds no container reports that the task was never ready.
+    """
+    if deployment.status is DeploymentStatus.HEALTHY:
+        return True
+    for task in _list_related_tasks(inputs.state, deployment):
+        if task.created_at < deployment.activated_at or _is_private_database(inputs.state, deployment, task):
+            continue
+        status = inputs.observed.status(task.node, task.id)
+        may_have_served = status is not None and not status.never_ready
+        if may_have_served or not _is_new_task(deployment, task):
+            return True
+    return False
+
+
+def _may_snapshot_lack_writes(inputs: ReconcileInput, deployment: Deployment) -> bool:
+    """Return whether a database that ran during the snapshot may have had acknowledged writes only in its memory."""
+    for name, ref in deployment.snapshots.items():
+        stored = inputs.state.volumes.get(name)
+        report = live_report(inputs, stored.value.node, stored.value) if stored else None
+        if report is None or any(info.name == ref.name and info.may_lack_writes for info in report.snapshots):
+            return True
+    return False
+
+
+def _is_new_task(deployment: Deployment, task: Task) -> bool:
+    name = task.service.removeprefix(f"{deployment.stack}.")
+    return deployment.changed.get(name) == task.revision and not task.is_one_off
 
 
 def _has_never_served(inputs: ReconcileInput, deployment: Deployment, task: Task) -> bool:
@@ -140,6 +171,9 @@ def _is_private_database(state: ClusterState, deployment: Deployment, task: Task
         return False
 
     service = state.services[task.service].value
+    # A restore restarts every service, which a server without a volume survives with none of its data.
+    if not list_written_volumes(state, service):
+        return False
     template = task.template
     if template.ports or service.spec.ingress or template.options.network is NetworkMode.HOST:
         return False

@@ -46,7 +46,7 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.runtime.podman.host_paths import create_mount_source
 from swarmlet.workloads.controllers.volumes.provisioning import unregistered_targets
-from swarmlet.workloads.seeds import find_desired_seed
+from swarmlet.workloads.seeds import find_desired_seed, may_deliver
 
 PROVISIONING_STEPS_MAX = 3
 """One step registers the image's volumes, one creates the copies, and one is spare in case another task interferes."""
@@ -195,7 +195,7 @@ class VolumeMounter:
             _, volumes = self._check_state(task)
             volume = volumes[mount.target]
             seed = find_desired_seed(self._state(), mount.seed)
-            if seed is None:
+            if seed is None or not may_deliver(self._state(), task, mount, seed.id):
                 return
 
             # Merge only once per version and epoch, unless the last merge left conflicts.

@@ -657,7 +657,13 @@ def _find_current(marker: Marker) -> Tree | None:
 
 
 def _describe_snapshot(tree: Tree) -> SnapshotInfo:
-    return SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
+    return SnapshotInfo(
+        name=tree.name,
+        created_at=tree.created_at,
+        epoch=tree.epoch,
+        set_id=tree.set_id,
+        may_lack_writes=bool(tree.warning),
+    )
 
 
 def _describe(marker: Marker) -> Copy:

@@ -142,7 +142,7 @@ def _with_hold(service: Service, deployment: Deployment, release: Release) -> Se
         hold = release.holds[name]
     elif is_snapshotting and _is_about_to_start(service, deployment.changed, deployment.inherited):
         hold = f"waits for the snapshot before deployment {deployment.number}"
-    return service.model_copy(update={"hold": hold})
+    return service.model_copy(update={"hold": hold, "stops_on_hold": False})
 
 
 def _is_about_to_start(service: Service, changed: Collection[str], inherited: Collection[str]) -> bool:
@@ -343,6 +343,7 @@ def _build_service(
         is_stopped=not (starts or was_started),  # a deploy never stops a service
         incarnation=old_service.incarnation if old_service else 0,
         hold=old_service.hold if old_service else "",
+        stops_on_hold=old_service is not None and old_service.stops_on_hold,
         is_skipped=is_skipped,
     )
 

@@ -19,8 +19,6 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
-from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
 
@@ -152,21 +150,6 @@ def check_volumes_are_idle(state: ClusterState, stack: StackName) -> None:
             f"'swarmlet history {stack}'"
         )
         raise AdmissionError(AdmissionRefusal("volumes-busy", blocking.key, message, RefusalKind.CONFLICT))
-
-
-def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volume]]:
-    """Return the stack's provisioned, mounted volumes that the cluster manages, by placement group.
-
-    A placement group consists of the volumes that must be on one node because services mount them together.
-    """
-    usage = VolumeUsage(state)
-    groups: dict[str, list[Volume]] = {}
-    for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
-        if volume.is_provisioned and volume.volume_class in MANAGED_CLASSES and usage.services_of(volume):
-            group = usage.group_of(volumes=(volume.name,))
-            group_name = group.volumes[0]
-            groups.setdefault(group_name, []).append(volume)
-    return list(groups.values())
 
 
 def build_activation(state: ClusterState, deployment: Deployment, now: float) -> Transaction:
