@@ -15,6 +15,7 @@ from swarmlet.features.volumes.core.retention import (
     SnapshotSet,
     is_short_of_space,
     list_droppable_sets,
+    list_snapshots_in_use,
     may_make_room,
     select_for_new_snapshot,
     select_for_space,
@@ -101,7 +102,9 @@ class SnapshotSpace:
             for snapshot_set in sets:
                 if await self._read_spare_bytes(VolumeClass.LOCAL) >= forecast.copy_bytes:
                     return
-                await self._drop([snapshot_set])
+                # A restore may have begun to read it during the measurement.
+                if snapshot_set.name not in list_snapshots_in_use(self._consensus.replica.state):
+                    await self._drop([snapshot_set])
 
     async def estimate(self, refs: Sequence[VolumeRef]) -> SnapshotCost:
         """Measure a new snapshot of volumes, and the room for it."""

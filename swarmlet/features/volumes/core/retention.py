@@ -95,7 +95,9 @@ def find_undo_names(state: ClusterState, stack: StackName) -> set[str]:
     applied = []
     last_healthy_position = 0
     for deployment in state.list_activated_deployments(stack):
-        if deployment.status is DeploymentStatus.HEALTHY:
+        # A rollback of the code may be healthy, but leaves the data as the failed deployments have converted it.
+        is_code_rollback = deployment.is_rollback and not deployment.data_at
+        if deployment.status is DeploymentStatus.HEALTHY and not is_code_rollback:
             last_healthy_position = deployment.position
         if not _list_deploy_snapshots(deployment):
             continue

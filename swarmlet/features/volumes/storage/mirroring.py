@@ -78,6 +78,10 @@ class Mirrors:
                 await job.wait()
         except TimeoutError:
             raise TransferFailed(f"the snapshot did not finish in {JOB_TIMEOUT_S:g} s: check the disk") from None
+        except StorageError:
+            if not is_final:  # such a pass begins with a sync
+                await self._discard([trees])
+            raise
 
     async def sync(self, volumes: Sequence[MirrorTrees]) -> None:
         """Write snapshots to disk. They are on one file system, so one call covers them all."""
@@ -86,11 +90,14 @@ class Mirrors:
         try:
             await self._disk.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._locate(volumes[0])["snapshot"])
         except StorageError:
-            # A second sync would succeed although the data is lost, so the next attempt must not resume this one.
-            for trees in volumes:
-                if trees.snapshot:
-                    await self._disk.remove_files(trees.volume, trees.snapshot)
+            await self._discard(volumes)
             raise
+
+    async def _discard(self, volumes: Sequence[MirrorTrees]) -> None:
+        """Delete snapshots after a failed sync. The next one would succeed although their data is lost."""
+        for trees in volumes:
+            if trees.snapshot:
+                await self._disk.remove_files(trees.volume, trees.snapshot)
 
     async def forecast(self, volumes: Sequence[MirrorTrees], cost: Cost) -> Forecast:
         """Convert the measured work into a time, at the rate that this node has reached before."""

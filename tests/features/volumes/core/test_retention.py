@@ -49,6 +49,10 @@ def a_deployment(stack: str, number: int, status: str = "healthy", *, is_applied
     return Deployment(stack=stack, number=number, position=number, status=status, snapshots=snapshots, **times)
 
 
+def a_code_rollback(stack: str, number: int) -> Deployment:
+    return a_deployment(stack, number).model_copy(update={"rollback_to": 1, "snapshots": {}})
+
+
 def state_of(*objects: StoredModel) -> ClusterState:
     state = ClusterState()
     for revision, stored in enumerate(objects, 1):
@@ -128,6 +132,7 @@ def test_a_new_snapshot_displaces_neither_an_undo_nor_its_base_and_a_clone_s_onl
         ([a_deployment("shop", 3, "snapshotting", is_applied=False)], {2, 3}),
         ([a_deployment("shop", 3, "failed", is_applied=False)], {2}),
         ([a_deployment("shop", number, "failed") for number in (3, 4, 5)], {3, 5}),
+        ([a_deployment("shop", 3, "failed"), a_deployment("shop", 4, "failed"), a_code_rollback("shop", 5)], {3, 4}),
     ],
 )
 def test_the_undo_is_that_of_the_latest_deployment_and_of_the_first_to_fail(
