@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from swarmlet.features.deployments.core import gate
-from swarmlet.features.deployments.core.progress import STOP_ORDER_WAIT_S
+from swarmlet.features.deployments.core.progress import STOP_ORDER_WAIT_S, advance_deployments
 from swarmlet.features.stacks.deploy.risks import SNAPSHOT_S_MAX, judge_snapshot
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
@@ -337,6 +337,17 @@ def test_task_that_becomes_ready_while_it_is_stopped_prevents_the_restore(cluste
 
     assert (cluster.statuses(), cluster.epoch()) == (["healthy", "failed"], 1)
     assert not cluster.state.services[ServiceId("web.app")].value.hold
+
+
+def test_leader_watches_for_the_end_of_the_tasks_that_it_stops_for_a_restore(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    cluster.activate(app("bad"), takes_snapshot=True)
+    cluster.run_until(2, DeploymentStatus.ROLLING_BACK, rounds_max=120)
+    cluster.run(1)
+
+    decisions = advance_deployments(cluster.inputs, {})
+
+    assert decisions.wake_at and not decisions.transactions
 
 
 def test_failed_automatic_restore_is_tried_once_and_then_offered(cluster: StatefulReleases) -> None:

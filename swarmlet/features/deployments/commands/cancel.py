@@ -28,7 +28,7 @@ def cancel(
     timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Stop a deployment. One that has begun to roll out is rolled back, without its data."""
+    """Stop a deployment. One that has begun to roll out is rolled back, with its data only if that loses nothing."""
     stack, number = resolve_deployment(stack, number)
     client = connect()
     number = number or _find_unfinished(client, stack)

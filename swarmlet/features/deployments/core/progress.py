@@ -61,6 +61,9 @@ def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName,
             if stored.value.status.blocks_volumes:
                 owned_operations.update(stored.value.operations)
                 decisions.wake_at.append(inputs.now + POLL_S)
+            # Before an automatic restore, only gossip shows that the failed tasks have stopped. That wakes no duty.
+            if stored.value.status is DeploymentStatus.ROLLING_BACK and not stored.value.rolled_back_by:
+                decisions.wake_at.append(inputs.now + POLL_S)
         with decisions.isolate(f"stack {stack}"):
             steps = _advance_stack(inputs, stack, observations.get(stack))
             decisions.transactions += filter(None, steps)
