@@ -3,11 +3,12 @@
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from lab import conda_tools
+from lab import backup_servers, conda_tools
 from lab.cluster import ApiFailure, Cluster, eventually
 from lab.volumes import volume_cluster
 from tests.system.databases import WITHIN_S, image_store, output
@@ -26,8 +27,9 @@ Install = Callable[[type[Application], str], Any]
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    if reason := conda_tools.why_unavailable("gitea") or conda_tools.why_unavailable("ntfy2.21"):
-        pytest.skip(reason)
+    for program in ("gitea", "ntfy2.17", "ntfy2.21", "rclone"):
+        if reason := conda_tools.why_unavailable(program):
+            pytest.skip(reason)
     with volume_cluster(image_store(), pool_size="2GiB") as lab:
         lab.use_default_observation()
         lab.use_default_node_wait()
@@ -140,7 +142,7 @@ def test_release_that_migrates_and_never_becomes_ready_is_undone_without_losing_
         assert ntfy.get("/deployments/2")["status"] == "rolled back"
         ntfy.wait_for_writes(3)
 
-    assert "Migrating cache database schema" in output(deployed) + output(ntfy.cli("logs", f"{ntfy.stack}.web"))
+    assert "Migrating cache database schema" in output(ntfy.cli("logs", f"{ntfy.stack}.web", "--all"))
     assert ntfy.get()["state"] == "healthy"
     assert ntfy.list_running_versions() == [ntfy.old_version]
     assert ntfy.read() >= ntfy.acknowledged
@@ -168,6 +170,17 @@ def test_release_that_crashes_after_it_took_writes_keeps_its_data_and_offers_the
     restore_and_check(ntfy, earlier_writes)
 
 
+@pytest.fixture
+def backup_destination(hosts: Cluster, tmp_path: Path) -> Iterator[None]:
+    """An S3 server as the cluster's destination. It stays set, so the test that uses it is the module's last."""
+    gateway = hosts.addresses[0].rpartition(".")[0] + ".254"
+    keys = {"AWS_ACCESS_KEY_ID": backup_servers.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": backup_servers.SECRET_KEY}
+    with backup_servers.s3_server(tmp_path, gateway) as url:
+        hosts.agents[0].cli("backup", "repository", "set", "default", url, environment=keys)
+        yield
+
+
+@pytest.mark.usefixtures("backup_destination")
 def test_copy_from_a_backup_runs_the_release_of_that_time_and_no_migration(install: Install) -> None:
     shop = install(Shop, "shop-init-service.yaml")
     with shop.writing():
