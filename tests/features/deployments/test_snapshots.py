@@ -5,7 +5,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from swarmlet.features.deployments.core import gate
-from swarmlet.features.deployments.core.progress import STOP_ORDER_WAIT_S, advance_deployments
+from swarmlet.features.deployments.core.progress import STOP_ORDER_WAIT_S, STOPPED_CAPTURE_S_MAX
+from swarmlet.features.deployments.core.restores import advance_deployments, plan_restore
 from swarmlet.features.stacks.deploy.risks import SNAPSHOT_S_MAX, judge_snapshot
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
@@ -373,6 +374,29 @@ def test_cancellation_after_the_early_stop_starts_the_old_release_again(cluster:
     cluster.run()
 
     assert (cluster.statuses(), cluster.images()) == (["healthy", "rolled back", "healthy"], {"app:1"})
+
+
+def test_hung_snapshot_does_not_keep_the_old_release_stopped(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    cluster.activate(app("2"), takes_snapshot=True)
+    while cluster.images():
+        cluster.run(1)
+    Releases.run(cluster, 5)  # the nodes report no further step
+
+    cluster.now += STOPPED_CAPTURE_S_MAX
+    Releases.run(cluster)
+
+    assert (cluster.statuses(), cluster.images()) == (["healthy", "rolled back", "healthy"], {"app:1"})
+
+
+def test_restore_says_that_a_database_has_failed_to_save_its_writes(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    cluster.has_failed_flush = True
+    cluster.deploy_services(app("2"))
+
+    plan = plan_restore(cluster.inputs, STACK, before=2, author="ada")
+
+    assert any("web_data may lack writes" in loss for loss in plan.losses)
 
 
 def test_old_task_keeps_serving_if_the_new_one_could_not_start(cluster: StatefulReleases) -> None:

@@ -113,6 +113,8 @@ def describe_flaws(after: ClusterState, point: RestorePoint) -> Iterator[str]:
     for name, part in point.volumes.items():
         if part.backup and part.backup.doubt:
             yield f"The backup {part.source} of {name} is suspect: {part.backup.doubt.rstrip('.')}."
+        if part.may_lack_writes:
+            yield f"The snapshot of {name} may lack writes, since a database had failed to save them to disk."
 
     dumped_names = [name for name, part in point.volumes.items() if part.backup and part.backup.method.is_dump]
     if dumped_names and len(point.volumes) > 1:

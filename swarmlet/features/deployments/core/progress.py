@@ -41,6 +41,8 @@ SNAPSHOT_WAIT_S = 120.0
 STOP_WAIT_S = 600.0
 STOP_ORDER_WAIT_S = 5.0
 """How long a snapshot waits for the reconciler to stop the old tasks. It does not if the new ones could not start."""
+STOPPED_CAPTURE_S_MAX = 300.0
+"""How long the last step of a snapshot may take while the old tasks are stopped for it."""
 AUTOMATIC_RESTORE_HOLD = "has failed, and waits until the data from before its deployment is restored"
 ORPHANS_KEPT_S = 7 * 86_400.0
 """How long the history of a stack is kept if none of its deployments has created it."""
@@ -330,6 +332,10 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
     if all(operation.is_finished for operation in operations):
         return _build_start(inputs, stored)
     if operations[0].step is OperationStep.CAPTURING:
+        # A held service raises no alert, so one that is down for the snapshot must not wait long.
+        capture_s = inputs.now - max(operations[0].step_since, inputs.clock_jumped_at)
+        if deployment.stops_requested_at and capture_s > STOPPED_CAPTURE_S_MAX:
+            return _fail_snapshot(inputs, stored, f"its last step has taken over {STOPPED_CAPTURE_S_MAX:g} s")
         return advance_jointly(inputs, operations)
     return _begin_capture(inputs, stored, operations) if is_prepared(inputs, operations) else None
 

@@ -18,7 +18,7 @@ from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_stack_volumes
-from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, Volume
+from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, SnapshotInfo, Volume
 from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.rollback import apply_deployment, refuse, require_activated
@@ -41,6 +41,8 @@ class SavedVolume(NamedTuple):
     node: NodeId | None = None
     """An available node that has the snapshot."""
     backup: Backup | None = None
+    may_lack_writes: bool = False
+    """Whether a database has failed to write its memory to disk for the snapshot."""
 
 
 class RestorePoint(NamedTuple):
@@ -256,9 +258,9 @@ def _list_snapshots(inputs: ReconcileInput, history: _History) -> Iterator[Resto
             elif stored.value.stack != successor.stack:
                 problems.append(f"The volume {name} now belongs to another stack.")
             elif holder := _find_snapshot(inputs, stored.value, ref.name):
-                node, created_at = holder
-                volumes[name] = SavedVolume(ref.name, node)
-                capture_times.append(created_at)
+                node, info = holder
+                volumes[name] = SavedVolume(ref.name, node, may_lack_writes=info.may_lack_writes)
+                capture_times.append(info.created_at)
             else:
                 problems.append(_describe_missing_snapshot(inputs, stored.value))
 
@@ -278,13 +280,13 @@ def _list_snapshots(inputs: ReconcileInput, history: _History) -> Iterator[Resto
         )
 
 
-def _find_snapshot(inputs: ReconcileInput, volume: Volume, name: str) -> tuple[NodeId, float] | None:
-    """Return an available node that has a snapshot, preferring the volume's own, and the snapshot's time."""
+def _find_snapshot(inputs: ReconcileInput, volume: Volume, name: str) -> tuple[NodeId, SnapshotInfo] | None:
+    """Return an available node that has a snapshot, preferring the volume's own, and its report on the snapshot."""
     for node in (volume.node, *sorted(inputs.state.nodes)):
         report = live_report(inputs, node, volume)
         for info in report.snapshots if report else ():
             if info.name == name:
-                return node, info.created_at
+                return node, info
     return None
 
 
