@@ -80,9 +80,8 @@ def test_failed_deploy_is_undone_with_its_data_and_a_clone_has_that_data(shop: S
     failed = shop.deploy(release(2, is_broken=True), data=BTRFS, check=False)
 
     assert failed.returncode == 1 and "deployment 2 of shop was rolled back: web:" in output(failed)
-    assert "migrate may have changed the data" in output(failed) and "swarmlet restore shop --before 2" in output(
-        failed
-    )
+    assert "migrate, web, worker may have changed the data" in output(failed)
+    assert "swarmlet restore shop --before 2" in output(failed)
     shop.cli("restore", "shop", "--before", "2", "--yes")
     assert describe(shop) == "1: 1"
     shop.cli("stack", "clone", "shop", "copy")
@@ -98,7 +97,7 @@ def test_replaced_data_comes_back_and_the_migration_runs_again_with_its_release(
 
     shop.cli("restore", "shop", "--before", "3", "--yes")
     assert describe(shop) == "2: 1 2"
-    assert "migrate may have changed the data" in output(shop.cli("rollback", "shop"))
+    assert "may have changed the data" in output(shop.cli("rollback", "shop", "--to", "1"))
     assert describe(shop) == "1: 1 2", "the old migration has not run on the new data"
 
     shop.cli("restore", "shop", "--before", "2", "--yes")

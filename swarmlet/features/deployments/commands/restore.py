@@ -32,8 +32,9 @@ from swarmlet.features.deployments.commands.undo import (
     print_dry_run,
     print_remarks,
     print_repeat,
+    wait_for_outcome,
 )
-from swarmlet.features.deployments.commands.watching import Watcher, require_success
+from swarmlet.features.deployments.commands.watching import require_success
 from swarmlet.features.deployments.endpoints import (
     GET_TIMELINE,
     RESTORE_STACK,
@@ -212,7 +213,7 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
         except KeyboardInterrupt:
             print_remarks(["", "swarmlet: The restore continues. Watch it with 'swarmlet stack clones --watch'."])
             raise
-    view = Watcher(client, stack, reply.number, progress, undo="restore").wait(timeout_s)
+    view = wait_for_outcome(client, reply, "restore", progress, timeout_s)
 
     # The data may have been replaced although the services have failed on it, so this comes before the outcome.
     if view.snapshots and view.activated_at:

@@ -19,8 +19,9 @@ from swarmlet.features.deployments.commands.undo import (
     print_dry_run,
     print_remarks,
     print_repeat,
+    wait_for_outcome,
 )
-from swarmlet.features.deployments.commands.watching import Watcher, require_success
+from swarmlet.features.deployments.commands.watching import require_success
 from swarmlet.features.deployments.endpoints import ROLL_BACK_STACK, StackRollbackRequest
 from swarmlet.features.projects.commands.names import require_project, resolve_target
 from swarmlet.features.stacks.endpoints import GET_STACK
@@ -67,7 +68,7 @@ def rollback(
         print_detached(reply)
         return
 
-    view = Watcher(client, stack, reply.number, progress, undo="rollback").wait(timeout)
+    view = wait_for_outcome(client, reply, "rollback", progress, timeout)
     require_success(client, view)
     if reply.is_repeat:
         print_repeat(reply, view)

@@ -2,10 +2,13 @@
 
 import sys
 from collections.abc import Iterable
+from typing import Literal
 
-from swarmlet.cli.output import format_age, is_machine_readable, print_result
+from swarmlet.cli.output import ProgressPrinter, format_age, is_machine_readable, print_result
 from swarmlet.cli.plan_output import print_plan
+from swarmlet.client import ApiClient
 from swarmlet.errors import escape_unprintable
+from swarmlet.features.deployments.commands.watching import Watcher
 from swarmlet.features.deployments.endpoints import DeploymentView, UndoReply
 
 
@@ -34,6 +37,20 @@ def print_dry_run(reply: UndoReply, lines: Iterable[str]) -> None:
 def print_detached(reply: UndoReply) -> None:
     """Print the result of a request that the user does not wait for."""
     print_result(reply, f"{reply.stack}: watch it with 'swarmlet history {reply.stack} {reply.number} --follow'")
+
+
+def wait_for_outcome(
+    client: ApiClient,
+    reply: UndoReply,
+    verb: Literal["rollback", "restore"],
+    progress: ProgressPrinter,
+    timeout_s: float | None,
+) -> DeploymentView:
+    """Watch the deployment that a reply names until it has ended. Raises `NotConverged` after the timeout."""
+    watcher = Watcher(client, reply.stack, reply.number, progress, undo=verb)
+    if reply.is_repeat:  # its earlier progress would look as if it were happening again
+        watcher.skip_earlier_lines()
+    return watcher.wait(timeout_s)
 
 
 def print_repeat(reply: UndoReply, view: DeploymentView) -> None:
