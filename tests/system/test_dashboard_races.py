@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from lab.cluster import Cluster, cluster
+from lab.cluster import Cluster, cluster, eventually
 from lab.dashboard import launch_browser, open_page
 from lab.forges import TOKEN, StandInForge
 from tests.system.test_dashboard import act, button, card, check_page, deploy, state, type_source, visit
@@ -111,6 +111,8 @@ def test_promotion_does_not_apply_to_a_later_rollout(page: Page, lab: Cluster) -
     release(lab, 1)
     visit(page, "services/shop.web")
     expect(state(page)).to_have_text("healthy")
+    # The rollback below needs a healthy deployment, which the next one must not supersede.
+    eventually("it has ended", lambda: lab.agents[0].get("/v1/stacks/shop/deployments")["items"][0]["ended_at"])
     release(lab, 2)
     button(page, "Promote").click()
     release(lab, 3)
