@@ -121,6 +121,12 @@ def test_request_names_the_confirmed_point_and_the_users_words(agent: Agent, wor
     assert result.exit_code == 0 and "'swarmlet restore shop --before 6' brings it back" in result.stderr
 
 
+def test_request_names_the_deployment_by_which_a_repeat_is_recognized(agent: Agent) -> None:
+    run("restore shop --before 5 --yes")
+
+    assert (agent.bodies[RESTORE]["id"], agent.bodies[RESTORE]["before"]) == ("snapshot-5", 5)
+
+
 @pytest.mark.parametrize(("status", "exit_code"), [("healthy", 0), ("cancelled", 1)])
 def test_repeat_asks_nothing_and_ends_like_the_first_restore(agent: Agent, status: str, exit_code: int) -> None:
     agent.responses[DRY_RESTORE] = RESTORE_REPLY | {"is_repeat": True, "summary": "It is already restored."}

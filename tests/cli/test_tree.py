@@ -57,7 +57,7 @@ WITHOUT_DRY_RUN = {
     },
 }
 DESTROYING = {
-    # The top-level `cancel` is not among them: like `rollback`, it leaves the data alone.
+    # The top-level `cancel` is not among them: like `rollback`, it discards no write.
     **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke|forget| cancel|unset|unmap|prune", name)},
     "node drain": "--deadline 0",
     "cluster backup recipients": "--none",

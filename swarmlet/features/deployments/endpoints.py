@@ -247,7 +247,7 @@ class RestoreRequest(RequestModel):
     at_words: str = Field(default="", max_length=100, pattern=r"^[ -~]*$")
     """The user's words for `at`, such as `10 minutes ago` or `now`. The same words again are a repeat."""
     id: str = Field(default="", max_length=100)
-    """Restore this restore point of the timeline."""
+    """Restore this restore point of the timeline. `before` may accompany it, so that a repeat is recognized."""
     name: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
     """Restore into a clone of this name, and leave the stack as it is."""
     again: bool = False
@@ -257,9 +257,9 @@ class RestoreRequest(RequestModel):
 
     @model_validator(mode="after")
     def _has_one_target(self) -> Self:
-        targets = [self.before is not None, self.at is not None, bool(self.id)]
-        if targets.count(True) != 1:
-            raise ValueError("give exactly one of before, at and id")
+        has_other_target = self.before is not None or bool(self.id)
+        if has_other_target == (self.at is not None):
+            raise ValueError("give either at, or one or both of before and id")
         return self
 
 
@@ -267,7 +267,7 @@ class RestoreReply(UndoReply):
     """The result of a restore, which continues in the background."""
 
     point: RestorePointView
-    """The restored data. To restore exactly what a dry run has shown, send its `id` together with `at_words`."""
+    """The restored data. To restore exactly what a dry run has shown, send its `id` with `before` or `at_words`."""
     losses: list[str] = Field(default_factory=list)
     """Sentences about everything that is lost or not restored. Show them before asking for a confirmation."""
 

@@ -103,6 +103,16 @@ async def test_concurrent_restores_are_one_deployment(api: GuardedApi) -> None:
     assert sorted((reply["number"], reply["is_repeat"]) for reply in replies) == [(3, False), (3, True), (3, True)]
 
 
+async def test_confirmed_restore_is_recognized_after_its_restore_point_has_expired(api: GuardedApi) -> None:
+    consensus = api.agent.consensus
+    await succeed(api, RESTORE, {"id": "0000000b", "before": 2})
+    await consensus.submit(records_of(consensus.replica.state)["shop_data"].build_update(backups=()))
+
+    reply = await succeed(api, RESTORE, {"before": 2})
+
+    assert (reply["number"], reply["is_repeat"]) == (3, True)
+
+
 async def test_repeated_restore_under_another_name_returns_the_clone_with_the_old_code(api: GuardedApi) -> None:
     first = await succeed(api, RESTORE, NOW | {"name": "drill"})
     second = await succeed(api, RESTORE, {"id": "0000000a", "name": "drill"})

@@ -117,7 +117,8 @@ def restore(
     Repeating the command changes nothing. Without --before, --at or --from, it lists the choices.
 
     With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules. With --volume,
-    --from also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume.
+    --from also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume. A repeat
+    with --volume chooses again, so '2h ago' or 'latest' may then restore newer data.
     """
     choice_count = [before is not None, bool(at), bool(id_)].count(True)
     if choice_count > 1:
@@ -183,7 +184,8 @@ def _request_restore(client: ApiClient, stack: str, request: RestoreRequest, *, 
     if not request.name:  # a copy replaces nothing
         confirm_data_loss([], f"Restore {stack}?", yes)
 
-    confirmed = request.model_copy(update={"before": None, "at": None, "id": preview.point.id})
+    # `before` and `at_words` stay. They identify a repeat even after this restore point has expired.
+    confirmed = request.model_copy(update={"at": None, "id": preview.point.id})
     try:
         reply = send(confirmed, dry_run=False)
     except KeyboardInterrupt:

@@ -51,7 +51,9 @@ export const cancelDeployment = ({ stack, number }: api.DeploymentView): Action 
   label: "Cancel deployment",
   dismissLabel: "Let it continue",
   target: `${number} of ${stack}`,
-  description: "Stop this deployment. If it has begun to roll out, the services are rolled back, without their data.",
+  description:
+    "Stop this deployment. If it has begun to roll out, the services are rolled back. " +
+    "Their data returns to the snapshot only if that loses nothing.",
   isDestructive: true,
   build: () => ({
     method: "POST",
