@@ -169,6 +169,11 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
             trio, "restore", "--volume", NAME, "--from=latest", "--yes"
         )
 
+        # By now, the same words would choose other data.
+        await back_up(trio)
+        repeated = await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes", fails=True)
+        assert "Nothing was restored" in repeated and "--again" in repeated
+
 
 @pytest.mark.full
 async def test_exclusions_are_left_out_and_holes_are_kept(tmp_path: Path) -> None:

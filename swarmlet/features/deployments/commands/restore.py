@@ -48,6 +48,7 @@ from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.features.volumes.commands.operations import NodeOption, confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.model.deployments import RestorePointKind
+from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX
 
 NOW = "now"
 
@@ -117,22 +118,24 @@ def restore(
     Repeating the command changes nothing. Without --before, --at or --from, it lists the choices.
 
     With --as, the copy is an isolated clone: it has no outbound network, published ports or schedules. With --volume,
-    --from also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume. A repeat
-    with --volume chooses again, so '2h ago' or 'latest' may then restore newer data.
+    --from also takes the name of a snapshot or 'latest' for the newest backup, and --node moves the volume.
     """
     choice_count = [before is not None, bool(at), bool(id_)].count(True)
     if choice_count > 1:
         raise typer.BadParameter("pass only one of --before, --at and --from")
     if node and not volume:
         raise typer.BadParameter("--node needs --volume")
-    if volume and repository:
-        raise typer.BadParameter("--repository applies to a whole stack, not to --volume")
+    if volume and (repository or timeout is not None):
+        raise typer.BadParameter("--repository and --timeout apply to a whole stack, not to --volume")
     query = TimelineQuery(before=before, at=_parse_past_time(at) if at else None)
 
     if volume:
         client = connect()
         if not choice_count:
             _list_volume_choices(client, volume)
+        is_moving_choice = id_ == LATEST or _is_relative_time(at)
+        if is_moving_choice and not (again or name):
+            _refuse_possible_repeat(client, volume)
         source = _find_volume_source(client, stack, volume, query, id_)
         _restore_volume(client, volume, source, name=name, node=node, again=again, detach=detach, yes=yes)
         return
@@ -157,6 +160,26 @@ def _parse_past_time(argument: str) -> float:
     if at > now:
         raise typer.BadParameter(f"{argument} is in the future, in this machine's time zone", param_hint="'--at'")
     return at
+
+
+def _is_relative_time(argument: str) -> bool:
+    """Return whether an argument of `--at` means another time when it is repeated."""
+    if not argument:
+        return False
+    now = time.time()
+    return argument == NOW or parse_timestamp(argument, now) != parse_timestamp(argument, now + 1)
+
+
+def _refuse_possible_repeat(client: ApiClient, volume: str) -> None:
+    """Raise `ActionFailed` if a volume holds restored data. The same words may now choose the data that it replaced."""
+    for view in client.latest.call(LIST_VOLUMES):
+        if view.name != volume or view.state == "unavailable":
+            continue
+        for snapshot in view.snapshots:
+            if snapshot.name == f"{REPLACED_SNAPSHOT_PREFIX}{view.epoch}":
+                cause = f"The content of {volume} was already replaced at {format_time(snapshot.created_at, 'second')}"
+                remedy = "To replace it once more, name an exact time or ID, or pass --again"
+                raise ActionFailed("AlreadyRestored", f"Nothing was restored. {cause}. {remedy}.")
 
 
 def _list_stack_choices(client: ApiClient, stack: str) -> NoReturn:
