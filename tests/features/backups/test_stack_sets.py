@@ -23,7 +23,9 @@ from swarmlet.features.volumes.protection.records import (
 from swarmlet.features.volumes.protection.schedules import describe_omitted_data, find_schedules
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRepository, BackupRequest, Retention
 from swarmlet.model.clones import Clone
+from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import service_id
+from swarmlet.model.objects import Stack
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volume_claims import VolumeUsage
@@ -48,7 +50,7 @@ from tests.features.backups.support import (
     start_run,
     take_snapshots,
 )
-from tests.features.volumes.core.simulation import STACK, Simulation
+from tests.features.volumes.core.simulation import REVISION, STACK, Simulation
 
 UPLOADS = "uploads"
 BOTH = [DATA, UPLOADS]
@@ -134,6 +136,48 @@ def test_no_part_is_backed_up_while_the_node_of_another_is_down() -> None:
     failed = lead(sim, DAY_S)
 
     assert failed.run is None and "which has volume uploads, is not available" in failed.error
+
+
+def test_a_failure_is_not_reported_for_ever_for_a_volume_that_has_left_the_stack() -> None:
+    sim = two_node_stack()
+    report(sim, start_run(sim), error="the disk is failing")
+    unmount(sim, UPLOADS)
+
+    report(sim, start_run(sim))
+
+    assert problem_kinds(sim) == []
+
+
+@pytest.mark.parametrize("status", [DeploymentStatus.HEALTHY, DeploymentStatus.ROLLING_OUT])
+def test_a_scheduled_backup_waits_for_a_rollout_but_does_not_become_overdue(status: DeploymentStatus) -> None:
+    sim = two_node_stack()
+    report(sim, start_run(sim))
+    sim.now += DAY_S - sim.now % DAY_S
+    times = {"created_at": sim.now, "activated_at": sim.now}
+    rollout = Deployment(stack=STACK, number=1, status=DeploymentStatus.ROLLING_OUT, **times)
+    sim.commit(build_write(Stack(name=STACK, services=(), deployed_at=0, deployment=1), sim.state.stacks.get(STACK)))
+    sim.commit(build_write(rollout, None))
+    assert lead(sim).run is None
+
+    sim.commit(sim.state.deployments[STACK][1].build_update(status=status))
+    run = start_run(sim)
+
+    assert (run.started_at == rollout.activated_at) == status.is_outcome
+    assert problem_kinds(sim) == []
+
+
+def test_a_restored_cluster_does_not_wait_for_the_anonymous_volume_of_a_migration() -> None:
+    sim = two_node_stack()
+    migration = sim.state.services[service_id(STACK, UPLOADS)]
+    spec = migration.value.spec
+    template = spec.template.model_copy(update={"linked_revisions": {"web": REVISION}})
+    sim.commit(migration.build_update(spec=spec.model_copy(update={"template": template})))
+    sim.commit(sim.state.volumes[UPLOADS].build_update(service=migration.value.id, target="/data"))
+    report(sim, start_run(sim))
+
+    restore = plan_cluster_restore(sim.state, list_stack_records(sim.state, STACK), "default", C, ())
+
+    assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == [DATA]
 
 
 def test_a_move_onto_the_backups_starts_a_backup_of_the_whole_stack() -> None:

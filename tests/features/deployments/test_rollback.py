@@ -8,6 +8,7 @@ from swarmlet.features.deployments.core.rollbacks import (
     choose_service_target,
     find_repeated_rollback,
 )
+from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.deployments import SPECS, DeploymentStatus
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.job import JobPolicy
@@ -175,6 +176,19 @@ def test_migration_waits_for_the_conversion_to_btrfs_and_then_for_the_snapshot(c
 
     assert [stored.value.kind for stored in cluster.state.volume_operations.values()] == [OperationKind.SNAPSHOT]
     assert not cluster.count_tasks("migrate:2")
+
+
+def test_deploy_waits_for_the_slow_snapshot_of_a_backup(cluster: Releases) -> None:
+    cluster.release(*migrated("1"), service("postgres:17", has_volume=True))
+    begin_move(cluster, step=OperationStep.PREPARING, kind=OperationKind.SNAPSHOT)
+    (operation,) = cluster.state.volume_operations.values()
+    assert cluster.commit(operation.build_update(snapshot=f"{BACKUP_SNAPSHOT_PREFIX}1"))
+
+    cluster.release(*migrated("2"), service("postgres:17", has_volume=True), takes_snapshot=True)
+    cluster.now += 2 * SNAPSHOT_WAIT_S
+    cluster.run()
+
+    assert cluster.history()[-1].status is DeploymentStatus.SNAPSHOTTING
 
 
 def test_history_is_bounded_shares_unchanged_specs_and_goes_with_its_stack(cluster: Releases) -> None:

@@ -20,6 +20,7 @@ from swarmlet.features.volumes.protection.records import (
 from swarmlet.features.volumes.protection.schedules import list_set_volumes
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
 from swarmlet.model.ids import NodeId, StackName, is_test_copy
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import VolumeUsage
@@ -49,10 +50,11 @@ def plan_cluster_restore(
     transaction = Transaction((), (), reason="restore the volumes from their backups")
     backup_by_volume: dict[str, Backup | None] = {}
     # List the volumes that had data. The temporary stacks of test restores are not restored.
+    usage = VolumeUsage(state)
     for stored_volume in state.volumes.values():
         if is_test_copy(stored_volume.value.stack):
             continue
-        if stored_volume.value.options.is_left_out_of_backups:
+        if _is_never_backed_up(usage, stored_volume.value):
             transaction = transaction.merge(stored_volume.build_delete())  # its services get a new, empty volume
         elif stored_volume.value.is_provisioned and stored_volume.value.node:
             backup_by_volume[stored_volume.value.name] = None
@@ -64,7 +66,7 @@ def plan_cluster_restore(
         backups = tuple(backup for backup in reachable if backup.id not in record.missing)
         reachable_records.append(record.model_copy(update={"backups": backups}))
     restored_volumes = [state.volumes[name].value for name in backup_by_volume]
-    backup_by_volume |= _select_backups(state, reachable_records, restored_volumes)
+    backup_by_volume |= _select_backups(state, usage, reachable_records, restored_volumes)
 
     # Mark the selected backups for a restore.
     for record in reachable_records:
@@ -79,14 +81,20 @@ def plan_cluster_restore(
     return ClusterRestore(transaction, backup_by_volume)
 
 
+def _is_never_backed_up(usage: VolumeUsage, volume: Volume) -> bool:
+    """Return whether a volume has opted out of backups, or is the anonymous volume of a migration."""
+    users = usage.services_of(volume)
+    is_only_for_migration = bool(volume.service and users) and all(is_init_service(user.spec) for user in users)
+    return volume.options.is_left_out_of_backups or is_only_for_migration
+
+
 def _select_backups(
-    state: ClusterState, records: Sequence[VolumeBackups], volumes: Sequence[Volume]
+    state: ClusterState, usage: VolumeUsage, records: Sequence[VolumeBackups], volumes: Sequence[Volume]
 ) -> dict[str, Backup]:
     """Return by volume name the backups to restore: for each stack, those of its newest complete set.
 
     A volume that no service mounts belongs with no other, so it gets its own latest backup.
     """
-    usage = VolumeUsage(state)
     set_by_volume: dict[str, BackupSet | None] = {}
     for stack in {volume.stack for volume in volumes}:
         if set_volumes := list_set_volumes(state, stack, usage):
@@ -179,19 +187,6 @@ def describe_suspect_backup(volume: str, backup: Backup) -> str:
     if not backup.doubt:
         return ""
     return f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"
-
-
-def _find_broken_sets(records: Sequence[VolumeBackups]) -> set[str]:
-    """Return the ids of the backup sets (backups of several volumes taken together) that have lost a backup.
-
-    The rest of such a set must not be restored, since it would not match an older backup of the affected volume.
-    """
-    broken_sets = set()
-    for record in records:
-        for backup in record.backups:
-            if backup.id in record.missing:
-                broken_sets.add(backup.set_id)
-    return broken_sets
 
 
 def build_backups_import(state: ClusterState, saved: VolumeBackups, now: float) -> Transaction:

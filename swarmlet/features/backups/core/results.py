@@ -139,11 +139,14 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
     steps = [build_state_outdated(state, run.repository, now)]
     for name, record in records.items():
         expired = [backup for backup in record.backups if backup.set_id in expired_ids]
-        if name not in backups and not expired:
+        # A volume that has left the stack gets no further backup, which would clear its last failure.
+        is_error_obsolete = bool(record.error) and not run.is_standalone
+        if name not in backups and not expired and not is_error_obsolete:
             continue
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
             "discarded": (*record.discarded, *expired)[-BACKUPS_MAX:],  # the leader deletes their data later
+            "error": "" if is_error_obsolete else record.error,
         }
         steps.append(build_write(record.model_copy(update=fields), records_of(state)[name]))
 

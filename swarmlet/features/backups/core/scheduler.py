@@ -79,6 +79,8 @@ NODE_RUNS_MAX = 2
 """The number of slots for concurrent backup runs on a node. Each stack has at most one run at a time."""
 SLOT_TIMEOUT_S = 300.0
 """A run that lasts longer gives up its slot, so that it does not block the backups of other stacks."""
+DEPLOYMENT_WAIT_S = 3600.0
+"""How long a scheduled backup waits for a deployment's outcome. It is shorter than the time until it is overdue."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
 STATE_INTERVAL_S = 24 * 3600.0
@@ -260,6 +262,15 @@ class _SchedulingPass:
         repository = repositories_of(self._state).get(policy.repository)
         if repository and repository.value.is_read_only:
             return None  # this suspends the schedule, which is reported as a problem of the repository
+
+        # A backup from the middle of a rollout may be half migrated, and its snapshot would keep the volumes from the
+        # deployment's own snapshot or automatic restore.
+        deployment = self._state.current_deployment(stack)
+        if deployment is not None and not deployment.value.status.is_outcome:
+            activated_at = deployment.value.activated_at
+            if abs(self._now - activated_at) < DEPLOYMENT_WAIT_S:
+                self._wake_times.append(activated_at + DEPLOYMENT_WAIT_S)
+                return None
 
         # The next scheduled time follows the last scheduled attempt, restore or creation, whichever is latest. The
         # volume that has waited longest decides, so that restoring or adding one volume does not postpone the others.

@@ -17,6 +17,7 @@ from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
+from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef
 from swarmlet.model.ids import StackName, is_rehearsal, stack_of
 from swarmlet.model.objects import Service, Task
@@ -374,19 +375,19 @@ def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> T
         snapshots = _build_snapshots(inputs, deployment)
     except AdmissionError as error:
         # A volume is busy, or its node is away. Both usually pass. The timeout starts again after a jump of the clock,
-        # and after a move of a volume.
-        waits_since = max(deployment.activated_at, inputs.clock_jumped_at, *_list_move_times(inputs, deployment))
+        # a move of a volume, or a backup's snapshot.
+        waits_since = max(deployment.activated_at, inputs.clock_jumped_at, *_list_copy_times(inputs, deployment))
         return _fail_snapshot(inputs, stored, str(error)) if inputs.now - waits_since > SNAPSHOT_WAIT_S else None
     record = stored.build_update(operations=tuple(snapshot.operation.id for snapshot in snapshots))
     reason = f"snapshot before deployment {deployment.number} of {deployment.stack}"
     return merge_all([record, *(snapshot.transaction for snapshot in snapshots)], reason)
 
 
-def _list_move_times(inputs: ReconcileInput, deployment: Deployment) -> Iterator[float]:
-    """Yield the time at which each move or conversion of the stack's volumes ended, or now if it is still running."""
+def _list_copy_times(inputs: ReconcileInput, deployment: Deployment) -> Iterator[float]:
+    """Yield the time at which each move, conversion or backup snapshot of the stack ended, or now if it has not."""
     for operation in (stored.value for stored in inputs.state.volume_operations.values()):
-        is_move = operation.kind is OperationKind.MOVE and operation.step is not OperationStep.FAILED
-        if is_move and operation.stack == deployment.stack:
+        is_copy = operation.kind is OperationKind.MOVE or operation.snapshot.startswith(BACKUP_SNAPSHOT_PREFIX)
+        if is_copy and operation.step is not OperationStep.FAILED and operation.stack == deployment.stack:
             yield operation.step_since if operation.is_finished else inputs.now
 
 
