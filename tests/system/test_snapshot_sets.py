@@ -30,7 +30,7 @@ POINTS = 5
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
     with volume_cluster(None) as lab:
-        lab.start()
+        lab.start(timeout_s=WITHIN_S)
         yield lab
 
 
