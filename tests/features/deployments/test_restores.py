@@ -10,6 +10,7 @@ from swarmlet.features.deployments.core.restores import (
     RestoreIntent,
     RestorePlan,
     build_restore_start,
+    describe_kept_data,
     plan_point_restore,
     resolve_restore,
 )
@@ -20,7 +21,7 @@ from swarmlet.features.volumes.core.progress import Decisions, advance_operation
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
@@ -238,6 +239,22 @@ def test_point_needs_only_the_volumes_of_its_own_time(cluster: RestoringCluster)
     assert [(point.taken_at, list(point.volumes)) for point in points] == [(point, [DATA, DB])]
 
 
+def test_point_is_incomplete_once_one_of_its_volumes_was_created_anew(cluster: RestoringCluster) -> None:
+    whole = cluster.back_up(DATA, DB)
+    cluster.take_point(DATA)
+
+    assert cluster.commit(cluster.state.volumes[DB].build_update(id=VolumeId("new"), created_at=cluster.now))
+    cluster.run(1)
+
+    assert cluster.choose(cluster.just_now()).id == whole
+
+
+def test_backup_from_another_cluster_does_not_get_the_code_that_ran_here(cluster: RestoringCluster) -> None:
+    cluster.back_up(DATA, DB, volume_id=VolumeId("foreign"))
+
+    assert cluster.choose(cluster.just_now()).deployment is None
+
+
 def test_later_time_does_not_bring_back_what_a_restore_has_replaced(cluster: RestoringCluster) -> None:
     cluster.ship(*release("2"))
     damaged = cluster.back_up(DATA, DB)
@@ -371,6 +388,23 @@ def test_deployment_that_has_left_the_history_comes_from_a_saved_state(cluster: 
     assert find_repeated_rollback(cluster.state, STACK) == cluster.history()[-1]
 
 
+def test_earlier_saved_state_does_not_offer_the_backups_that_a_later_one_has_ruled_out(
+    cluster: RestoringCluster,
+) -> None:
+    good = cluster.back_up(DATA, DB)
+    earlier = save_state(cluster)
+    cluster.slow_images.add("migrate:2")
+    cluster.ship(*release("2"))
+    cluster.back_up(DATA, DB)
+    records = save_state(cluster).records
+    assert cluster.commit(build_stack_removal(cluster.state, STACK))
+
+    saved = earlier._replace(records=records, valid_until=earlier.saved_at)
+    point = resolve_restore(cluster.inputs, RestoreIntent(STACK, cluster.just_now()), saved)
+
+    assert isinstance(point, RestorePoint) and point.id == good
+
+
 # Losses
 
 
@@ -393,6 +427,16 @@ def test_dry_run_names_everything_that_is_lost(cluster: RestoringCluster) -> Non
         "The newer volume web_extra is detached and keeps its present data. A deploy that mounts it again finds that "
         "data, unless you run 'swarmlet volume rm web_extra' first.",
     ]
+
+
+def test_replaced_data_is_promised_only_if_it_can_be_restored(cluster: RestoringCluster) -> None:
+    cluster.back_up(DATA, DB)
+    assert "--before 2" in describe_kept_data(cluster.inputs, cluster.plan(cluster.just_now()))
+
+    cluster.set_liveness("n1", Liveness.DEAD)
+    cluster.run()
+
+    assert describe_kept_data(cluster.inputs, cluster.plan(cluster.just_now())) == ""
 
 
 def test_suspect_dump_is_named_and_keeps_unlogged_tables(cluster: RestoringCluster) -> None:
@@ -425,6 +469,18 @@ def test_same_point_or_same_words_are_a_repeat(cluster: RestoringCluster, rounds
         assert cluster.resolve(selector) == cluster.stored(3).value
     assert isinstance(cluster.resolve(Selector(before=2), again=True), Deployment) == (rounds == 0)
     assert find_repeated_rollback(cluster.state, STACK) == cluster.stored(3).value
+
+
+def test_same_words_with_again_do_not_select_the_damage(cluster: RestoringCluster) -> None:
+    good = cluster.back_up(DATA, DB)
+    before_damage = cluster.now - 1
+    cluster.back_up(DATA, DB)
+    after_damage = cluster.now
+    cluster.restore(Selector(at=before_damage, at_words="10 minutes ago"))
+    recent = cluster.back_up(DATA, DB)
+
+    assert cluster.choose(Selector(at=after_damage, at_words="10 minutes ago"), again=True).id == good
+    assert cluster.choose(Selector(at=cluster.now, at_words="10 minutes ago"), again=True).id == recent
 
 
 def test_concurrent_second_request_conflicts_and_then_joins_the_first(cluster: RestoringCluster) -> None:

@@ -80,8 +80,8 @@ def resolve_restore(
     if repeat := find_repeat(inputs, intent, intent.selector.id):
         return repeat
     selector = intent.selector
-    if not (intent.copy_name or intent.again):
-        selector = _pin_failed_restore(inputs, intent.stack, selector)
+    if not intent.copy_name:
+        selector = _pin_earlier_choice(inputs, intent)
     point = choose_restore_point(inputs, intent.stack, selector, saved)
     return find_repeat(inputs, intent, point.id) or point
 
@@ -130,6 +130,21 @@ def plan_point_restore(
         "notes": tuple(notes),
     }
     return RestorePlan(deployment.model_copy(update=fields), point, after, uncovered.emptied, loss_texts, notes)
+
+
+def describe_kept_data(inputs: ReconcileInput, plan: RestorePlan) -> str:
+    """Return the sentence that says how to get the replaced data back; empty if a restore keeps none."""
+    state = inputs.state
+    stack = plan.point.stack
+    volumes = [state.volumes[name].value for name in plan.point.volumes if name in state.volumes]
+    replaced = [volume for volume in (*volumes, *plan.emptied) if volume.is_provisioned]
+    kept_names = [volume.name for volume in replaced if not is_data_lost(inputs, volume)]
+    if not kept_names:
+        return ""
+    # The replaced data is a restore point only as a whole, and with a deployment that has run on it.
+    if len(kept_names) == len(replaced) and stack in state.stacks:
+        return f"The present data is kept, for 'swarmlet restore {stack} --before {plan.deployment.number}'."
+    return f"The present data of {format_name_list(kept_names)} is kept, for 'swarmlet restore --volume'."
 
 
 def describe_request(point: RestorePoint, words: str) -> RestoreRecord:
@@ -244,20 +259,24 @@ def _find_repeated_copy(
     return None
 
 
-def _pin_failed_restore(inputs: ReconcileInput, stack: StackName, selector: Selector) -> Selector:
-    """Return the selector for another attempt at a restore whose services have failed, or else the given one.
+def _pin_earlier_choice(inputs: ReconcileInput, intent: RestoreIntent) -> Selector:
+    """Return the selector for a request that runs the current restore once more in the same words, or else its own.
 
     Words such as `10 minutes ago` mean a later time by now, which may be after the damage.
     """
-    current = inputs.state.current_deployment(stack)
-    if current is None or selector.id or not current.value.status.is_failure:
+    selector = intent.selector
+    current = inputs.state.current_deployment(intent.stack)
+    if current is None or selector.id:
         return selector
     record = current.value.restore
-    if record is None or not _matches(current.value, stack, "", selector.words):
+    if record is None or not _matches(current.value, intent.stack, "", selector.words):
         return selector
-    if not _is_restored_data_intact(inputs, current):
-        return selector  # the restore point may be gone too
-    return selector._replace(id=record.point)
+    # If the restored data is lost, its restore point may be gone too.
+    if current.value.status.is_failure and not intent.again and _is_restored_data_intact(inputs, current):
+        return selector._replace(id=record.point)
+    if selector.at is not None and record.taken_at < selector.at <= current.value.activated_at:
+        return selector._replace(at=record.taken_at)  # the time has moved into what the restore has discarded
+    return selector
 
 
 def _matches(deployment: Deployment, stack: StackName, point_id: str, words: str) -> bool:

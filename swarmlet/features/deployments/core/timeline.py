@@ -8,10 +8,17 @@ Invariants:
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import is_available, live_report, node_name
-from swarmlet.features.volumes.protection.records import BackupSet, list_complete_sets, records_of, repositories_of
+from swarmlet.features.volumes.protection.records import (
+    BackupSet,
+    list_complete_sets,
+    record_of,
+    records_of,
+    repositories_of,
+)
 from swarmlet.model.backups import Backup, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RestorePointKind
 from swarmlet.model.ids import NodeId, StackName
@@ -75,6 +82,8 @@ class SavedHistory(NamedTuple):
     saved_at: float
     records: Sequence[VolumeBackups]
     """The stack's backups, both those in the repository and those that this cluster knows."""
+    valid_until: float = inf
+    """Later backups are left out. A newer state has ruled them out, while this one would take them for good ones."""
 
 
 class Selector(NamedTuple):
@@ -107,7 +116,8 @@ def list_restore_points(
     records = saved.records if saved else [stored.value for stored in records_of(inputs.state).values()]
     saved_history = _History(saved.state, stack, saved.saved_at) if saved else None
     for backup_set in list_complete_sets(records, stack):
-        points.append(_describe_backup_set(inputs, backup_set, history, saved_history))
+        if saved is None or backup_set.taken_at <= saved.valid_until:
+            points.append(_describe_backup_set(inputs, backup_set, history, saved_history))
     return sorted(points, key=lambda point: point.taken_at, reverse=True)
 
 
@@ -316,7 +326,8 @@ def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: _His
             volumes_by_deployment[deployment.number] = list_stack_volumes(apply_deployment(state, deployment), stack)
         names = []
         for volume in volumes_by_deployment[deployment.number]:
-            if volume.options.has_snapshots and volume.created_at <= time:
+            has_existed = volume.created_at <= time or _had_predecessor(state, volume, time)
+            if volume.options.has_snapshots and has_existed:
                 names.append(volume.name)
         if not names or not holders.keys() >= set(names) or _has_lost_volume(state, history, deployment):
             continue
@@ -325,6 +336,13 @@ def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: _His
         volumes = {name: SavedVolume(snapshot, holders[name]) for name in names}
         status = _find_status(deployment, time)
         yield RestorePoint(snapshot, stack, RestorePointKind.POINT, time, volumes, deployment, status)
+
+
+def _had_predecessor(state: ClusterState, volume: Volume, at: float) -> bool:
+    """Return whether backups show that a removed volume had a volume's name by a Unix time."""
+    record = record_of(state, volume)
+    backups = record.backups if record else ()
+    return any(backup.volume_id != volume.id and backup.created_at <= at for backup in backups)
 
 
 def _has_lost_volume(state: ClusterState, history: _History, deployment: Deployment) -> bool:
@@ -341,8 +359,7 @@ def _describe_backup_set(
 ) -> RestorePoint:
     """Return the restore point of a set of backups, with the deployment from a saved state if this cluster lacks it."""
     names = backup_set.backups.keys()
-    # Only a saved state has the record of a removed volume, which says what mounts it.
-    deployment = history.find_at(backup_set.taken_at) if names <= inputs.state.volumes.keys() else None
+    deployment = history.find_at(backup_set.taken_at) if _is_of_own_volumes(inputs.state, backup_set) else None
     is_from_repository = False
     if deployment is None and saved_history is not None and names <= saved_history.state.volumes.keys():
         deployment = saved_history.find_at(backup_set.taken_at)
@@ -358,6 +375,17 @@ def _describe_backup_set(
         is_from_repository=is_from_repository,
         unavailable=_find_backup_problem(inputs, backup_set),
     )
+
+
+def _is_of_own_volumes(state: ClusterState, backup_set: BackupSet) -> bool:
+    """Return whether this cluster's history applies to a set of backups."""
+    for name, backup in backup_set.backups.items():
+        if name not in state.volumes:
+            return False  # only a saved state has the record of a removed volume, which says what mounts it
+        volume = state.volumes[name].value
+        if volume.id != backup.volume_id and volume.created_at <= backup.created_at:
+            return False  # both volumes existed at the same time, so the backup is from another cluster
+    return True
 
 
 def _find_backup_problem(inputs: ReconcileInput, backup_set: BackupSet) -> str:

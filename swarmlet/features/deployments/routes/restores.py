@@ -1,6 +1,7 @@
 """Routes that list a stack's restore points, and restore one in place or as a clone."""
 
 from collections.abc import Mapping
+from math import inf
 
 from aiohttp import web
 
@@ -88,6 +89,7 @@ class _Restore:
         self._key: StateKey | None = None
         self._saved: SavedStack | None = None
         """The saved cluster state, if this cluster alone does not know enough."""
+        self._saved_valid_until = inf
         self._saved_services: SavedServices | None = None
 
     async def prepare(self) -> None:
@@ -110,6 +112,7 @@ class _Restore:
             # The state that was saved just after a backup has its deployment. That may rule the backup out, as one
             # from the middle of a rollout, so choose again.
             self._saved = await reader.read_after_set(point.id, self._saved)
+            self._saved_valid_until = point.taken_at
             point = await call.run_in_thread(self._resolve)
         if isinstance(point, Deployment):
             return  # it is a repeat
@@ -166,7 +169,9 @@ class _Restore:
 
     def _resolve(self, snapshot: ClusterSnapshot) -> RestorePoint | Deployment:
         saved = self._saved
-        history = SavedHistory(saved.cluster.state, saved.saved_at, saved.records) if saved else None
+        history = None
+        if saved is not None:
+            history = SavedHistory(saved.cluster.state, saved.saved_at, saved.records, self._saved_valid_until)
         return restores.resolve_restore(snapshot.reconcile_input, self._intent, history)
 
     def _decide_repeat(self, inputs: ReconcileInput, deployment: Deployment) -> Decision[RestoreReply]:
@@ -210,14 +215,13 @@ class _Restore:
             imported = self._describe_import(services)
         plan = restores.plan_point_restore(inputs, point, call.principal.name, self._intent.selector.words, imported)
 
-        number = plan.deployment.number
         summary = f"{self._stack} goes back to {_describe_point(point)}."
-        if not point.volumes.keys().isdisjoint(state.volumes):
-            summary += f" The present data is kept, for 'swarmlet restore {self._stack} --before {number}'."
+        if kept_data := restores.describe_kept_data(inputs, plan):
+            summary += f" {kept_data}"
         reply = RestoreReply(
             revision=0,
             stack=self._stack,
-            number=number,
+            number=plan.deployment.number,
             to=plan.deployment.rollback_to,
             summary=summary,
             notes=[
