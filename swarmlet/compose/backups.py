@@ -30,6 +30,7 @@ from swarmlet.model.backups import (
 )
 
 _DEFAULT_POLICY = BackupPolicy()
+_DEFAULT_RETENTION = Retention()
 
 
 class DeclaredPolicy(NamedTuple):
@@ -71,13 +72,13 @@ class RetentionFields(ConvertibleMapping[Retention]):
     """The keys that say which backups to keep."""
 
     model = Retention
-    last = key(integer(1, KEPT_MAX), _DEFAULT_POLICY.keep.last)
+    last = key(integer(1, KEPT_MAX), _DEFAULT_RETENTION.last)
     """Keep this many of the newest backups. Default: 3."""
-    daily = key(integer(0, KEPT_MAX), _DEFAULT_POLICY.keep.daily)
+    daily = key(integer(0, KEPT_MAX), _DEFAULT_RETENTION.daily)
     """Also keep the newest backup of this many days. Default: 7."""
-    weekly = key(integer(0, KEPT_MAX), _DEFAULT_POLICY.keep.weekly)
+    weekly = key(integer(0, KEPT_MAX), _DEFAULT_RETENTION.weekly)
     """Also keep the newest backup of this many weeks. Default: 4."""
-    monthly = key(integer(0, KEPT_MAX), _DEFAULT_POLICY.keep.monthly)
+    monthly = key(integer(0, KEPT_MAX), _DEFAULT_RETENTION.monthly)
     """Also keep the newest backup of this many months. Default: 6."""
 
 

@@ -116,7 +116,8 @@ class BackupPolicy(FrozenModel):
     dump: EncryptedSpecText = Field(default="", max_length=ENCRYPTED_HOOK_CHARACTERS_MAX)
     load: EncryptedSpecText = Field(default="", max_length=ENCRYPTED_HOOK_CHARACTERS_MAX)
     exclusions: tuple[PublicLocation, ...] = Field(default=(), max_length=EXCLUSIONS_MAX)
-    keep: Retention = Retention()
+    keep: Retention | None = None
+    """None never shortens the retention: see `VolumeBackups.keep`."""
     test: RestoreTestMode = RestoreTestMode.START
     test_interval_s: float = Field(default=7 * 86_400.0, ge=0)
 
@@ -150,6 +151,8 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
     url: PublicLocation
     access: Ciphertext
     """An encoded `RepositoryAccess`."""
+    password_id: PublicKeyMaterial = ""
+    """Identifies the main password, so that a node keeps the files of different passwords apart."""
     url_on_nodes: PublicLocation = ""
     """The URL that the repository had when it was last stored on the nodes.
 
@@ -330,6 +333,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
 
     The restored volume now owns those backups.
     """
+    keep: Retention = Retention()
+    """The retention that applied at the last backup. It outlasts a `keep` that leaves the stack, as in a rollback."""
     request: BackupRequest | None = None
     run: BackupRun | None = None
     scheduled_at: float = 0.0

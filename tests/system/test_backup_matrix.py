@@ -46,6 +46,8 @@ def build_services(database: Database, layout: str) -> dict[str, Any]:
 @pytest.mark.parametrize(("name", "layout", "replicas"), CASES)
 def test_acknowledged_writes_are_restored(shop: Stack, name: str, layout: str, replicas: int) -> None:
     database, declared = DATABASES[name], {"x-swarmlet": {"replicas": replicas}}
+    if (name, layout) == ("sqlite", "misplaced"):  # without a policy, a volume that was always empty is no problem
+        declared["x-swarmlet"]["backup"] = True
     shop.deploy(build_services(database, layout), data=declared, **({"second": declared} if layout == "two" else {}))
 
     with writing(shop, "db", database) as acknowledged:

@@ -3,6 +3,7 @@
 import secrets
 
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.backups.core.access import derive_password_id
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import BackupRepository, RepositoryAccess
@@ -29,10 +30,12 @@ def build_repository(
     stored = repositories_of(state).get(name)
     # Reset `state_failed_at`, so that a failed save of the cluster state is retried at once with the new settings.
     fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, **flags}
+    password_id = derive_password_id(access.password)
+    fields["password_id"] = password_id
     # Remember the former location, where the existing backups stay if the repository moves to S3 or SFTP.
     if stored and stored.value.is_on_nodes:
         fields["url_on_nodes"] = stored.value.url
-    if stored and stored.value.url != access.url:
+    if stored and (stored.value.url, stored.value.password_id) != (access.url, password_id):
         fields["state_saved_at"] = 0.0  # the new location has no saved state yet
     repository = BackupRepository.model_validate({**dict(stored.value if stored else {}), "name": name, **fields})
     return build_write(repository, stored, f"set backup repository {name} to {access.url}").merge(data_key)

@@ -43,6 +43,7 @@ LOCATION_PATTERN = re.compile(rf"{_NAME}/(cluster|volumes/{_NAME}/{_NAME})")
 """Matches the name of a backup repository, followed by the path of one restic repository within it."""
 FILE_PATTERN = re.compile(rf"|config|({'|'.join(RESTIC_FILE_TYPES)})/([0-9a-f]{{64}})?")
 """Matches the paths in restic's REST protocol: the root, `config`, `TYPE/` and `TYPE/ID`."""
+PASSWORD_MARK_PREFIX = "password-"  # nosec B105
 LISTING_TYPE = "application/vnd.x.restic.rest.v2"
 
 
@@ -68,7 +69,9 @@ class RepositoryServer:
         # The URL is either `NODES_URL`, for this node's own directory, or the path of a directory.
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
-            if url != NODES_URL:
+            if url == NODES_URL:
+                directory = await asyncio.to_thread(choose_directory, directory, repository.password_id, call.action)
+            else:
                 is_directory = url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
                 if not is_directory:
                     raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
@@ -79,6 +82,26 @@ class RepositoryServer:
     def _is_allowed(self, caller: NodeId, call: FileCall) -> bool:
         writes = call.action not in ("list", "stat", "read")
         return may_access(self._consensus.replica.state, caller, call.repository, call.path, writes=writes)
+
+
+def choose_directory(usual: Path, password_id: str, action: Action) -> Path:
+    """Return the directory for a repository on nodes, and mark it with the password's id before the first write.
+
+    The usual one may hold the files of a removed repository of that name, or of its former password. They stay there,
+    since they may be somebody's last backups.
+    """
+    mark = PASSWORD_MARK_PREFIX + password_id
+    marks = {entry.name for entry in usual.glob(f"{PASSWORD_MARK_PREFIX}*")}
+    separate = usual.with_name(f"{usual.name}.{password_id}")  # no repository's name has a dot
+    if mark in marks:
+        return usual
+    if marks or strict_paths.is_dir(separate):
+        return separate
+    # A directory without a mark is new, or was copied here for the restore of a cluster.
+    if action in ("create", "write"):
+        usual.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (usual / mark).touch()
+    return usual
 
 
 def apply_file_call(directory: Path, call: FileCall) -> FileValue:

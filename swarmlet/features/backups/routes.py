@@ -18,7 +18,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.session_transfers import run_transfer, send_output
 from swarmlet.features.backups import endpoints
-from swarmlet.features.backups.core.access import STATE_PATH
+from swarmlet.features.backups.core.access import STATE_PATH, derive_password_id
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.requests import (
     build_backup_removal,
@@ -267,7 +267,7 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         # are then assumed to have been moved there.
         holds_backups = bool(stored and has_backups(state, name))
         if holds_backups:
-            if former_password and requested.password not in ("", former_password):
+            if stored and derive_password_id(requested.password or former_password) != stored.value.password_id:
                 raise refuse(name, f"the backups in repository {name} need its present password: use another name")
             if stored and requested.url != stored.value.url and not requested.url.startswith(("s3:", "sftp:")):
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")

@@ -17,6 +17,7 @@ from swarmlet.api.schema import RaftRole
 from swarmlet.dataplane.ingress.route_metrics import LATENCY_BUCKETS_S, RouteMetrics
 from swarmlet.features.volumes.core.health import find_faults, find_latest_operations, replica_lag_s
 from swarmlet.features.volumes.protection.records import records_of
+from swarmlet.features.volumes.protection.schedules import is_left_behind
 from swarmlet.model.machines import MachineState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import get_autoscale_settings
@@ -245,9 +246,13 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
         newest_backup = record.newest_of(volume_id)
         last_test = record.last_test_of(volume_id)
         last_success_times[(name,)] = newest_backup.created_at if newest_backup else 0
-        failed[name, "backup"] = bool(record.error or (newest_backup and newest_backup.warning))
+        is_suspect = bool(newest_backup and newest_backup.warning)
+        has_failed_test = bool(last_test and last_test.error)
+        if (is_suspect or has_failed_test) and is_left_behind(state, state.volumes[name].value, newest_backup):
+            is_suspect = has_failed_test = False
+        failed[name, "backup"] = bool(record.error) or is_suspect
         failed[name, "check"] = bool(record.check_error or record.missing)
-        failed[name, "test"] = bool(last_test and last_test.error)
+        failed[name, "test"] = has_failed_test
 
     yield _labeled_gauge(
         "swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", last_success_times

@@ -130,6 +130,8 @@ def run_backup(
 
     if view.dump_error:
         print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
+    if not new_set.size_bytes:
+        _print_warnings("the backup is empty: if the services have written any data, check where")
     state_warning = "the cluster state is not saved: see 'swarmlet status'" if view.cluster_state == "failed" else ""
     _print_warnings(state_warning, view.problem, "" if volume else _describe_uncovered(view))
     lines = [f"{stack}: backup {new_set.id} is in repository {new_set.repository}"]

@@ -26,6 +26,11 @@ def derive_password(main_password: str, path: str) -> str:
     return main_password if path == STATE_PATH else hmac.digest(main_password.encode(), path.encode(), "sha256").hex()
 
 
+def derive_password_id(main_password: str) -> str:
+    """Return a public name for a main password."""
+    return hmac.digest(main_password.encode(), b"password-id", "sha256").hex()[:12]
+
+
 def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:
     """Return the volume's part of a backup run, if `node` must store it now."""
     run = record.run

@@ -7,6 +7,7 @@ from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.backups.core.access import volume_path
+from swarmlet.features.backups.core.retention import merge_retentions
 from swarmlet.features.volumes.protection.records import (
     IDLE,
     BackupSet,
@@ -199,4 +200,5 @@ def build_backups_import(state: ClusterState, saved: VolumeBackups, now: float) 
     usable_backups = [backup for backup in saved.backups if backup.id not in saved.missing]
     backups_by_id = {backup.id: backup for backup in (*usable_backups, *record.backups)}
     merged = tuple(sorted(backups_by_id.values(), key=lambda backup: backup.created_at)[-BACKUPS_MAX:])
-    return build_record_write(state, record.model_copy(update={"backups": merged}))
+    keep = merge_retentions((record.keep, saved.keep))
+    return build_record_write(state, record.model_copy(update={"backups": merged, "keep": keep}))

@@ -27,6 +27,7 @@ from swarmlet.features.volumes.protection.records import (
 from swarmlet.features.volumes.protection.schedules import (
     advise_destination,
     can_store_on_nodes,
+    find_schedules,
     lacks_destination,
     list_set_volumes,
     policy_of_set,
@@ -334,6 +335,7 @@ def interrupt_run(record: VolumeBackups) -> dict[str, object]:
 def build_repository_removal(state: ClusterState, name: str) -> Transaction:
     """Forget a repository and the backups in it. Its files stay where they are."""
     transaction = require_repository(state, name).build_delete(f"remove backup repository {name}")
+    scheduled_stacks = find_schedules(state.after(transaction))
     volumes_using_it = set()
     for volume, stored_volume in state.volumes.items():
         policy = stored_volume.value.options.backup
@@ -351,10 +353,20 @@ def build_repository_removal(state: ClusterState, name: str) -> Transaction:
         is_being_backed_up = record.run and record.run.repository == name
         if is_being_backed_up or (is_being_restored and loses_backups):
             volumes_using_it.add(volume)
+
+        fields = dict[str, object]()
         if loses_backups or other_discarded != record.discarded:
             # `missing` and `check_error`, the results of the last check, may refer to the dropped backups.
-            update = stored.build_update(backups=other_backups, discarded=other_discarded, missing=(), check_error="")
-            transaction = transaction.merge(update)
+            fields |= {"backups": other_backups, "discarded": other_discarded, "missing": (), "check_error": ""}
+        # Forget the errors that no later prune or backup would clear.
+        if record.prune_error and not other_discarded:
+            fields["prune_error"] = ""
+        if record.error and record.stack not in scheduled_stacks:
+            fields["error"] = ""
+        if record.restore_error and loses_backups and not other_backups:
+            fields["restore_error"] = ""
+        if fields:
+            transaction = transaction.merge(stored.build_update(**fields))
 
     if volumes_using_it:
         raise refuse(

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.restore_tests import build_test_start
-from swarmlet.features.backups.core.retention import find_suspect_since, select_expired_sets
+from swarmlet.features.backups.core.retention import find_suspect_since, merge_retentions, select_expired_sets
 from swarmlet.features.volumes.protection.records import (
     BackupSet,
     build_state_outdated,
@@ -22,7 +22,6 @@ from swarmlet.model.backups import (
     Backup,
     BackupRequest,
     BackupRun,
-    Retention,
     VolumeBackups,
 )
 from swarmlet.model.databases import identify_image
@@ -130,11 +129,16 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
 
     # Add the new backup to each volume's record.
     records = {record.name: record for record in list_stack_records(state, stack)}
+    volumes = [state.volumes[name].value for name in backups]
+    has_policy = _has_policy(volumes)
+    # Only a declared `keep` shortens the retention. Otherwise a rollback to an older file would delete backups.
+    keep = policy_of_set(volumes).keep or merge_retentions(stored.value.keep for stored, _ in parts)
     for stored, part in parts:
         name = stored.value.name
-        records[name] = _add_backup(stored.value, part, backups[name], empty_volumes, now)
+        record = stored.value.model_copy(update={"keep": keep})
+        size_warning = _check_size(record, part, backups[name], empty_volumes, has_policy=has_policy)
+        records[name] = _add_backup(record, part, backups[name], size_warning, now)
 
-    volumes = [state.volumes[name].value for name in backups]
     expired_ids = _select_expired_ids(state, records, BackupSet(run.id, stack, taken_at, backups), volumes)
     steps = [build_state_outdated(state, run.repository, now)]
     for name, record in records.items():
@@ -159,9 +163,10 @@ def _select_expired_ids(
     state: ClusterState, records: Mapping[str, VolumeBackups], new: BackupSet, volumes: Sequence[Volume]
 ) -> set[str]:
     """Return the ids of the sets that the new one makes unnecessary, except those that are being read."""
-    keep = _find_retention(new, volumes)
-    if keep is None:
+    has_policy = _has_policy(volumes)
+    if new.is_standalone and not has_policy:
         return set()
+    keep = records[volumes[0].name].keep  # the same for all volumes of the new set
     # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
     suspect_times = [find_suspect_since(records[name]) for name in new.backups]
     suspect_since = min(filter(None, suspect_times), default=0.0)  # 0 protects no backup
@@ -171,14 +176,30 @@ def _select_expired_ids(
     for record in records.values():
         ids_in_use = find_backups_in_use(state, record)
         expired_ids -= {backup.set_id for backup in record.backups if backup.id in ids_in_use}
+    if not has_policy:
+        for name, backup in new.backups.items():
+            expired_ids -= _find_last_larger_sets(records[name], backup)
     return expired_ids
 
 
-def _find_retention(new: BackupSet, volumes: Sequence[Volume]) -> Retention | None:
-    """Return the rules by which older sets expire. None do for a volume that is backed up alone, without a policy."""
-    if new.is_standalone and volumes[0].options.backup is None:
-        return None
-    return policy_of_set(volumes).keep
+def _has_policy(volumes: Sequence[Volume]) -> bool:
+    """Return whether a user has asked for the volumes' backups with a `backup` key."""
+    return any(volume.options.backup for volume in volumes)
+
+
+def _find_last_larger_sets(record: VolumeBackups, new_backup: Backup) -> set[str]:
+    """Return the ids of the sets with a volume's last backups from before it shrank or became empty.
+
+    A cache that was cleared looks like a database that has lost its data, so these are kept in both cases.
+    """
+    # A dump and the files of the same data differ in size, so neither takes the other's place.
+    set_id_by_method = {}
+    for backup in record.backups_of(new_backup.volume_id):
+        is_same_series = (backup.repository, backup.is_standalone) == (new_backup.repository, new_backup.is_standalone)
+        was_emptied = backup.size_bytes > 0 and new_backup.size_bytes == 0
+        if is_same_series and (was_emptied or _has_shrunk(backup.size_bytes, new_backup.size_bytes)):
+            set_id_by_method[backup.method] = backup.set_id
+    return set(set_id_by_method.values())
 
 
 def _apply_run_fields(backup: Backup, run: BackupRun) -> Backup:
@@ -206,12 +227,18 @@ def _list_vanished(record: VolumeBackups, new_backup: Backup, listed_ids: Collec
     return tuple(vanished_ids)
 
 
-def _add_backup(
-    record: VolumeBackups, run: BackupRun, new_backup: Backup, empty_volumes: Mapping[VolumeId, ServiceId], now: float
-) -> VolumeBackups:
-    """Return a volume's record after its run, with the new backup and without those that its repository has lost.
+def _check_size(
+    record: VolumeBackups,
+    run: BackupRun,
+    new_backup: Backup,
+    empty_volumes: Mapping[VolumeId, ServiceId],
+    *,
+    has_policy: bool,
+) -> str:
+    """Return a warning if a new backup is suspiciously empty or small, or else an empty string.
 
-    The new backup gets a warning if it is empty, if it has shrunk, or if earlier backups have vanished.
+    Without a policy the volume may be unused or a cache, so only a volume that has become empty, or a database's dump
+    that has shrunk, is suspect.
     """
     # Find the backup to compare the size with. Suspect backups are skipped, since otherwise a second small backup would
     # clear the warning. A run that a user requested does not skip them, and thereby confirms the new size.
@@ -221,13 +248,28 @@ def _add_backup(
             previous = old_backup
             break
 
-    warnings = [new_backup.warning] if new_backup.warning else []
-    if new_backup.volume_id in empty_volumes:
-        writer = empty_volumes[new_backup.volume_id]
-        warnings.append(f"it is empty, although {writer} runs: if that has written any data, check where")
-    elif previous and previous.method is new_backup.method and _has_shrunk(previous.size_bytes, new_backup.size_bytes):
-        sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
-        warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet backup run {record.stack}'")
+    writer = empty_volumes.get(new_backup.volume_id)
+    if writer and has_policy:
+        return f"it is empty, although {writer} runs: if that has written any data, check where"
+    if previous is None:
+        return ""
+
+    has_shrunk = _has_shrunk(previous.size_bytes, new_backup.size_bytes)
+    if new_backup.size_bytes == 0:
+        is_suspect = has_shrunk or (writer is not None and previous.size_bytes > 0)
+    else:
+        is_suspect = has_shrunk and previous.method is new_backup.method and (has_policy or new_backup.method.is_dump)
+    if not is_suspect:
+        return ""
+    sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
+    return f"it has {sizes}: if that is right, confirm it with 'swarmlet backup run {record.stack}'"
+
+
+def _add_backup(
+    record: VolumeBackups, run: BackupRun, new_backup: Backup, size_warning: str, now: float
+) -> VolumeBackups:
+    """Return a volume's record after its run, with the new backup and without those that its repository has lost."""
+    warnings = [warning for warning in (new_backup.warning, size_warning) if warning]
     # `record.missing` has the backups that an earlier check of the repository has already found to be gone.
     if newly_vanished_ids := set(run.vanished).difference(record.missing):
         warnings.append(f"{len(newly_vanished_ids)} earlier backups had vanished from the repository")

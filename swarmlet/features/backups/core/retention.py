@@ -3,7 +3,7 @@
 restic cannot apply the rules itself, because a volume's backups are in several restic repositories once it has moved.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 
 from swarmlet.features.volumes.protection.records import BackupSet, list_sets
@@ -22,6 +22,15 @@ def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
             newest_by_period.setdefault(datetime.fromtimestamp(times[backup], UTC).strftime(period), backup)
         kept_ids.update(list(newest_by_period.values())[:count])
     return times.keys() - kept_ids
+
+
+def merge_retentions(retentions: Iterable[Retention]) -> Retention:
+    """Return the retention that keeps every backup that the default or any of `retentions` keeps."""
+    counts = dict(Retention())
+    for retention in retentions:
+        for rule, count in retention:
+            counts[rule] = max(counts[rule], count)
+    return Retention(**counts)
 
 
 def find_suspect_since(record: VolumeBackups) -> float | None:

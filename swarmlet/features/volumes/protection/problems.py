@@ -16,6 +16,7 @@ from swarmlet.features.volumes.protection.records import (
 from swarmlet.features.volumes.protection.schedules import (
     advise_destination,
     find_schedules,
+    is_left_behind,
     lacks_destination,
     list_stacks_with_data,
 )
@@ -126,11 +127,15 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
         yield f"its data and all its backups are on one disk of {node_name(state, volume.node)}"
 
     test = record.last_test_of(volume.id)
+    test_error = test.error if test else ""
+    warning = newest.warning if newest else ""
+    if (test_error or warning) and is_left_behind(state, volume, newest):
+        test_error = warning = ""  # no later backup would clear them, and a restore still states them
     failures = {
         "its backups could not be checked": record.check_error,
         "its last backup failed": record.error,
-        "its newest backup is suspect": newest.warning if newest else "",
-        "its test restore failed": test.error if test else "",
+        "its newest backup is suspect": warning,
+        "its test restore failed": test_error,
         "its expired backups were not deleted": record.prune_error,
         "it could not be restored": record.restore_error,
     }

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from swarmlet.features.volumes.protection.records import repositories_of
-from swarmlet.model.backups import DEFAULT_REPOSITORY, STACK_SETTINGS, BackupPolicy
+from swarmlet.model.backups import DEFAULT_REPOSITORY, STACK_SETTINGS, Backup, BackupPolicy
 from swarmlet.model.ids import StackName, stack_of
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes
@@ -29,6 +29,11 @@ def list_set_volumes(state: ClusterState, stack: StackName, usage: VolumeUsage |
     """Return the volumes that a backup of a stack covers, sorted by name."""
     volumes = list_stack_volumes(state, stack, usage)
     return [volume for volume in volumes if not volume.options.is_left_out_of_backups]
+
+
+def is_left_behind(state: ClusterState, volume: Volume, newest: Backup | None) -> bool:
+    """Return whether a volume has left its stack's backups since its newest one, which no schedule will replace."""
+    return newest is not None and not newest.is_standalone and volume not in list_set_volumes(state, volume.stack)
 
 
 def merge_policies(volume_options: Iterable[VolumeOptions]) -> BackupPolicy:
