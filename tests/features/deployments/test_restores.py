@@ -45,7 +45,7 @@ class RestoringCluster(Releases):
     points: dict[str, list[int]] = field(default_factory=dict)
     failing_volume: str = ""
 
-    def run(self, rounds: int = 30) -> None:
+    def run(self, rounds: int = 10) -> None:
         for _ in range(rounds):
             super().run(1)
             self.report_volumes()
@@ -54,7 +54,16 @@ class RestoringCluster(Releases):
             assert all(map(self.commit, decisions.transactions))
 
     def ship(self, *services: ServiceSpec) -> None:
-        self.release(*services, takes_snapshot=True)
+        self.activate(*services, takes_snapshot=True)
+        self.await_outcome()
+
+    def await_outcome(self, rounds_max: int = 90) -> None:
+        """Run until the latest deployment has ended and a moment has passed, or for as many rounds."""
+        for _ in range(rounds_max):
+            has_ended = self.history()[-1].ended_at
+            self.run(1)
+            if has_ended:
+                return
 
     def take_point(self, *names: str) -> int:
         """Take a point in time of these volumes, by default of all, and let some time pass."""
@@ -99,10 +108,10 @@ class RestoringCluster(Releases):
     def plan(self, selector: Selector) -> RestorePlan:
         return plan_point_restore(self.inputs, self.choose(selector), "ada", selector.words)
 
-    def restore(self, selector: Selector, rounds: int = 40) -> RestorePlan:
+    def restore(self, selector: Selector, rounds: int = 90) -> RestorePlan:
         plan = self.plan(selector)
         assert self.commit(build_restore_start(self.inputs, plan))
-        self.run(rounds)
+        self.await_outcome(rounds)
         return plan
 
     def just_now(self) -> Selector:
@@ -196,7 +205,8 @@ def test_time_selects_the_newest_earlier_data_of_any_kind(cluster: RestoringClus
 
 def test_data_from_the_middle_of_a_rollout_is_used_only_by_its_id(cluster: RestoringCluster) -> None:
     cluster.slow_images.add("migrate:2")
-    cluster.ship(*release("2"))
+    cluster.activate(*release("2"), takes_snapshot=True)
+    cluster.run()
     half_migrated = cluster.take_point()
     cluster.slow_images.clear()
     cluster.run_until(2, DeploymentStatus.HEALTHY)
@@ -328,9 +338,9 @@ def test_backup_is_restored_on_another_node_with_an_empty_cache(cluster: Restori
     cluster.back_up(DATA, DB)
     cluster.add_node("n2")
     cluster.set_liveness("n1", Liveness.DEAD)
-    cluster.run()
+    cluster.run(30)
 
-    plan = cluster.restore(cluster.just_now(), rounds=90)
+    plan = cluster.restore(cluster.just_now())
 
     assert {stored.value.node for stored in cluster.state.volumes.values()} == {"n2"}
     assert cluster.outcomes()[-1] == ("healthy", 2)
@@ -345,7 +355,7 @@ def restore_from_saved_state(cluster: RestoringCluster, saved: SavedHistory) -> 
     imported = ImportedStack(point.deployment.services, saved.state.volumes)
     plan = plan_point_restore(cluster.inputs, point, "ada", selector.words, imported)
     assert cluster.commit(build_restore_start(cluster.inputs, plan))
-    cluster.run(40)
+    cluster.await_outcome()
 
 
 def save_state(cluster: RestoringCluster) -> SavedHistory:
@@ -378,7 +388,9 @@ def test_deployment_that_has_left_the_history_comes_from_a_saved_state(cluster: 
     cluster.back_up(DATA, DB)
     saved = save_state(cluster)
     for version in range(2, ACTIVATED_KEPT_MAX + 3):
-        cluster.release(*release(str(version)))
+        cluster.ship(*release(str(version)))
+        cluster.snapshots.clear()
+    cluster.report_volumes()
     with pytest.raises(AdmissionError, match="No saved cluster state has the deployment"):
         cluster.plan(cluster.just_now())
 
@@ -459,7 +471,7 @@ def test_renamed_volume_is_restored_under_its_old_name(cluster: RestoringCluster
 # Repeating
 
 
-@pytest.mark.parametrize("rounds", [0, 40], ids=["in progress", "done"])
+@pytest.mark.parametrize("rounds", [0, 90], ids=["in progress", "done"])
 def test_same_point_or_same_words_are_a_repeat(cluster: RestoringCluster, rounds: int) -> None:
     cluster.ship(*release("2"))
     cluster.restore(Selector(at=cluster.now, at_words="10 minutes ago"), rounds)
@@ -497,7 +509,7 @@ def test_restore_is_needed_again_after_its_data_is_lost(cluster: RestoringCluste
     cluster.restore(cluster.just_now())
 
     cluster.set_liveness("n1", Liveness.DEAD)
-    cluster.run()
+    cluster.run(30)
 
     assert cluster.choose(cluster.just_now()).id == backup
 
@@ -516,7 +528,7 @@ def test_restore_whose_services_fail_stays_and_is_repeated_with_the_same_data(cl
     cluster.ship(*release("2"))
     cluster.bad_images.add("app:1")
 
-    cluster.restore(cluster.just_now(), rounds=90)
+    cluster.restore(cluster.just_now())
     cluster.take_point()
 
     assert cluster.statuses() == ["healthy", "healthy", "failed"] and "app:2" not in cluster.images()
