@@ -29,6 +29,9 @@ NOT_A_COMMAND = re.compile(r" (did|was|root|dial-stdio|value key|cluster key|\{\
 
 def problem(tokens: Sequence[str], command: Any = TREE) -> str | None:
     """Return why the words are not (the beginning of) a valid command line, or None if they are."""
+    default_command = getattr(command, "default_command", None)
+    if default_command and tokens and not command.commands.keys() & set(tokens[0].split("|")):
+        command = command.commands[default_command]
     params = command.get_params(CONTEXT)
     options = {name: param for param in params for name in (*param.opts, *param.secondary_opts)}
     arguments = [param for param in params if param.param_type_name == "argument"]

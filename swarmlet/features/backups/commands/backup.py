@@ -72,12 +72,14 @@ from swarmlet.model.quantities import format_size
 class _BackupGroup(TyperGroup):
     """A group that runs its subcommand `run` unless another one is named."""
 
+    default_command = "run"
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse `backup [STACK]` as `backup run [STACK]`."""
         names_subcommand = bool(args) and args[0] in (*self.commands, *ctx.help_option_names)
         is_shell_completion = ctx.resilient_parsing
         if not names_subcommand and not is_shell_completion:
-            args = ["run", *args]
+            args = [self.default_command, *args]
         return super().parse_args(ctx, args)
 
 
