@@ -1,6 +1,7 @@
 """A stack's deployments in the dashboard, in Chromium on one Podman host."""
 
 import subprocess
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -191,7 +192,8 @@ def test_pushes_fail_are_approved_and_supersede_each_other(page: Page, lab: Clus
         pytest.skip(reason)
     broken = {"compose.yaml": "services: {web: {build: .}}", "Dockerfile": "FROM scratch\nCOPY absent.txt /\n"}
     checkout = follow_new_repository(lab, "wiki", tmp_path / "checkout", broken)
-    newest = page.get_by_role("article").first
+    deployments = page.get_by_role("article", name=re.compile("^Deployment"))
+    newest = deployments.first
 
     def push(text: str) -> None:
         commit = checkout.push({"compose.yaml": text})
@@ -215,5 +217,5 @@ def test_pushes_fail_are_approved_and_supersede_each_other(page: Page, lab: Clus
     expect(status(newest)).to_have_text("rolling out")
     push(compose("other", release=3))
     expect(status(newest)).to_have_text("healthy")
-    expect(status(page.get_by_role("article").nth(1))).to_have_text("superseded")
+    expect(status(deployments.nth(1))).to_have_text("superseded")
     check_page(page)
