@@ -18,6 +18,8 @@ from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
 
 MOUNTS = "volumes: ['data:/data']"
+LOST_VOLUME = "volumes: {data: {x-swarmlet: {snapshot: false}}}"
+"""A deployment that needs a snapshot of a volume on a removed node would be held."""
 
 
 @pytest.fixture
@@ -127,7 +129,7 @@ async def test_a_removal_does_not_apply_to_a_later_volume_with_the_same_name(api
 @pytest.mark.parametrize("words", ["volume rm shop_data", "volume prune", "stack rm shop --volumes"])
 async def test_without_a_terminal_data_is_deleted_only_with_yes(api: GuardedApi, words: str) -> None:
     if words.startswith("stack"):
-        await api.deploy(TOKEN, "shop", MOUNTS, "volumes: {data: }")
+        await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
 
     refused, planned = await command(api, words), await command(api, f"{words} --dry-run")
 
@@ -137,7 +139,7 @@ async def test_without_a_terminal_data_is_deleted_only_with_yes(api: GuardedApi,
 
 
 async def test_volume_rm_deletes_nothing_if_one_of_the_volumes_is_in_use(api: GuardedApi) -> None:
-    await api.deploy(TOKEN, "shop", MOUNTS, "volumes: {data: }")
+    await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
 
     refused = await command(api, "volume rm bank_data shop_data --yes")
 
@@ -154,12 +156,12 @@ async def test_stack_rm_suggests_prune_for_the_volumes_of_a_removed_stack(api: G
 
 async def test_stack_rm_names_the_volumes_that_it_keeps(api: GuardedApi) -> None:
     await add_volume(api, "shop_imported", is_external=True)
-    await add_volume(api, "shop_shared")
+    await add_volume(api, "shop_shared", options={"has_snapshots": False})
     await api.deploy(TOKEN, "bank", MOUNTS, "volumes: {data: {name: shop_shared}}")
 
     outputs = []
     for flags in ("", "--volumes --yes"):
-        await api.deploy(TOKEN, "shop", MOUNTS, "volumes: {data: }")
+        await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
         outputs.append((await command(api, f"stack rm shop {flags}")).stdout)
 
     assert "shop: removed; kept shop_data, shop_imported, shop_shared: see" in outputs[0]
@@ -177,7 +179,7 @@ async def test_deploy_and_metrics_report_volumes(api: GuardedApi) -> None:
 async def test_a_lock_covers_only_the_stack_s_own_volumes_and_changes_only_from_the_expected_one(
     api: GuardedApi,
 ) -> None:
-    await add_volume(api, "shop_shared")
+    await add_volume(api, "shop_shared", options={"has_snapshots": False})
     assert (await api.deploy(TOKEN, "bank", MOUNTS, "volumes: {data: {name: shop_shared, external: true}}"))[0] == 200
     own, other = await api.issue("deployer", "shop"), await api.issue("admin", "bank")
 
