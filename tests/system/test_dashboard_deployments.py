@@ -1,7 +1,7 @@
 """A stack's deployments in the dashboard, in Chromium on one Podman host."""
 
-import subprocess
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
