@@ -88,11 +88,11 @@ class Restore:
     def get(self, path: str = "") -> Any:
         return self.entry.get(f"/v1/stacks/{self.stack}{path}?consistency=linearizable")
 
-    def start_client(self) -> subprocess.Popen[bytes]:
-        """Run `swarmlet restore` in the background."""
+    def start_client(self, *choice: str) -> subprocess.Popen[bytes]:
+        """Run `swarmlet restore` in the background. By default, it undoes the second release."""
         with self._output_file.open("a") as output:
             client = subprocess.Popen(
-                [SWARMLET, "restore", self.stack, "--before", "2", "--yes"],
+                [SWARMLET, "restore", self.stack, *(choice or ("--before", "2")), "--yes"],
                 env=client_environment(self.entry),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -257,10 +257,7 @@ def test_interrupted_and_repeated_restore_equals_one_run(interrupted: dict[str, 
 
         # The data that was replaced is kept once, and no repetition has overwritten it with restored data.
         (replaced,) = (point for point in restore.get("/timeline")["items"] if point["kind"] == "replaced")
-        restore.entry.cli("restore", restore.stack, "--from", replaced["id"], "--yes", "--detach")
-
-        def is_back() -> bool:
-            restore.open_gates()
-            return restore.read() == ["destroyed", "destroyed"]
-
-        eventually("the replaced data is back", is_back, WITHIN_S, 0.5)
+        return_client = restore.start_client("--from", replaced["id"])
+        finish([restore])
+        assert return_client.returncode == 0
+        assert restore.read() == ["destroyed", "destroyed"]
