@@ -57,8 +57,10 @@ def declare_timeout(help_text: str) -> object:
 
 def parse_timestamp(argument: str, now: float) -> float:
     """Parse a duration ago or an ISO timestamp into Unix time. The default time zone is the local one."""
+    # The cluster's messages end their times with "UTC", and users copy them.
+    timestamp = re.sub(r" UTC$", "+00:00", argument)
     with suppress(ValueError):
-        return max(datetime.fromisoformat(argument).timestamp(), 0.0)
+        return max(datetime.fromisoformat(timestamp).timestamp(), 0.0)
 
     duration = argument.removesuffix(" ago")
     if spelled_out := re.fullmatch(r"(\d+) (second|sec|minute|min|hour|day)s?", duration):

@@ -95,7 +95,7 @@ def test_restore_without_a_choice_lists_the_commands_and_changes_nothing(agent: 
     result = run("restore shop")
 
     _, times, snapshot, backup, unavailable = result.stdout.splitlines()
-    assert "3 points in time" in times and "swarmlet restore shop --at '" in times
+    assert "3 points in time" in times and times.endswith(f"shop --at '{format_time(TAKEN_AT, 'second')}'")
     assert snapshot.endswith("swarmlet restore shop --before 5")
     assert backup.endswith("swarmlet restore shop --from backup-9")
     assert unavailable.endswith("Its node is down.")
@@ -119,6 +119,12 @@ def test_request_names_the_confirmed_point_and_the_users_words(agent: Agent, wor
     sent = agent.bodies[RESTORE]
     assert (sent["id"], sent["at"], sent["at_words"]) == ("snapshot-5", None, words)
     assert result.exit_code == 0 and "'swarmlet restore shop --before 6' brings it back" in result.stderr
+
+
+def test_time_in_utc_is_accepted_as_the_cluster_writes_it(agent: Agent) -> None:
+    run("restore shop --at '2023-11-14 22:13:20 UTC' --dry-run")
+
+    assert agent.bodies[DRY_RESTORE]["at"] == TAKEN_AT
 
 
 def test_request_names_the_deployment_by_which_a_repeat_is_recognized(agent: Agent) -> None:

@@ -203,6 +203,15 @@ def test_time_selects_the_newest_earlier_data_of_any_kind(cluster: RestoringClus
         cluster.choose(Selector(at=point - 1))
 
 
+def test_time_that_is_shown_for_data_selects_it(cluster: RestoringCluster) -> None:
+    earlier = cluster.back_up(DATA, DB)
+    second = float(int(cluster.now))
+    shown = cluster.back_up(DATA, DB, created_at=second + 0.7)
+
+    assert cluster.choose(Selector(at=second)).id == shown
+    assert cluster.choose(Selector(at=second + 0.5)).id == earlier
+
+
 def test_data_from_the_middle_of_a_rollout_is_used_only_by_its_id(cluster: RestoringCluster) -> None:
     cluster.slow_images.add("migrate:2")
     cluster.activate(*release("2"), takes_snapshot=True)
@@ -435,10 +444,21 @@ def test_dry_run_names_everything_that_is_lost(cluster: RestoringCluster) -> Non
         "postgres recovers as after a power cut, which EMPTIES any unlogged tables.",
         "redis gets only the keys that it had saved to disk by then.",
         "This data is NOT restored, and may not fit the restored data: web_cache, /srv/data.",
+        "These images are not pinned to a digest, so they may be NEWER than the data: postgres:17, redis:7.",
         "These services are removed: worker.",
         "The newer volume web_extra is detached and keeps its present data. A deploy that mounts it again finds that "
         "data, unless you run 'swarmlet volume rm web_extra' first.",
     ]
+
+
+@pytest.mark.parametrize(("version", "is_named"), [("latest", True), (f"latest@sha256:{'a' * 64}", False)])
+def test_image_that_may_have_moved_is_named(cluster: RestoringCluster, version: str, is_named: bool) -> None:
+    cluster.ship(*release(version, migration="2"))
+    cluster.ship(*release(version, migration="3"))
+
+    losses = " ".join(cluster.plan(Selector(before=3)).losses)
+
+    assert ("app:latest" in losses) == is_named
 
 
 def test_replaced_data_is_promised_only_if_it_can_be_restored(cluster: RestoringCluster) -> None:

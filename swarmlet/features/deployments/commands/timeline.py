@@ -38,8 +38,7 @@ def show_timeline(stack: str, points: Sequence[RestorePointView]) -> None:
 
 def _format_command(stack: str, point: RestorePointView) -> str:
     if point.kind is RestorePointKind.POINT:
-        next_second = format_time(point.taken_at + 1, "second")  # a formatted time is rounded down
-        return f"swarmlet restore {stack} --at '{next_second}'"
+        return f"swarmlet restore {stack} --at '{format_time(point.taken_at, 'second')}'"
     if point.before_deployment:
         return f"swarmlet restore {stack} --before {point.before_deployment}"
     return f"swarmlet restore {stack} --from {point.id}"

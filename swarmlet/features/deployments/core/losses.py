@@ -87,6 +87,11 @@ def describe_losses(
             f"See 'swarmlet volume inspect {volume.name}'."
         )
 
+    # Without a digest, a release under the same name replaces the earlier image, as a build in a node's Podman does.
+    reused_images = _list_images(after, point) & _list_images(state, point)
+    if unpinned := sorted(image for image in reused_images if "@" not in image):
+        yield f"These images are not pinned to a digest, so they may be NEWER than the data: {', '.join(unpinned)}."
+
     restored_names = {service.spec.name for service in list_services(after, point.stack)}
     present_names = {service.spec.name for service in list_services(state, point.stack)}
     if removed_names := sorted(present_names - restored_names):
@@ -151,6 +156,10 @@ def _describe_replaced_volumes(inputs: ReconcileInput, point: RestorePoint) -> I
             yield f"The volume {name} is also replaced for {format_name_list(other_services)}, whose code stays."
     for node in sorted(lost_nodes):
         yield f"The present data on {node} is out of reach, and is given up. Make sure that nothing still runs there."
+
+
+def _list_images(state: ClusterState, point: RestorePoint) -> set[str]:
+    return {service.spec.template.image for service in list_services(state, point.stack)}
 
 
 def _has_opted_out(volume: Volume, kind: RestorePointKind) -> bool:

@@ -148,7 +148,11 @@ def choose_restore_point(
     deployments = state.list_activated_deployments(stack)
     if saved is not None:
         deployments += saved.state.list_activated_deployments(stack)
-    earlier_points = [point for point in points if point.taken_at <= at]
+    # Times are shown rounded down to the second. One that a user has copied must not select the data before it.
+    if selector.before is None and at == int(at):
+        earlier_points = [point for point in points if int(point.taken_at) <= at]
+    else:
+        earlier_points = [point for point in points if point.taken_at <= at]
     for point in _drop_abandoned(earlier_points, deployments, at):
         if not point.unavailable and not point.is_mid_rollout:
             return point
