@@ -103,6 +103,14 @@ def test_restore_without_a_choice_lists_the_commands_and_changes_nothing(agent: 
     assert agent.bodies == {}
 
 
+def test_restore_of_a_stopped_stack_succeeds_and_says_that_it_stays_stopped(agent: Agent) -> None:
+    agent.responses[DEPLOYMENT] = HEALTHY | {"status": "not started"}
+
+    result = run("restore shop --before 5 --yes")
+
+    assert result.exit_code == 0 and "still stopped" in result.stdout
+
+
 def test_restore_states_the_losses_and_needs_yes_without_a_terminal(agent: Agent) -> None:
     result = run("restore shop --before 5")
 

@@ -47,7 +47,7 @@ from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.features.volumes.commands.operations import NodeOption, confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
-from swarmlet.model.deployments import RestorePointKind
+from swarmlet.model.deployments import DeploymentStatus, RestorePointKind
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX
 
 NOW = "now"
@@ -244,12 +244,16 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
     if view.snapshots and view.activated_at:
         command = f"swarmlet restore {stack} --before {view.number}"
         print_remarks([f"The replaced data is kept. '{command}' brings it back."])
+    data_time = format_time(reply.point.taken_at, "second")
+    # A careful user stops the stack first. It then stays stopped, which is no failure of the restore.
+    if view.status is DeploymentStatus.NOT_STARTED:
+        print_result(reply, f"{stack}: restored to {data_time}, and still stopped. Run 'swarmlet stack start {stack}'.")
+        return
     require_success(client, view)
     if reply.is_repeat:
         print_repeat(reply, view)
         return
     stack_view = client.latest.call(GET_STACK, stack)
-    data_time = format_time(reply.point.taken_at, "second")
     lines = [f"{stack}: restored to {data_time}, {summarize_health(stack_view.services, progress)}"]
     if is_copy:
         lines += format_endpoints(client, stack_view)
