@@ -77,6 +77,17 @@ def resolve_target(context: typer.Context, name: str | None) -> str | None:
     return resolve_name(name, takes_stack=True)
 
 
+def resolve_observed_target(context: typer.Context, name: str | None) -> str | None:
+    """Resolve the argument of a command that only reads. The project's own name then means its whole stack.
+
+    A service often has the name of its project, and the stack's output includes that service's.
+    """
+    is_shell_completion = context.resilient_parsing
+    if not is_shell_completion and name is not None and name == find_project():
+        return name
+    return resolve_target(context, name)
+
+
 def require_project() -> str:
     """Return the stack for a command that was given none."""
     if (project := find_project()) is None:

@@ -41,6 +41,7 @@ from swarmlet.features.stacks.deploy.release import (
     isolate_if_clone,
     require_credential,
     warn_about_replaced_edit,
+    warn_about_undone_release,
 )
 from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.risks import (
@@ -307,6 +308,8 @@ class StackUpdate:
         warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
         if not self._request.edits:
             warnings += warn_about_replaced_edit(state, current.value)
+        if activated is not None:
+            warnings += warn_about_undone_release(state, activated)
         risks = list(self._find_risks(state, after))
         self.effects = UpdateEffects(snapshot, after, activated, is_blocked, merge_risks(risks), warnings)
         return transaction
