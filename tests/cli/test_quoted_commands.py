@@ -146,7 +146,7 @@ def test_quoted_commands_exist(place: str) -> None:
         ("run `swarmlet secret list`", "no command list"),
         ("$ swarmlet ps --everything", "no option --everything"),
         ("swarmlet deploy shop compose.yaml  # comment", "too many arguments"),
-        ("see 'swarmlet {} list'", "no command takes list"),
+        ("see 'swarmlet {} list all'", "no command takes list all"),
         ("swarmlet --context prod exec -it shop.web ls -la", None),
     ],
 )

@@ -216,9 +216,9 @@ def test_a_lost_node_is_reported_with_the_next_command() -> None:
     summary = "volume web_data is on n2, which is not up"
     assert view_of(cluster).state == "unavailable"
     assert diagnosed(cluster) == ["node-down: the other nodes cannot reach it", f"volume-unavailable: {summary}"]
-    assert volume_problems(snapshot_of(cluster), ADMIN) == [
-        f"{summary}: bring n2 back, or restore it with 'swarmlet restore --volume web_data'"
-    ]
+    unavailable, unprotected = volume_problems(snapshot_of(cluster), ADMIN)
+    assert unavailable == f"{summary}: bring n2 back, or restore it with 'swarmlet restore --volume web_data'"
+    assert unprotected.startswith("Nothing is backed up")
 
 
 def test_missing_data_is_the_only_finding_for_a_task_that_cannot_start() -> None:
@@ -249,7 +249,7 @@ def test_status_shows_lag_a_failed_operation_and_the_last_loss() -> None:
     assert cluster.commit(cluster.state.volumes["web_data"].build_update(**changes))
     report(cluster, "n1", role="replica", synced_at=cluster.now - 100)
 
-    lag, failure, failover = volume_problems(snapshot_of(cluster), ADMIN)
+    lag, failure, failover, _unprotected = volume_problems(snapshot_of(cluster), ADMIN)
 
     assert "has 1 of its 2 copies (n1 lags by 100 s, and max_lag is 60 s)" in lag
     assert failure == "the move of web_data failed: on n1: the disk is full"

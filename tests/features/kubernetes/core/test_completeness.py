@@ -46,6 +46,7 @@ WITHOUT_EFFECT = {
     "Device.permissions": "the device is noted as inaccessible",
     "VolumeOptions.sync_interval_s": "replication is noted",
     "VolumeOptions.is_left_out_of_backups": "an export makes no backups",
+    "VolumeOptions.has_snapshots": "an export takes no snapshots",
     "VolumeOptions.snapshot_interval_s": "btrfs is noted",
     "VolumeOptions.keep_snapshots_s": "btrfs is noted",
     "ServiceSpec.unlisted_networks": "a Service is found only in its own namespace",
