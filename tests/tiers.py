@@ -76,7 +76,8 @@ AREAS = {
     "stack_backups volume_backups volume_recovery",
     "clones": "clones rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
-    "deployments": "clones dashboard_deployments deployments interrupted_restores rehearsal risks undo",
+    "deployments": "clones dashboard_deployments deploy_snapshots deployments interrupted_restores rehearsal risks "
+    "undo",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "
@@ -95,7 +96,8 @@ AREAS = {
     "secrets": "sealed_backups secrets worker_disk",
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
-    "volumes": "data host_paths volume_commands volume_faults volume_operations volume_safety volume_soak",
+    "volumes": "data host_paths snapshot_sets volume_commands volume_faults volume_operations volume_safety "
+    "volume_soak",
 }
 """The modules in `tests/e2e` and `tests/system` that test each core package or feature.
 
