@@ -113,7 +113,8 @@ class Shop:
         files = set()
         for name in ("db", "uploads"):
             data = self._find_data(name)
-            search = ("find", str(data.parent), "-path", str(data), "-prune", "-o", "-type", "f")
+            # `data` is a symbolic link to the live tree, which lies beside the snapshots.
+            search = ("find", str(data.parent.resolve()), "-path", str(data.resolve()), "-prune", "-o", "-type", "f")
             # An old snapshot may be deleted during the search.
             listing = run(*search, "-printf", r"%i %T@ %s\n", check=False, timeout_s=COPY_TIMEOUT_S)
             for line in listing.splitlines():
