@@ -94,6 +94,8 @@ class Cluster:
         await until(lambda: sum(len(agent.cluster.consensus.raft.membership.voters) for agent in self.agents) == 9)
         for agent in self.agents:
             agent.cluster.clocks._wall = partial(self._read_clock_of, agent.cluster.consensus)
+        # Until now, the cluster's clock has itself read the host's, which is its job.
+        self.local_clock_readers = {entry for entry in self.local_clock_readers if entry[1] != VoterClocks.__module__}
         await self.change_leader()  # only an election shows the new leader that the other clocks have changed
 
     async def _run(self, config: Config) -> None:
