@@ -8,6 +8,7 @@ import asyncio
 import os
 import socket
 import subprocess
+import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from subprocess import DEVNULL, PIPE
@@ -90,9 +91,14 @@ async def start_child(
             yield child
         finally:
             process.kill()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(KILL_TIMEOUT_S):
-                    await child.wait()
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(KILL_TIMEOUT_S):
+                        await child.wait()
+            finally:
+                # The wait was cancelled or has timed out. The child must still be reaped, or it stays a zombie.
+                if process.returncode is None:
+                    threading.Thread(target=process.wait, name="reaper", daemon=True).start()
 
 
 async def run_child(argv: Sequence[str | os.PathLike[str]], timeout_s: float, stderr: int = DEVNULL) -> tuple[int, str]:

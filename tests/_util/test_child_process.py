@@ -56,3 +56,19 @@ def test_no_descriptor_outlives_a_child(argv):
         return len(last) - len(first)
 
     assert uvloop.run(count_leaks()) <= 0
+
+
+async def test_child_is_reaped_if_the_wait_for_its_end_is_cancelled() -> None:
+    pids = []
+
+    async def run() -> None:
+        async with start_child(["sleep", "60"]) as child:
+            pids.append(child.pid)
+            task.cancel()  # takes effect at the next wait, which is that for the killed child
+
+    task = asyncio.create_task(run())
+    await asyncio.wait([task])
+
+    async with asyncio.timeout(10):
+        while os.path.exists(f"/proc/{pids[0]}"):  # noqa: ASYNC110, ASYNC240
+            await asyncio.sleep(0.01)
