@@ -70,5 +70,5 @@ async def test_child_is_reaped_if_the_wait_for_its_end_is_cancelled() -> None:
     await asyncio.wait([task])
 
     async with asyncio.timeout(10):
-        while os.path.exists(f"/proc/{pids[0]}"):  # noqa: ASYNC110, ASYNC240
+        while Path(f"/proc/{pids[0]}").exists():  # noqa: ASYNC110, ASYNC240
             await asyncio.sleep(0.01)
