@@ -274,13 +274,18 @@ def list_stack_volumes(state: ClusterState, stack: StackName, usage: VolumeUsage
     for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
         if not volume.is_provisioned or volume.volume_class not in MANAGED_CLASSES:
             continue
-        users = usage.services_of(volume)
-        # A migration that uses its database's image gets an anonymous volume, which no lasting service can read.
-        if volume.service:
-            users = [service for service in users if not is_init_service(service.spec)]
-        if users:
+        if usage.services_of(volume) and not is_scratch_volume(usage, volume):
             volumes.append(volume)
     return volumes
+
+
+def is_scratch_volume(usage: VolumeUsage, volume: Volume) -> bool:
+    """Return whether a volume is anonymous and mounted only by init services, so that no lasting service can read it.
+
+    A migration that uses its database's image gets such a volume.
+    """
+    users = usage.services_of(volume)
+    return bool(volume.service and users) and all(is_init_service(user.spec) for user in users)
 
 
 def users_of(state: ClusterState, volume: Volume) -> VolumeUsers:

@@ -21,10 +21,9 @@ from swarmlet.features.volumes.protection.records import (
 from swarmlet.features.volumes.protection.schedules import list_set_volumes
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
 from swarmlet.model.ids import NodeId, StackName, is_test_copy
-from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
-from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.model.volume_claims import VolumeUsage, is_scratch_volume
 from swarmlet.model.volumes import Volume
 
 
@@ -55,7 +54,7 @@ def plan_cluster_restore(
     for stored_volume in state.volumes.values():
         if is_test_copy(stored_volume.value.stack):
             continue
-        if _is_never_backed_up(usage, stored_volume.value):
+        if stored_volume.value.options.is_left_out_of_backups or is_scratch_volume(usage, stored_volume.value):
             transaction = transaction.merge(stored_volume.build_delete())  # its services get a new, empty volume
         elif stored_volume.value.is_provisioned and stored_volume.value.node:
             backup_by_volume[stored_volume.value.name] = None
@@ -80,13 +79,6 @@ def plan_cluster_restore(
         # `IDLE` ends the backup, restore or pruning that was in progress when the state was saved.
         transaction = transaction.merge(stored.build_update(**IDLE, **usable_backups, **pending))
     return ClusterRestore(transaction, backup_by_volume)
-
-
-def _is_never_backed_up(usage: VolumeUsage, volume: Volume) -> bool:
-    """Return whether a volume has opted out of backups, or is the anonymous volume of a migration."""
-    users = usage.services_of(volume)
-    is_only_for_migration = bool(volume.service and users) and all(is_init_service(user.spec) for user in users)
-    return volume.options.is_left_out_of_backups or is_only_for_migration
 
 
 def _select_backups(

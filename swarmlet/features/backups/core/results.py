@@ -15,7 +15,7 @@ from swarmlet.features.volumes.protection.records import (
     list_stack_records,
     records_of,
 )
-from swarmlet.features.volumes.protection.schedules import policy_of_set
+from swarmlet.features.volumes.protection.schedules import declares_policy, policy_of_set
 from swarmlet.model.backups import (
     BACKUPS_MAX,
     ERROR_CHARACTERS_MAX,
@@ -130,7 +130,7 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
     # Add the new backup to each volume's record.
     records = {record.name: record for record in list_stack_records(state, stack)}
     volumes = [state.volumes[name].value for name in backups]
-    has_policy = _has_policy(volumes)
+    has_policy = declares_policy(volumes)
     # Only a declared `keep` shortens the retention. Otherwise a rollback to an older file would delete backups.
     keep = policy_of_set(volumes).keep or merge_retentions(stored.value.keep for stored, _ in parts)
     for stored, part in parts:
@@ -163,7 +163,7 @@ def _select_expired_ids(
     state: ClusterState, records: Mapping[str, VolumeBackups], new: BackupSet, volumes: Sequence[Volume]
 ) -> set[str]:
     """Return the ids of the sets that the new one makes unnecessary, except those that are being read."""
-    has_policy = _has_policy(volumes)
+    has_policy = declares_policy(volumes)
     if new.is_standalone and not has_policy:
         return set()
     keep = records[volumes[0].name].keep  # the same for all volumes of the new set
@@ -180,11 +180,6 @@ def _select_expired_ids(
         for name, backup in new.backups.items():
             expired_ids -= _find_last_larger_sets(records[name], backup)
     return expired_ids
-
-
-def _has_policy(volumes: Sequence[Volume]) -> bool:
-    """Return whether a user has asked for the volumes' backups with a `backup` key."""
-    return any(volume.options.backup for volume in volumes)
 
 
 def _find_last_larger_sets(record: VolumeBackups, new_backup: Backup) -> set[str]:

@@ -43,6 +43,7 @@ from swarmlet.features.volumes.protection.records import (
 )
 from swarmlet.features.volumes.protection.schedules import (
     can_store_on_nodes,
+    declares_policy,
     find_schedules,
     lacks_destination,
     list_set_volumes,
@@ -112,7 +113,7 @@ def wants_default_repository(state: ClusterState) -> bool:
         if stored.value.request and stored.value.request.repository == DEFAULT_REPOSITORY:
             return True
     for _, volumes, policy in list_stacks_with_data(state):
-        if policy.repository == DEFAULT_REPOSITORY and any(volume.options.backup for volume in volumes):
+        if policy.repository == DEFAULT_REPOSITORY and declares_policy(volumes):
             return True
     return False
 

@@ -49,6 +49,11 @@ def merge_policies(volume_options: Iterable[VolumeOptions]) -> BackupPolicy:
     return DEFAULT_POLICY.model_copy(update=settings)
 
 
+def declares_policy(volumes: Iterable[Volume]) -> bool:
+    """Return whether a user has asked for the backups of any of the volumes with a `backup` key."""
+    return any(volume.options.backup for volume in volumes)
+
+
 def policy_of_set(volumes: Iterable[Volume]) -> BackupPolicy:
     """Return the settings of volumes that are backed up together."""
     return merge_policies(volume.options for volume in volumes)
