@@ -1,0 +1,1 @@
+"""The pure comparison of what was measured under two releases."""
