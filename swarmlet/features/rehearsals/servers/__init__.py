@@ -1,0 +1,1 @@
+"""The measurement of PostgreSQL, MySQL and MariaDB servers, through their own clients in their own containers."""
