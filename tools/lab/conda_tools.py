@@ -23,9 +23,12 @@ VERSIONS = {
     "kubernetes-client": "1.34.3",
     "kubernetes-node": "1.34.3",
     "kubernetes-server": "1.34.3",
+    "mysql5.7": "5.7.20",
+    "mysql9": "9.6.0",
     "ntfy2.17": "2.17.0",
     "ntfy2.21": "2.21.0",
     "oras": "1.2.3",
+    "postgresql11": "11.5",
     "python3.12": "3.12.15",
     "python3.14": "3.14.8",
     "rclone": "1.73.3",
@@ -37,11 +40,22 @@ PROGRAMS = {
     "kubernetes-node": "kubelet",
     "kubernetes-server": "kube-apiserver",
     "go-sops": "sops",
+    "mysql5.7": "mysqld",
+    "mysql9": "mysqld",
+    "postgresql11": "postgres",
     "ntfy2.17": "ntfy",
     "ntfy2.21": "ntfy",
 }
 """The main programs of the packages that are not named after theirs."""
-PACKAGES = {"ntfy2.17": "ntfy", "ntfy2.21": "ntfy", "python3.12": "python", "python3.14": "python"}
+PACKAGES = {
+    "mysql5.7": "mysql",
+    "mysql9": "mysql",
+    "postgresql11": "postgresql",
+    "ntfy2.17": "ntfy",
+    "ntfy2.21": "ntfy",
+    "python3.12": "python",
+    "python3.14": "python",
+}
 """The packages of the programs that are installed in several versions."""
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet-lab"
 INSTALL_TIMEOUT_S = 900.0

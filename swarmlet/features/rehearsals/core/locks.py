@@ -24,12 +24,14 @@ class LockTracker:
     """The longest lock on each table of one server or one SQLite file."""
 
     def __init__(self) -> None:
+        self.observation_count = 0
         self._observed_at_s = 0.0
         self._held: dict[tuple[str, str], _Period] = {}
         self._longest: dict[tuple[str, str], _Period] = {}
 
     def observe(self, now_s: float, locks: Iterable[HeldLock]) -> None:
         """Record all locks that are held at a moment. Any other lock has been released."""
+        self.observation_count += 1
         elapsed_s = max(0.0, now_s - self._observed_at_s)
         self._observed_at_s = now_s
         held = {}
@@ -47,6 +49,10 @@ class LockTracker:
             has_room = table in self._longest or len(self._longest) < TABLES_MAX
             if period.unwritable_s > 0 and has_room:
                 self._longest[table] = max(period, self._longest.get(table, period))
+
+    def interrupt(self) -> None:
+        """End the current locks, because the observations have stopped."""
+        self._held = {}
 
     def list_locks(self) -> list[TableLock]:
         """Return each table's longest lock so far, the longest first. A lock that was seen only once is left out."""

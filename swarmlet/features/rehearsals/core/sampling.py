@@ -25,41 +25,52 @@ class TableFacts(NamedTuple):
     """Without indexes. May be an estimate."""
 
 
-def plan_tables(tables: Sequence[TableFacts], earlier_plans: Sequence[TablePlan]) -> list[TablePlan]:
+def choose_key(columns: tuple[str, ...], primary_key: tuple[str, ...], earlier: TablePlan | None) -> tuple[str, ...]:
+    """Return the columns that identify a table's rows."""
+    if earlier and earlier.key and set(earlier.key) <= set(columns):
+        return earlier.key
+    return primary_key or columns
+
+
+def plan_tables(
+    tables: Sequence[TableFacts],
+    earlier_plans: Sequence[TablePlan],
+    totals_bytes_max: int = TOTALS_BYTES_MAX,
+    sample_bytes: int = SAMPLE_BYTES_TARGET,
+) -> list[TablePlan]:
     """Return a plan for each table, in the same order. The tables share one budget, of which the smallest take first.
 
     A table keeps its earlier plan even if it has grown, since its profiles could not be compared otherwise.
     """
     earlier_by_name = {(plan.database, plan.table): plan for plan in earlier_plans}
-    share_bytes = _find_sample_share(tables)
+    share_bytes = _find_sample_share(tables, sample_bytes)
     totals_bytes = 0
     plans = {}
     for table in sorted(tables, key=lambda table: table.size_bytes):
-        key = table.primary_key or table.columns
-        if earlier := earlier_by_name.get((table.database, table.table)):
+        earlier = earlier_by_name.get((table.database, table.table))
+        key = choose_key(table.columns, table.primary_key, earlier)
+        if earlier:
             divisor = earlier.sample_divisor
             has_totals = earlier.has_totals
-            if earlier.key and set(earlier.key) <= set(table.columns):
-                key = earlier.key
         else:
             # Only new tables count, so that values that have moved to one are found although the old table remains.
             totals_bytes += table.size_bytes
             divisor = _choose_divisor(table, share_bytes)
-            has_totals = totals_bytes <= TOTALS_BYTES_MAX
+            has_totals = totals_bytes <= totals_bytes_max
         plans[table] = TablePlan(table.database, table.table, key, divisor, has_totals)
     return [plans[table] for table in tables]
 
 
-def _find_sample_share(tables: Sequence[TableFacts]) -> int:
+def _find_sample_share(tables: Sequence[TableFacts], sample_bytes: int) -> int:
     """Return the size in bytes to which the largest samples must shrink, so that all samples fit the budget."""
     demands = sorted(min(table.row_count, SAMPLE_ROWS_TARGET) * _estimate_row_bytes(table) for table in tables)
-    remaining_bytes = SAMPLE_BYTES_TARGET
+    remaining_bytes = sample_bytes
     for index, demand_bytes in enumerate(demands):
         share_bytes = remaining_bytes // (len(demands) - index)
         if demand_bytes > share_bytes:
             return share_bytes
         remaining_bytes -= demand_bytes
-    return SAMPLE_BYTES_TARGET
+    return sample_bytes
 
 
 def _choose_divisor(table: TableFacts, share_bytes: int) -> int:
