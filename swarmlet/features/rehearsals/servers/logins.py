@@ -54,7 +54,7 @@ admin_password=$(setting POSTGRESQL_POSTGRES_PASSWORD POSTGRES_POSTGRES_PASSWORD
 database=$(setting POSTGRES_DB POSTGRESQL_DATABASE PGDATABASE)
 unset PGHOSTADDR PGSERVICE
 export PGHOST PGUSER PGPASSWORD PGDATABASE PGPORT="$(line 4)" PGCONNECT_TIMEOUT=20 PGCLIENTENCODING=UTF8
-export PGTZ=UTC PGDATESTYLE=ISO PGOPTIONS='-c statement_timeout=0 -c row_security=off -c search_path=pg_catalog,public'
+export PGTZ=UTC0 PGDATESTYLE=ISO PGOPTIONS='-c statement_timeout=0 -c row_security=off -c search_path=pg_catalog,public'
 try() {
   PGUSER=$1 PGPASSWORD=$2
   answer=$("$client" -XAtwc "$question" </dev/null 2>/dev/null) || return
