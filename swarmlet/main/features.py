@@ -26,6 +26,7 @@ from swarmlet.features.nodes.feature import NODES
 from swarmlet.features.policies.feature import POLICIES
 from swarmlet.features.pools.feature import POOLS
 from swarmlet.features.projects.feature import PROJECTS
+from swarmlet.features.rehearsals.feature import REHEARSALS
 from swarmlet.features.scanning.feature import SCANNING
 from swarmlet.features.secrets.feature import SECRETS
 from swarmlet.features.sessions.feature import SESSIONS
@@ -56,6 +57,7 @@ FEATURES = (
     POLICIES,
     BACKUPS,
     CLONES,
+    REHEARSALS,
     DEPLOYMENTS,
     GIT,
     METRICS,

@@ -83,6 +83,8 @@ REVIEWED = {
     "node.session": (DuplexRpc, VOTER),
     "raft": (Notification, CERTIFIED),
     "raft.positions": (Rpc, MEMBER),
+    "rehearsals.profile": (StreamRpc, VOTER),
+    "rehearsals.watch-locks": (StreamRpc, VOTER),
     "secrets.command": (Rpc, MEMBER),
     "secrets.entrypoint": (Rpc, MEMBER),
     "secrets.environment": (Rpc, MEMBER),

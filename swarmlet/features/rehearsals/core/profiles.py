@@ -109,15 +109,15 @@ class DatabaseProfile(Struct, frozen=True):
     tables: tuple[TableProfile, ...]
 
 
-class FileProfile(Struct, frozen=True, array_like=True):
+class FileProfile(Struct, frozen=True, array_like=True, gc=False):
     """A regular file or a symbolic link that is not part of a profiled database."""
 
     path: str
-    """Relative to its volume."""
+    """Relative to its volume. Backslashes and bytes that are not UTF-8 are escaped."""
     size_bytes: int
     modified_ns: int
     digest: bytes
-    """A hash of the size and the content, or of parts of the content if `VolumeProfile.are_files_sampled`."""
+    """A hash of the size and the content, or of parts of it for a file over a fixed size. As a number, big-endian."""
     head_digest: bytes
     """A hash of the first `FILE_HEAD_BYTES`, which appending leaves alone."""
     is_text: bool
@@ -130,6 +130,8 @@ class VolumeProfile(Struct, frozen=True):
     databases: tuple[DatabaseProfile, ...] = ()
     servers: tuple[str, ...] = ()
     """The ids of the services that run a database server on this volume."""
+    idle_databases: tuple[str, ...] = ()
+    """The data directories on which no task runs a server, with `.` for the root. They are profiled as plain files."""
     files: tuple[FileProfile, ...] = ()
     """Without the files that are exactly as a deploy has delivered them, since those are part of the release."""
     file_count: int = 0
@@ -137,6 +139,7 @@ class VolumeProfile(Struct, frozen=True):
     file_divisor: int = 1
     """A power of two. `files` has the files whose digest it divides, so that a moved file stays in the sample."""
     are_files_sampled: bool = False
+    """Whether any file is so large that its digest covers only parts of it."""
     errors: tuple[str, ...] = ()
     """For each part that could not be read: the cause and the remedy, as sentences that quote no data."""
 

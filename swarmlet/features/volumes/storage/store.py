@@ -190,6 +190,15 @@ class VolumeStore:
                 await job.wait()
         return dict(json.loads(output))
 
+    @asynccontextmanager
+    async def inspect(self, ref: VolumeRef, module: str) -> AsyncIterator[Job]:
+        """Run one of swarmlet's modules as a program that can only read the live data, which it sees as `/data`."""
+        async with (
+            self._open_for_reading(ref, None) as tree,
+            self.helper.start("inspect", tree=self._disk.locate(ref.id, tree), module=module) as job,
+        ):
+            yield job
+
     async def seal(self, ref: VolumeRef) -> None:
         """Mark a primary copy of this or an earlier epoch as stale ("sealed"), so that it is not mounted again."""
 

@@ -70,12 +70,14 @@ def enter_jail(
     is_writable: bool,
     capabilities: Collection[int] = FILE_CAPABILITIES,
     network_files: Mapping[str, str] | None = None,
+    programs: Collection[str] = (),
 ) -> None:
     """Continue in a child process that sees `path` as `/data`. The calling process exits with the child's status.
 
     Args:
         capabilities: The capabilities that a program keeps when it is executed.
         network_files: Files to create, by relative path. If given, the jail also gets the network and `/tmp`.
+        programs: Paths to share besides the system's.
     """
     has_network = network_files is not None
     _enter_namespaces(has_network)
@@ -94,8 +96,7 @@ def enter_jail(
     os.close(source)
 
     network_paths = NETWORK_PATHS if has_network else ()
-    for host_path in (*PROGRAM_PATHS, *DEVICES, *network_paths):
-        _bind_read_only(Path(host_path))
+    _share_paths({*PROGRAM_PATHS, *DEVICES, *network_paths, *programs})
     mount("proc", "proc", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, "proc", "subset=pid")
     if network_files is not None:
         mount("tmpfs", "tmp", MS_NOSUID | MS_NODEV | MS_NOEXEC, "tmpfs", "size=1g")
@@ -122,11 +123,8 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
     options = f"mode=777,size={SANDBOX_DATA_MIB}m,nr_inodes={SANDBOX_FILES_MAX}"
     # MS_NOEXEC is left out, because access(2) would then report executable files as not executable.
     mount("tmpfs", "data", MS_NOSUID | MS_NODEV, "tmpfs", options)
-    # Share the host's paths, except for /etc/passwd, which is written below. Sorting puts parents first, so a path
-    # that a parent's mount already shows is skipped.
-    for host_path in sorted({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"}):
-        if not strict_paths.exists(Path(host_path.lstrip("/"))):
-            _bind_read_only(Path(host_path))
+    # Share the host's paths, except for /etc/passwd, which is written below.
+    _share_paths({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"})
 
     # Drop all privileges. Root becomes the sandbox's user, and any other user stays the same.
     user = SANDBOX_UID if os.geteuid() == 0 else os.geteuid()
@@ -191,6 +189,13 @@ def _unshare(namespaces: int) -> None:
     except OSError as error:
         remedy = "start swarmlet-volumes.socket" if is_root else "allow user namespaces, or run the agent as root"
         raise Refused(f"cannot create the namespaces that confine a program ({error.strerror}): {remedy}") from error
+
+
+def _share_paths(host_paths: Collection[str]) -> None:
+    # Sorting puts parents first, so a path that a parent's mount already shows is skipped.
+    for host_path in sorted(host_paths):
+        if not strict_paths.exists(Path(host_path.lstrip("/"))):
+            _bind_read_only(Path(host_path))
 
 
 def _bind_read_only(path: Path) -> None:

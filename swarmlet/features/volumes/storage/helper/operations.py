@@ -1,7 +1,8 @@
 """The operations of the privileged helper. Each runs in its own process, on a tree (a version of a volume's files).
 
 Every operation gets the volumes directory as its first argument. A request names trees, never paths or program
-arguments; `restic`, `freezer`, `sandbox` and `staging` are the exceptions. A tree's files are in `VOLUME/TREE/data`.
+arguments; `restic`, `freezer`, `inspector`, `sandbox` and `staging` are the exceptions. A tree's files are in
+`VOLUME/TREE/data`.
 """
 
 import fcntl
@@ -21,6 +22,7 @@ from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME, PROGRESS_STEP_BYTES, Refused
 from swarmlet.features.volumes.storage.helper.digest import TIMESTAMP_RESOLUTION_NS, compute_digest, walk_tree
 from swarmlet.features.volumes.storage.helper.freezer import hold_frozen, thaw
+from swarmlet.features.volumes.storage.helper.inspector import run_inspector
 from swarmlet.features.volumes.storage.helper.jail import (
     CAP_SYS_ADMIN,
     CAP_SYS_CHROOT,
@@ -139,6 +141,10 @@ def _digest(directory: Path, tree: str, is_final: bool, syncs: bool) -> str:
 def _compute_manifest(directory: Path, tree: str, exclusions: list[str]) -> str:
     _enter_tree(directory, tree, is_writable=False)
     return json.dumps(compute_manifest(Path(DATA), exclusions))
+
+
+def _inspect(directory: Path, tree: str, module: str) -> None:
+    run_inspector(_resolve_data(directory, tree), module)
 
 
 def _restore_holes(directory: Path, tree: str) -> None:
@@ -406,6 +412,7 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "sync": _sync,
     "digest": _digest,
     "manifest": _compute_manifest,
+    "inspect": _inspect,
     "restore-holes": _restore_holes,
     "freeze": hold_frozen,
     "thaw": thaw,

@@ -1,0 +1,22 @@
+"""The wiring of the measurements of clones."""
+
+from swarmlet.agent.component import AgentComponent
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.features.images.services import ImageServices
+from swarmlet.features.rehearsals.node.access import VolumeAccess
+from swarmlet.features.rehearsals.node.server import MeasurementServer
+from swarmlet.features.rehearsals.profiler import Profiler
+from swarmlet.features.sessions.node_sessions import NodeSessions
+from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.node.local_tasks import LocalTaskTable
+
+
+class RehearsalsComponent(AgentComponent):
+    """Measures this node's volumes of clones for voters, and provides the `Profiler`."""
+
+    def __init__(self, agent: AgentContext) -> None:
+        cluster = agent.get(ClusterComponent)
+        access = VolumeAccess(agent.get(VolumesComponent).store, agent.get(LocalTaskTable), agent.get(NodeSessions))
+        MeasurementServer(cluster.consensus, cluster.network, access)  # registers its RPC handlers
+        agent.provide(Profiler(cluster.consensus, cluster.network, agent.vault, agent.get(ImageServices).bundles))

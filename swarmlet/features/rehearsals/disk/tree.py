@@ -1,0 +1,77 @@
+"""Access to a directory tree that programs are changing.
+
+A race can make these functions follow a link in place of a directory. The jail makes that harmless.
+"""
+
+import errno
+import os
+import re
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+VANISHED = (FileNotFoundError, NotADirectoryError)
+
+
+class Directory(NamedTuple):
+    """The names in a directory."""
+
+    path: Path
+    subdirectories: set[str]
+    """The walk skips the names that its caller removes."""
+    files: set[str]
+    """Regular files and symbolic links."""
+
+
+def walk(root: Path) -> Iterator[Directory]:
+    """Yield every directory before its subdirectories. Raises `OSError` for one that exists but cannot be read."""
+    pending = [root]
+    while pending:
+        directory = Directory(pending.pop(), set(), set())
+        try:
+            with os.scandir(directory.path) as entries:
+                for entry in entries:
+                    # Lenient check: a `DirEntry` hides no error except that the entry has vanished.
+                    if entry.is_dir(follow_symlinks=False):
+                        directory.subdirectories.add(entry.name)
+                    elif entry.is_symlink() or entry.is_file():  # Lenient check: as above
+                        directory.files.add(entry.name)
+        except VANISHED:
+            if directory.path == root:
+                raise
+            continue
+        yield directory
+        pending += [directory.path / name for name in sorted(directory.subdirectories, reverse=True)]
+
+
+@contextmanager
+def open_file(path: Path | str) -> Iterator[int]:
+    """Yield a descriptor of a regular file. Raises `OSError` for anything else, and never waits for a FIFO."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+            raise OSError(errno.EINVAL, "Is not a regular file")
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def read_head(path: Path | str, size_bytes: int) -> bytes:
+    """Return the start of a regular file, or nothing if it does not exist."""
+    try:
+        with open_file(path) as descriptor:
+            return os.read(descriptor, size_bytes)
+    except VANISHED:
+        return b""
+
+
+def escape_path(path: Path | str) -> str:
+    """Return a path as valid Unicode. Different paths stay different."""
+    return os.fsencode(path).replace(b"\\", rb"\x5c").decode(errors="backslashreplace")
+
+
+def unescape_path(text: str) -> str:
+    """Reverse `escape_path`."""
+    return os.fsdecode(re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), text.encode()))

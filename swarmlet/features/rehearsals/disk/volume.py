@@ -1,0 +1,65 @@
+"""The profile of everything on a volume that no database server holds."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from swarmlet.features.rehearsals.core.profiles import VolumeProfile
+from swarmlet.features.rehearsals.disk.files import FileSample, has_signature, read_content
+from swarmlet.features.rehearsals.disk.messages import ReadVolume
+from swarmlet.features.rehearsals.disk.server_files import identify_engine, is_server_directory, is_server_file
+from swarmlet.features.rehearsals.disk.sqlite import profile_databases
+from swarmlet.features.rehearsals.disk.tree import VANISHED, escape_path, walk
+
+SQLITE_HEADER = b"SQLite format 3\0"
+SQLITE_SUFFIXES = ("wal", "shm", "journal")
+
+
+def profile_directory(root: Path, request: ReadVolume) -> VolumeProfile:
+    """Profile the files and the SQLite databases below a directory. Raises `OSError`."""
+    plan = request.plan
+    sample = FileSample(plan.file_divisor)
+    database_paths = set[str]()
+    for relative_path in _list_files(root, request):
+        stem, _, suffix = relative_path.rpartition("-")
+        if suffix in SQLITE_SUFFIXES and stem in database_paths:
+            continue
+        path = f"{root}/{relative_path}"
+        signature = plan.delivered.get(relative_path)
+        with suppress(*VANISHED):
+            content = read_content(path)
+            if content.pieces.startswith(SQLITE_HEADER):
+                database_paths.add(relative_path)
+            elif signature is None or not has_signature(path, content, signature):
+                sample.add(escape_path(relative_path), content)
+
+    databases, errors = profile_databases(root, sorted(database_paths), plan)
+    return VolumeProfile(
+        plan.volume,
+        databases=tuple(databases),
+        files=tuple(sample.files),
+        file_count=sample.count,
+        file_divisor=sample.divisor,
+        are_files_sampled=sample.has_partial_digests,
+        errors=tuple(errors),
+    )
+
+
+def _list_files(root: Path, request: ReadVolume) -> Iterator[str]:
+    """Yield the relative paths of the files that belong to no server. A SQLite database precedes its other files."""
+    idle_directories = set[Path]()
+    for directory in walk(root):
+        relative_path = directory.path.relative_to(root)
+        if escape_path(relative_path) in request.served_directories:
+            directory.subdirectories.clear()
+            continue
+        # All files of an idle data directory count, although they look like those of a running server.
+        if identify_engine(directory) or directory.path.parent in idle_directories:
+            idle_directories.add(directory.path)
+        engines = () if directory.path in idle_directories else request.engines
+        if is_server_directory(directory, engines):
+            directory.subdirectories.clear()
+            continue
+        for name in sorted(directory.files):
+            if not is_server_file(directory, name, engines):
+                yield f"{relative_path}/{name}".removeprefix("./")

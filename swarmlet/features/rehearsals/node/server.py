@@ -1,0 +1,96 @@
+"""The handlers of the RPCs that measure volumes. They serve only clones, since reading everything loads a database."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+from msgspec import json
+
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.features.rehearsals.calls import (
+    PROFILE,
+    WATCH_LOCKS,
+    LockReport,
+    MeasurementFailed,
+    ProfileRequest,
+    WatchRequest,
+)
+from swarmlet.features.rehearsals.core.profiles import VolumeProfile
+from swarmlet.features.rehearsals.node.access import VolumeAccess
+from swarmlet.features.rehearsals.node.profiling import ProfileRun
+from swarmlet.features.rehearsals.node.watching import VolumeWatch
+from swarmlet.model.ids import NodeId
+from swarmlet.model.volumes import Volume
+
+CATCH_UP_TIMEOUT_S = 10.0
+REPORT_INTERVAL_S = 0.25
+CHUNK_BYTES = 256 << 10
+QUEUED_CHUNKS_MAX = 4
+
+
+class MeasurementServer:
+    """Serves the measurements of this node's volumes. Each ends when its caller leaves."""
+
+    def __init__(self, consensus: Consensus, network: PeerNetwork, access: VolumeAccess) -> None:
+        self._consensus = consensus
+        self._access = access
+        network.serve(PROFILE, self._profile)
+        network.serve(WATCH_LOCKS, self._watch_locks)
+
+    async def _profile(self, _voter: NodeId, request: ProfileRequest) -> AsyncGenerator[bytes, None]:
+        await self._catch_up(request.revision)
+        volumes = [self._require_volume(plan.volume) for plan in request.plans]
+        chunks = asyncio.Queue[bytes](QUEUED_CHUNKS_MAX)
+
+        async def send(part: VolumeProfile) -> None:
+            line = json.encode(part) + b"\n"
+            for start in range(0, len(line), CHUNK_BYTES):
+                await chunks.put(line[start : start + CHUNK_BYTES])
+
+        async with _running(ProfileRun(self._access, send).run(volumes, request.plans)) as task:
+            while not (task.done() and chunks.empty()):
+                try:
+                    async with asyncio.timeout(REPORT_INTERVAL_S):
+                        chunk = await chunks.get()
+                except TimeoutError:
+                    chunk = b""
+                yield chunk
+            task.result()
+
+    async def _watch_locks(self, _voter: NodeId, request: WatchRequest) -> AsyncGenerator[LockReport, None]:
+        await self._catch_up(request.revision)
+        volume = self._require_volume(request.volume)
+        watch = VolumeWatch(self._access, volume, request)
+        async with _running(watch.run()) as task:
+            while not task.done():
+                if self._require_volume(volume.name).ref != volume.ref:
+                    raise MeasurementFailed("the volume was replaced")
+                yield watch.report()
+                await asyncio.sleep(REPORT_INTERVAL_S)
+            task.result()
+
+    async def _catch_up(self, revision: int) -> None:
+        if self._consensus.replica.state.revision < revision:
+            await self._consensus.read_barrier(CATCH_UP_TIMEOUT_S)
+
+    def _require_volume(self, name: str) -> Volume:
+        state = self._consensus.replica.state
+        stored = state.volumes.get(name)
+        if stored is None or stored.value.stack not in state.clones:
+            raise MeasurementFailed(f"{name} is not a volume of a clone")
+        if stored.value.node != self._consensus.node_id:
+            raise MeasurementFailed(f"{name} has moved to another node")
+        return stored.value
+
+
+@asynccontextmanager
+async def _running(work: Coroutine[Any, Any, None]) -> AsyncIterator[asyncio.Task[None]]:
+    """Run work during a block. A `TaskGroup` around a `yield` would cancel the generator's consumer instead."""
+    scope = TaskScope("measurement")
+    try:
+        yield scope.spawn(work, is_error_handled=True)
+    finally:
+        await scope.close()

@@ -1,0 +1,190 @@
+"""A voter's measurement of a clone's data, on whichever nodes its volumes are.
+
+A failure is never raised. It becomes one of the result's errors, and then the rest of that result may be incomplete.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass, field
+
+from msgspec import DecodeError, json
+
+from swarmlet._util.channel import run_all
+from swarmlet._util.task_scope import TaskScope
+from swarmlet._util.waiting import ChangeSignal, wait_until
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.features.images.bundles import BundleReader
+from swarmlet.features.rehearsals import calls
+from swarmlet.features.rehearsals.calls import LockReport, MeasurementFailed, WatchRequest, describe_failure
+from swarmlet.features.rehearsals.core.parts import join_parts
+from swarmlet.features.rehearsals.core.profiles import Engine, TableLock, VolumeProfile
+from swarmlet.features.rehearsals.disk.messages import VolumePlan, plan_volume
+from swarmlet.model.bundles import DIRECTORY, BundleIndex
+from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.secrets import SECRET_VALUES
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume
+
+WATCH_START_TIMEOUT_S = 120.0
+WATCH_END_TIMEOUT_S = 15.0
+
+
+@dataclass
+class LockWatch:
+    """The result of `Profiler.watch_locks`, which is filled in when its block ends."""
+
+    locks: list[TableLock] = field(default_factory=list)
+    """The longest first."""
+    errors: list[str] = field(default_factory=list)
+
+
+class Profiler:
+    """Profiles the data of clones, and watches their locks."""
+
+    def __init__(self, consensus: Consensus, network: PeerNetwork, vault: Vault, bundles: BundleReader) -> None:
+        self._consensus = consensus
+        self._network = network
+        self._vault = vault
+        self._bundles = bundles
+
+    async def profile(self, stack: StackName, earlier: Sequence[VolumeProfile] = ()) -> list[VolumeProfile]:
+        """Profile a clone's provisioned volumes, sorted by name, in the same way as the `earlier` profiles."""
+        profiles = []
+        volumes_by_node = defaultdict[NodeId, list[Volume]](list)
+        for volume in self._consensus.replica.state.volumes_of_stack(stack):
+            if volume.volume_class not in MANAGED_CLASSES:
+                error = f"Volume {volume.name} is a host path or a share, which is not read. Use a named volume."
+                profiles.append(VolumeProfile(volume.name, errors=(error,)))
+            elif volume.is_provisioned:
+                volumes_by_node[volume.node].append(volume)
+        requests = [self._profile_node(node, volumes, earlier) for node, volumes in volumes_by_node.items()]
+        for node_profiles in await run_all(*requests):
+            profiles += node_profiles
+        return sorted(profiles, key=lambda profile: profile.volume)
+
+    @asynccontextmanager
+    async def watch_locks(self, stack: StackName, profiles: Sequence[VolumeProfile]) -> AsyncIterator[LockWatch]:
+        """Watch the locks in the databases of a clone's profiles during a block."""
+        state = self._consensus.replica.state
+        nodes = {volume.name: volume.node for volume in state.volumes_of_stack(stack)}
+        watches = []
+        for profile in profiles:
+            paths = tuple(database.name for database in profile.databases if database.engine is Engine.SQLITE)
+            if paths or profile.servers:
+                has_servers = bool(profile.servers)
+                request = WatchRequest(state.revision, profile.volume, paths, has_servers, profile.idle_databases)
+                watches.append(_RemoteWatch(self._network, nodes.get(profile.volume), request))
+
+        result = LockWatch()
+        scope = TaskScope("lock watch")
+        try:
+            for watch in watches:
+                scope.spawn(watch.run())
+            await run_all(*(watch.confirm(WATCH_START_TIMEOUT_S) for watch in watches))
+            yield result
+            await run_all(*(watch.confirm(WATCH_END_TIMEOUT_S) for watch in watches))
+        finally:
+            await scope.close()
+            for watch in watches:
+                result.locks += watch.report.locks
+                result.errors += filter(None, (*watch.report.errors, watch.error))
+            result.locks.sort(key=lambda lock: -lock.duration_s)
+
+    async def _profile_node(
+        self, node: NodeId, volumes: Sequence[Volume], earlier: Sequence[VolumeProfile]
+    ) -> list[VolumeProfile]:
+        earlier_by_name = {profile.volume: profile for profile in earlier}
+        try:
+            async with asyncio.timeout(calls.PROFILE_TIMEOUT_S):
+                plans = []
+                for volume in volumes:
+                    earlier_profile = earlier_by_name.get(volume.name, VolumeProfile(volume.name))
+                    delivered = await self._list_delivered_files(volume)
+                    plans.append(await asyncio.to_thread(plan_volume, earlier_profile, delivered))
+                return await self._fetch_profiles(node, plans)
+        except (SwarmletError, OSError, DecodeError) as error:  # which includes the timeout
+            profiles = []
+            for volume in volumes:
+                message = describe_failure(f"Volume {volume.name} could not be read", error)
+                profiles.append(VolumeProfile(volume.name, errors=(message,)))
+            return profiles
+
+    async def _fetch_profiles(self, node: NodeId, plans: Sequence[VolumePlan]) -> list[VolumeProfile]:
+        request = calls.ProfileRequest(self._consensus.replica.state.revision, tuple(plans))
+        parts = defaultdict[str, list[VolumeProfile]](list)
+        buffer = calls.LineBuffer()
+        size_bytes = 0
+        async with aclosing(self._network.stream(node, calls.PROFILE, request)) as chunks:
+            async for chunk in chunks:
+                size_bytes += len(chunk)
+                if size_bytes > calls.PROFILE_BYTES_MAX:
+                    raise MeasurementFailed("the profiles of its node's volumes are too large")
+                for line in buffer.feed(chunk):
+                    part = json.decode(line, type=VolumeProfile)
+                    parts[part.volume].append(part)
+                    await asyncio.sleep(0)  # buffered chunks arrive without a pause for the event loop
+        if parts.keys() != {plan.volume for plan in plans}:
+            raise MeasurementFailed("its node gave an incomplete answer")
+        return [await asyncio.to_thread(join_parts, plan.volume, parts[plan.volume]) for plan in plans]
+
+    async def _list_delivered_files(self, volume: Volume) -> dict[str, str]:
+        """Return the signatures of the files in the last version of a project's directory that a volume received."""
+        state = self._consensus.replica.state
+        seed = state.tables[SECRET_VALUES].objects.get(volume.delivery.value) if volume.delivery else None
+        if seed is None:
+            return {}
+        index = BundleIndex.model_validate_json(self._vault.load_envelope(state, seed.value).decrypt())
+        signatures = {}
+        for entry in (await self._bundles.read_listing(index)).entries:
+            # A database is delivered only once, and is data from then on.
+            if entry.signature != DIRECTORY and not entry.is_database:
+                signatures[entry.path] = entry.signature
+        return signatures
+
+
+class _RemoteWatch:
+    """The latest report on the locks of one volume."""
+
+    def __init__(self, network: PeerNetwork, node: NodeId | None, request: WatchRequest) -> None:
+        self._network = network
+        self._node = node
+        self._request = request
+        self._changed = ChangeSignal()
+        self._report_count = 0
+        self.report = LockReport()
+        self.error = ""
+
+    async def run(self) -> None:
+        try:
+            if self._node is not None:
+                async with aclosing(self._network.stream(self._node, calls.WATCH_LOCKS, self._request)) as reports:
+                    async for report in reports:
+                        self.report = report
+                        self._report_count += 1
+                        self._changed.notify()
+        except SwarmletError as error:
+            self._fail(error)
+        else:
+            self._fail(MeasurementFailed("its databases are gone"))
+
+    async def confirm(self, timeout_s: float) -> None:
+        """Wait for a fresh report that all databases are being watched, or else record an error."""
+        fresh_count = self._report_count + 2  # the next report may be on its way already
+
+        def is_decided() -> bool:
+            is_fresh = self._report_count >= fresh_count
+            return bool(self.error) or (is_fresh and (self.report.is_watching or bool(self.report.errors)))
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                await wait_until(is_decided, self._changed)
+        except TimeoutError:
+            self._fail(MeasurementFailed("a database or its node did not answer"))
+
+    def _fail(self, error: SwarmletError) -> None:
+        self.error = describe_failure(f"Locks on volume {self._request.volume} may have been missed", error)
+        self._changed.notify()
