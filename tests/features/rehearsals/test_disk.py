@@ -55,7 +55,7 @@ def tables_after(root: Path, script: str, *plans: TablePlan) -> dict[str, TableP
 def write_files(root: Path, *paths: str) -> None:
     for path in paths:
         (root / path).parent.mkdir(parents=True, exist_ok=True)
-        (root / path).write_text(path)
+        (root / path).write_bytes(os.fsencode(path))
 
 
 def list_paths(profile: VolumeProfile) -> set[str]:
