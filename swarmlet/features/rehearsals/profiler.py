@@ -19,6 +19,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.bundles import BundleReader
+from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.rehearsals import calls
 from swarmlet.features.rehearsals.calls import LockReport, MeasurementFailed, WatchRequest, describe_failure
 from swarmlet.features.rehearsals.core.parts import join_parts
@@ -135,8 +136,8 @@ class Profiler:
         """Return the signatures of the files in the last version of a project's directory that a volume received."""
         state = self._consensus.replica.state
         seed = state.tables[SECRET_VALUES].objects.get(volume.delivery.value) if volume.delivery else None
-        if seed is None:
-            return {}
+        if seed is None or seed.value.bundle is None or is_bundle_lost(state, seed.value.bundle):
+            return {}  # so every file counts as data
         index = BundleIndex.model_validate_json(self._vault.load_envelope(state, seed.value).decrypt())
         signatures = {}
         for entry in (await self._bundles.read_listing(index)).entries:
