@@ -90,6 +90,8 @@ def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
         variables.extend(spec.template.environment.items())
         parse_context = parsed.parsed_services[service].fields.parse_context
         variables.extend(parse_context.inputs.variables.items())
+    for overrides in parsed.rehearsal_overrides.values():
+        variables.extend(overrides.environment.items())
 
     credentials = set()
     for name, value in variables:

@@ -54,6 +54,7 @@ from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.quantities import format_size
+from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, default_network_name
 from swarmlet.model.spec_size import SERVICE_BYTES_MAX, STACK_BYTES_MAX, measure_spec
@@ -89,6 +90,8 @@ class ParsedStack:
     """The names and values of the variables in `tree`."""
     content_sources: Mapping[str, SecretSource] = field(default_factory=dict)
     """The file or variable on the client that holds each config and secret, by secret id."""
+    rehearsal_overrides: Mapping[str, RehearsalOverrides] = field(default_factory=dict)
+    """By service, for those that declare some."""
 
     @property
     def spec(self) -> StackSpec:
@@ -191,6 +194,10 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
             raise ComposeError(place, "", f"{quote_for_message(name)} is not a valid stack name, {_NAME_REMEDY}")
         tree = assembler.assemble()
         parsed_services, specs, builds = _parse_stack_services(tree, assembler, context)
+    rehearsal_overrides = {}
+    for service_name in specs:
+        if rehearsal := parsed_services[service_name].fields.extension.rehearsal:
+            rehearsal_overrides[service_name] = rehearsal.to_overrides()
     return ParsedStack(
         name,
         specs,
@@ -204,6 +211,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         tree,
         assembler.substituted,
         content_sources=context.content_sources,
+        rehearsal_overrides=rehearsal_overrides,
     )
 
 

@@ -141,6 +141,8 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     """The ids of the volume operations that copy the parent's data."""
     warnings: tuple[EncryptedText, ...] = ()
     """Messages about data of the parent that the clone lacks."""
+    uncopied_volumes: tuple[PublicName, ...] = ()
+    """The parent's host paths and shares, which start empty in the clone."""
     lacks_database: bool = False
     """One of the parent's databases was not copied, and starts empty in the clone."""
     error: EncryptedText = ""

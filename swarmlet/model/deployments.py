@@ -16,6 +16,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
 from swarmlet.model.ids import RevisionHash, StackName, VolumeId
+from swarmlet.model.rehearsals import RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicLocation, PublicName
@@ -46,7 +47,7 @@ class DeploymentStatus(StrEnum):
     SNAPSHOTTING = "snapshotting"
     """The changed services may not start until the volumes have a snapshot."""
     STOPPING = "stopping"
-    """No service may start until the tasks that ran before the restore have stopped."""
+    """No service may start until the earlier tasks have stopped, after a restore or for `Deployment.avoids_overlap`."""
     ROLLING_OUT = "rolling out"
     OBSERVING = "observing"
     """All new tasks are ready, and must stay so through their observation window."""
@@ -63,7 +64,9 @@ class DeploymentStatus(StrEnum):
     UNCHANGED = "unchanged"
     """The stack already had these services."""
     REHEARSED = "rehearsed"
-    """It has passed its rehearsal, and was not meant to go further."""
+    """It has worked in its rehearsal, perhaps with risks, and was not meant to go further."""
+    NOT_REHEARSED = "not rehearsed"
+    """It was only to be rehearsed, and that was not possible."""
     NOT_STARTED = "not started"
     """It has changed services that are stopped. It gets another outcome once they are started."""
 
@@ -107,13 +110,20 @@ class Origin(StrEnum):
 
 
 class RiskKind(StrEnum):
-    """A way in which a deployment could lose data."""
+    """A way in which a deployment could lose data, or do other harm that its rollout would not notice."""
 
     DELETES_FILES = "deletes-files"
     DETACHES_DATA = "detaches-data"
     CANNOT_BE_UNDONE = "cannot-be-undone"
+
+    # Found by a rehearsal.
+    LOSES_DATA = "loses-data"
+    CHANGES_DATA = "changes-data"
+    BREAKS_REQUESTS = "breaks-requests"
+    LONG_LOCK = "long-lock"
     UNSAFE_ROLLBACK = "unsafe-rollback"
-    """The rehearsal has not shown that the current release works on the data that the new one leaves."""
+    """The current release fails on the data that the new one leaves."""
+    NOT_REHEARSED = "not-rehearsed"
 
 
 class Risk(FrozenModel):
@@ -140,34 +150,13 @@ class Approval(FrozenModel):
     at: float
 
 
-class RollbackVerdict(StrEnum):
-    """Whether the current release works on the data that the new one leaves."""
-
-    SAFE = "safe"
-    UNSAFE = "unsafe"
-    UNKNOWN = "unknown"
-
-
-class RehearsalReport(FrozenModel):
-    """The result of trying a deployment on a clone of its stack."""
-
-    failure: EncryptedText = ""
-    """Why the release has failed. Empty if it became healthy and passed."""
-    diagnosis: tuple[EncryptedText, ...] = ()
-    migrations_s: dict[PublicName, float] = Field(default_factory=dict)
-    """How long each service took that ran once, including the start of its container."""
-    checks: tuple[EncryptedText, ...] = ()
-    """What the new release has passed besides its health checks."""
-    rollback: RollbackVerdict = RollbackVerdict.UNKNOWN
-    rollback_reason: EncryptedText = ""
-    warnings: tuple[EncryptedText, ...] = ()
-
-
 class Rehearsal(FrozenModel):
     """The rehearsal that was requested for a deployment."""
 
     applies: bool
     """Whether the deployment continues after it has passed."""
+    is_for_preview: bool = False
+    """Whether it compares a pull request with the stack whose data its preview has. No outcome stops a preview."""
     clone: PublicName = ""
     """The clone of the latest attempt."""
     attempts: int = 0
@@ -274,7 +263,7 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
     """The data as it was just before this deployment, by volume."""
     stops_requested_at: float = 0.0
-    """When tasks were last asked to stop, for its snapshot or for the restore of that; 0 if none were."""
+    """When tasks were last asked to stop, for its snapshot, the restore of that or `avoids_overlap`; 0 if none were."""
     is_quiescent: bool = False
     """Whether nothing could change the data from its snapshot on, except for this deployment's own tasks."""
     next_generations: dict[PublicName, int] = Field(default_factory=dict)
@@ -305,6 +294,16 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     def is_only_rehearsal(self) -> bool:
         """Whether it will never be activated, and so neither supersedes another deployment nor is superseded."""
         return self.rehearsal is not None and not self.rehearsal.applies
+
+    @property
+    def binding_report(self) -> RehearsalReport | None:
+        """The report of its rehearsal, unless that only informs, as for a preview."""
+        return self.rehearsal.report if self.rehearsal and not self.rehearsal.is_for_preview else None
+
+    @property
+    def avoids_overlap(self) -> bool:
+        """Whether all old tasks of its changed services stop before any new one starts, and may change the data."""
+        return self.binding_report is not None and self.binding_report.rollback is RollbackVerdict.UNSAFE
 
     @property
     def is_planned(self) -> bool:

@@ -1,15 +1,31 @@
 """The report of a rehearsal, which tries a deployment on a clone of its stack.
 
-A report can quote request paths, file names and task output, so it is as confidential as logs. Only `summary` and the
-risks that are derived from it reach every reader of the stack, and neither quotes any of those.
+A report can quote request paths, file names and task output, so it is as confidential as logs. It never quotes a value
+from a database. Only the outcome, and the summary of a failure, may leave the cluster in a commit status or an alert.
 """
 
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.texts import EncryptedText, PublicName
+
+
+@dataclass(frozen=True)
+class RehearsalOverrides:
+    """How a service differs in a rehearsal, under both releases. The Compose files declare it, and it is not stored."""
+
+    has_outbound: bool = False
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+    def apply(self, spec: ServiceSpec) -> ServiceSpec:
+        """Return a decrypted spec with these variables, and without an outbound network unless that is allowed."""
+        template = spec.template.model_copy(update={"environment": {**spec.template.environment, **self.environment}})
+        return spec.model_copy(update={"template": template, "isolated": spec.isolated or not self.has_outbound})
 
 
 class RehearsalOutcome(StrEnum):
@@ -61,7 +77,7 @@ class RehearsalReport(FrozenModel):
     findings: tuple[Finding, ...] = ()
     """Most serious first."""
     diagnosis: tuple[EncryptedText, ...] = ()
-    """If a release did not work: the cause, and the last output of its tasks."""
+    """Details for a failure or an obstacle, such as the last output of the failed tasks."""
     migrations_s: dict[PublicName, float] = Field(default_factory=dict)
     """How long each service took that ran once, including the start of its container."""
     downtime_s: float | None = None

@@ -22,6 +22,7 @@ from swarmlet.compose.keys import (
     nested_key,
     required_key,
 )
+from swarmlet.compose.normalization import assignments_to_mapping
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.service.callers import CallerFields, read_allowed_caller
 from swarmlet.compose.service.health import HealthProbeFields, ReadinessProbeFields, http_path
@@ -36,6 +37,7 @@ from swarmlet.compose.yaml_nodes import Mapping, Node
 from swarmlet.errors import quote_for_message
 from swarmlet.model.exclusive import LEASE_S
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service import autoscale
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules, SelectPolicy
 from swarmlet.model.service.balancing import Balancing, BalancingMethod, Locality
@@ -482,6 +484,29 @@ class ConnectionFields(ComposeMapping):
     """How long a stopping task keeps its connections before it gets its stop signal. Default: `proxy.drain_s`."""
 
 
+def _read_rehearsal_environment(node: Node) -> dict[str, str]:
+    environment = {}
+    for pair in read.name_value_pairs(node):
+        # With an empty value, many programs use another setting, which may lead to production's database.
+        if not pair.value:
+            raise compose_error_at(pair.node, "has no value, write one or set the variable that it refers to")
+        environment[pair.name] = pair.value
+    return environment
+
+
+class RehearsalFields(ComposeMapping):
+    """The keys of a service's `x-swarmlet.rehearsal`."""
+
+    outbound = key(read.boolean, False)
+    """Let the service connect to the outside, **with production's credentials** unless `environment` replaces them."""
+    environment = key(_read_rehearsal_environment, EMPTY, normalize=assignments_to_mapping)
+    """Environment variables to add or replace, such as the URL of a managed database's branch."""
+
+    def to_overrides(self) -> RehearsalOverrides:
+        """Return the declared differences."""
+        return RehearsalOverrides(self.outbound, dict(self.environment))
+
+
 class SwarmletExtensionFields(ComposeMapping):
     """The keys of a service's `x-swarmlet` section, for features that Compose lacks."""
 
@@ -531,6 +556,8 @@ class SwarmletExtensionFields(ComposeMapping):
     """`park` (the default), `page` or `rollback`. See [crash loops](../guides/alerts.md#crash-loops)."""
     rollout = nested_key(RolloutFields)
     """[Rollout](../guides/rollouts.md) settings, in addition to `deploy.update_config`."""
+    rehearsal = key(RehearsalFields.read, None)
+    """How the service differs in a [rehearsal](../guides/rehearsing.md#reach-the-outside), under both releases."""
     autoscale = key(AutoscaleFields.read, None)
     """Adjust the replica count to the load, like the Kubernetes HPA.
 

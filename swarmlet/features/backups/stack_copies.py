@@ -22,10 +22,11 @@ from swarmlet.features.volumes.protection.records import find_set
 from swarmlet.model.backups import Backup, RestoreTestMode, RestoreTestRun, RestoreTestStep
 from swarmlet.model.clones import Clone
 from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
-from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_test_copy, service_id
+from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_rehearsal, is_test_copy, service_id
+from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.secrets import SECRET_VALUES, Secret, SecretKind, StateKey
 from swarmlet.model.service.placement import PRIORITY_MAX
-from swarmlet.model.service.rollout import FailureAction, UpdatePolicy
+from swarmlet.model.service.rollout import UpdateOrder
 from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
@@ -96,6 +97,14 @@ class CopyRequest(NamedTuple):
     """The stored service specs to copy. None copies the stack's current specs."""
     clone: Clone | None = None
     release: Release = ANONYMOUS_RELEASE
+    overrides: Mapping[str, RehearsalOverrides] = {}
+    """For a rehearsal, by service."""
+
+    def apply_overrides(self, specs: Mapping[str, ServiceSpec]) -> dict[str, ServiceSpec]:
+        """Return the decrypted specs to copy. In a rehearsal, only a service that declares it can reach the outside."""
+        if not is_rehearsal(self.name):
+            return dict(specs)
+        return {name: self.overrides.get(name, RehearsalOverrides()).apply(spec) for name, spec in specs.items()}
 
 
 class StackCopier:
@@ -157,7 +166,7 @@ class StackCopier:
             raise refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
 
         isolation = source.build_isolation(request)
-        specs = source.decrypt_services(request.stack, request.specs)
+        specs = request.apply_overrides(source.decrypt_services(request.stack, request.specs))
         selected_names = specs if request.services is None else request.services
         copied_specs = isolation.isolate({service: specs[service] for service in selected_names})
         check_names_are_free(state, name, copied_specs)
@@ -178,12 +187,17 @@ class StackCopier:
         return replace(deploy.merge(restores), reason=f"restore a copy of stack {request.stack} as {name}")
 
     def build_update(self, source: SourceCluster, request: CopyRequest) -> Transaction:
-        """Deploy other services to an existing copy. A failed rollout pauses, so that its cause can be examined."""
-        isolation = source.build_isolation(request)
-        pausing = {"update": UpdatePolicy(failure_action=FailureAction.PAUSE)}
+        """Deploy other services to a rehearsal's copy, with the update policies by which the original is judged."""
+        specs = request.apply_overrides(source.decrypt_services(request.stack))
         copied_specs = {}
-        for name, spec in isolation.isolate(source.decrypt_services(request.stack)).items():
-            copied_specs[name] = spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})
+        for name, copy in source.build_isolation(request).isolate(specs).items():
+            original = specs[name]
+            policy = original.rollout.effective_update_policy(is_rollback=False)
+            # The copy has one replica, which must keep serving if some of the original's would.
+            if policy.max_parallel_updates(original.replicas) < original.replicas:
+                policy = policy.model_copy(update={"order": UpdateOrder.START_FIRST})
+            rollout = copy.rollout.model_copy(update={"update": policy})
+            copied_specs[name] = copy.model_copy(update={"rollout": rollout})
         check_names_are_free(self._inputs.state, request.name, copied_specs)
         return self._build_deploy(source, request, copied_specs)
 

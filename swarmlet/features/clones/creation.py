@@ -1,5 +1,7 @@
 """Build the transaction that creates a clone: its record, stack and variables, and the operations that fill it."""
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
@@ -12,6 +14,7 @@ from swarmlet.model.access import Principal
 from swarmlet.model.clones import Sanitizer
 from swarmlet.model.ids import StackName, is_rehearsal, service_id
 from swarmlet.model.objects import STACKS
+from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
@@ -42,7 +45,12 @@ class CloneBuilder:
         return planned.clone.warnings
 
     def build(
-        self, snapshot: ClusterSnapshot, preview_of: str = "", domain: str = "", earlier: EarlierData | None = None
+        self,
+        snapshot: ClusterSnapshot,
+        preview_of: str = "",
+        domain: str = "",
+        earlier: EarlierData | None = None,
+        overrides: Mapping[str, RehearsalOverrides] | None = None,
     ) -> Transaction:
         """Return the transaction. Its cost grows with the stack, so run it in a thread. Raises `AdmissionError`."""
         state = snapshot.state
@@ -51,7 +59,7 @@ class CloneBuilder:
         assert planned.clone is not None
         clone = reencrypt_restrictions(state, self._vault, self._key, planned.clone)
         # A saved cluster state could not decrypt this cluster's texts.
-        planned = planned._replace(clone=decrypt_restrictions(state, self._vault, clone))
+        planned = planned._replace(clone=decrypt_restrictions(state, self._vault, clone), overrides=overrides or {})
 
         # Copy the stack, with the machinery that also restores a backup under another name.
         copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))

@@ -7,7 +7,7 @@ from swarmlet.features.backups.stack_copies import CopyRequest, SnapshotSource, 
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.backups import Backup
-from swarmlet.model.clones import CLONES, Clone, CloneStep
+from swarmlet.model.clones import CLONES, Clone, CloneAllowance, CloneStep
 from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy, stack_of
@@ -77,6 +77,7 @@ def plan_clone(
     parent_state = earlier.state if earlier else state
     usage = VolumeUsage(parent_state)
     warnings = list[str]()
+    uncopied_volumes = list[str]()
     lacks_database = False  # whether one of the parent's databases starts empty in the clone
     parent_volumes = () if request.is_empty else _list_first_volumes(parent_state, usage, parent)
     for volume in parent_volumes:
@@ -87,6 +88,7 @@ def plan_clone(
             warnings.append(f"the clone reads the file {volume.path} of {parent}, and cannot write to it")
         elif volume.volume_class not in MANAGED_CLASSES:
             warnings.append(f"{volume.path or volume.name} is EMPTY in the clone, because it is a host path or a share")
+            uncopied_volumes.append(volume.name)
             lacks_database |= bool(DATABASE_FILE_PATTERN.search(volume.path))
             lacks_database |= any(looks_like_database(service.spec) for service in usage.services_of(volume))
         elif earlier:
@@ -113,6 +115,7 @@ def plan_clone(
         domain=domain,
         step_since=now,
         warnings=tuple(warnings),
+        uncopied_volumes=tuple(uncopied_volumes),
         lacks_database=lacks_database,
     )
     # Take the restrictions from the parent's present specs, because an earlier deployment may have allowed more access.
@@ -168,15 +171,20 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     # A task left from an earlier stack of this name would be in the clone's network, and could read unsanitized data.
     if request.sanitizer and any(stack_of(task.value.service) == name for task in state.tasks.values()):
         raise refuse(name, "a stack of that name still has tasks: wait until they have stopped, or choose another name")
-    # A rehearsal is named `rehearsal--PARENT-TOKEN`, and gets the permissions and policy of the parent in its name.
-    is_rehearsal_of_other_stack = is_rehearsal(name) and find_governing_stack(name) != parent
+    # A rehearsal is named `rehearsal--STACK-TOKEN`, and gets the permissions and policy of the stack in its name. That
+    # is the parent, or a preview that has the parent's data.
+    governing_stack = find_governing_stack(name)
+    is_for_preview = governing_stack in state.clones and state.clones[governing_stack].value.parent == parent
+    is_rehearsal_of_other_stack = is_rehearsal(name) and governing_stack != parent and not is_for_preview
     if is_test_copy(name) or is_rehearsal_of_other_stack:
         raise refuse(name, "that name is reserved: choose another", RefusalKind.INVALID)
-    if is_rehearsal(name) and (request.allowances or request.has_routes):
+    # Only the services for which the rehearsed files declare it get the outbound network.
+    if is_rehearsal(name) and (set(request.allowances) - {CloneAllowance.OUTBOUND} or request.has_routes):
         raise refuse(name, "a rehearsal is always isolated, and has no routes", RefusalKind.INVALID)
-    rehearsals = [other for other in state.clones if other in state.stacks and find_governing_stack(other) == parent]
-    if is_rehearsal(name) and len(rehearsals) >= REHEARSALS_MAX:
-        raise refuse(name, f"{parent} has {REHEARSALS_MAX} rehearsals: wait, or see 'swarmlet stack clones'")
+    rehearsals = [other for other in state.clones if other in state.stacks and is_rehearsal(other)]
+    rehearsal_count = sum(find_governing_stack(other) == governing_stack for other in rehearsals)
+    if is_rehearsal(name) and rehearsal_count >= REHEARSALS_MAX:
+        raise refuse(name, f"{governing_stack} has {REHEARSALS_MAX} rehearsals: wait, or see 'swarmlet stack clones'")
 
 
 def _list_first_volumes(state: ClusterState, usage: VolumeUsage, stack: StackName) -> Iterator[Volume]:

@@ -5,8 +5,10 @@ from collections.abc import Awaitable, Callable
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.authorization import withhold_unsanitized_clones
-from swarmlet.api.transactions import commit_change
-from swarmlet.cluster.duty import Term
+from swarmlet.api.transactions import TooManyConflicts, commit_change
+from swarmlet.cluster.duty import INTERRUPTED, Term
+from swarmlet.cluster.pki.vault import NoDataKey
+from swarmlet.cluster.raft.leader_calls import TooManyWrites
 from swarmlet.features.deployments.core.gate import refuse
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
 from swarmlet.features.deployments.inputs import load_inputs
@@ -19,6 +21,8 @@ from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.stacks.deployments import build_end
 from swarmlet.workloads.encryption.variables import decrypt_variables
 
+TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts, TooManyWrites)
+"""After these, a stage is started again."""
 Build = Callable[[ClusterState, Versioned[Deployment]], Transaction | Awaitable[Transaction]]
 
 
@@ -91,10 +95,14 @@ class Background:
         events = [LogEvent(kind, line, now, f"{now} {index}") for index, line in enumerate(lines)]
         await self._logs.add_events(self.deployment, events)
 
+    def redact(self, text: str) -> str:
+        """Return an error's text without the values of the request's variables."""
+        return self._redactor.redact(text)
+
     async def fail(self, reason: str, details: str) -> None:
         """End the deployment as failed. Every reader of the stack sees `reason`, and `details` go to the log."""
         if details and details != reason:
-            await self.log(LineKind.ERROR, *self._redactor.redact(details).splitlines())
+            await self.log(LineKind.ERROR, *self.redact(details).splitlines())
         now = self._term.now()
         await self.commit(lambda state, stored: build_end(state, stored, DeploymentStatus.FAILED, now, reason))
 

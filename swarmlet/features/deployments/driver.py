@@ -16,13 +16,10 @@ from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import wait_until
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.service_views import service_view
-from swarmlet.api.transactions import TooManyConflicts
-from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
-from swarmlet.cluster.pki.vault import NoDataKey
-from swarmlet.cluster.raft.leader_calls import TooManyWrites
+from swarmlet.cluster.duty import StepResult, Term
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.deployments.background import Background, DeploymentMoved
+from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
@@ -42,7 +39,6 @@ OBSERVATION_INTERVAL_S = 0.1
 IDLE_OBSERVATION_INTERVAL_S = 2.0
 """For a deployment that has failed or is not started, and that can still become healthy."""
 RETRY_PAUSE_S = 1.0
-TRANSIENT_ERRORS = (*INTERRUPTED, NoDataKey, TooManyConflicts, TooManyWrites)
 SILENT_CLIENT = "its client has disconnected before it had sent the files"
 
 log = structlog.get_logger()

@@ -15,8 +15,9 @@ from swarmlet.api.schema.services import FieldChangeView
 from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest, PlanView, RiskId, RiskView
 from swarmlet.features.deployments.core.log import LINE_CHARACTERS_MAX, LogLine
 from swarmlet.model.access import Permission
-from swarmlet.model.deployments import DeploymentStatus, Origin, RehearsalReport, RestorePointKind, StatusChange
+from swarmlet.model.deployments import DeploymentStatus, Origin, RestorePointKind, StatusChange
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
+from swarmlet.model.rehearsals import RehearsalReport
 
 BUILD_SILENCE_S_MAX = 60.0
 """A deployment that is building fails if its client sends nothing to its log for this long, not even an empty list."""

@@ -1,369 +1,292 @@
-"""Try a deployment on a clone of its stack, and then a rollback of it. The leader does this.
+"""Try a deployment on a clone of its stack, and compare what it does with the current release. The leader does this.
 
-The clone is examined three times: with the current release, with the new one, and with the current one again on the
-data that the new one has left. Each is a deployment of the clone, judged like one of production. A request or a check
-counts against a release only if it passed the first time, since a clone lacks what production has outside.
+1. The current release is measured twice, with a restart and the replayed requests in between. That shows the noise.
+2. The new release is deployed while locks and readiness are watched, and is then measured in the same way.
+3. The current release runs again on the new data, unless the schema already shows that it cannot.
 
 A new leader starts again with a new clone. `core.progress` removes the clone when the rehearsal has ended.
 """
 
 import asyncio
-import secrets
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
 from swarmlet._util.channel import run_with_background
-from swarmlet._util.waiting import wait_until
-from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.features.backups.stack_copies import CopyRequest, SourceCluster, StackCopier
-from swarmlet.features.clones.creation import CloneBuilder
-from swarmlet.features.clones.endpoints import CloneRequest
-from swarmlet.features.deployments.background import Background
+from swarmlet.errors import SwarmletError
+from swarmlet.features.backups.stack_copies import SourceCluster
+from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background
+from swarmlet.features.deployments.core import obstacles
 from swarmlet.features.deployments.core.log import LineKind
-from swarmlet.features.deployments.core.rollbacks import changes_services, list_kept_services, plan_requested_rollback
+from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstacle
+from swarmlet.features.deployments.core.rollbacks import changes_services, list_kept_services
 from swarmlet.features.deployments.planning import Planner
-from swarmlet.features.deployments.probes import Probe, list_probes, send_probe
-from swarmlet.features.diagnosis.stack_verdict import diagnose_stack
-from swarmlet.features.logs.component import LogsComponent
-from swarmlet.features.logs.endpoints import LogSearchQuery
-from swarmlet.features.stacks.deploy.release import require_credential
-from swarmlet.features.stacks.overrides import build_overrides
-from swarmlet.features.stacks.schema.one_off import OneOffRequest
-from swarmlet.model.clones import Clone, CloneStep
-from swarmlet.model.deployments import Deployment, DeploymentStatus, RehearsalReport, RollbackVerdict
-from swarmlet.model.evidence import strip_terminal_escapes
-from swarmlet.model.ids import NAME_CHARACTERS_MAX, REHEARSAL_PREFIX, StackName, TaskId, service_id, stack_of
-from swarmlet.model.objects import DesiredTaskState, Task
-from swarmlet.model.observed import Health, Phase
-from swarmlet.model.revisions import REASON_CHARS_MAX
-from swarmlet.model.secrets import StateKey
-from swarmlet.model.service.job import RunState
-from swarmlet.model.spec import StackSpec
+from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
+from swarmlet.features.rehearsals.core import comparison, verdicts
+from swarmlet.features.rehearsals.core.comparison import Measurement, format_names
+from swarmlet.features.rehearsals.core.differences import format_count
+from swarmlet.features.rehearsals.core.profiles import TableLock
+from swarmlet.features.rehearsals.core.responses import RequestSet, Responses, compare_responses
+from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult
+from swarmlet.features.rehearsals.outbound import count_blocked_attempts
+from swarmlet.features.rehearsals.profiler import Profiler
+from swarmlet.features.rehearsals.replay import collect_requests, replay
+from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.ids import service_id
+from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RollbackVerdict
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
-from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
-from swarmlet.workloads.controllers.stacks.commands import Release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import build_end
-from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import ensure_state_key
 
-ATTEMPTS_MAX = 3
 TIMEOUT_S = 6 * 3600.0
-CLONE_TTL_S = 1800.0
-"""The clone expires unless it is renewed, so that it cannot outlive a rehearsal that the cluster has forgotten."""
-RENEWAL_S = 300.0
-CHECK_TIMEOUT_S = 3600.0
-CHECK_LINES_MAX = 1000
-TASK_LINES_MAX = 15
-FAILED_TASKS_SHOWN_MAX = 3
+REPORT_DELAY_S = 3.0
+"""How long a node may take to report the limit that has caused a failure."""
+
+
+class _Baseline(NamedTuple):
+    """The behaviour of the current release in the clone."""
+
+    specs: Mapping[str, ServiceSpec]
+    first: Measurement
+    second: Measurement
+    locks: Sequence[TableLock]
+    requests: RequestSet
+    responses: Sequence[Responses]
+    blocked_attempts: BlockedAttempts
+    passes_check: bool
 
 
 async def rehearse(background: Background, network: PeerNetwork) -> None:
-    """Rehearse a deployment, and record the report. Raises `SwarmletError` if it could not be rehearsed."""
+    """Rehearse a deployment, and record the report. Raises `AdmissionError` if its request is no longer valid."""
     agent = background.agent
     planner = await background.load_planner()
-    key = await ensure_state_key(agent.consensus, agent.vault)
-    rehearsal = _Rehearsal(background, network, planner, key)
-    await rehearsal.create_clone()
+    clone = RehearsalClone(background, planner, await ensure_state_key(agent.consensus, agent.vault))
+    rehearsal = _Rehearsal(background, network, planner, clone)
     try:
-        async with asyncio.timeout(TIMEOUT_S) as deadline:
-            report = await run_with_background(rehearsal.examine_releases(), rehearsal.keep_clone())
-    except TimeoutError:
-        if not deadline.expired():
-            raise
-        raise _give_up(f"it has not ended within {TIMEOUT_S / 3600:g} hours") from None
+        await clone.create()
+        await run_with_background(rehearsal.run(), clone.supervise(), _expire())
+    except TRANSIENT_ERRORS:
+        raise
+    except Obstacle as obstacle:
+        rehearsal.evidence.obstacles.insert(0, str(obstacle))
+    except SwarmletError as error:
+        rehearsal.evidence.obstacles.insert(0, "A step on the clone has failed. Remove the cause, and try again.")
+        rehearsal.evidence.diagnosis += background.redact(str(error)).splitlines()
+    report = verdicts.build_report(rehearsal.evidence)
 
-    # A deployment that has passed is queued again, so that the leader plans it and decides on its next step.
+    # Unless it has failed, the deployment is queued again, so that the leader plans it and decides on its next step.
     def record_report(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
         assert stored.value.rehearsal is not None
         now = agent.clocks.now()
         finished = stored.value.rehearsal.model_copy(update={"report": report})
         deployment = stored.value.model_copy(update={"rehearsal": finished})
-        if report.failure:
-            reason = f"its rehearsal has failed: {report.failure}"
+        if report.outcome is RehearsalOutcome.FAILED and not finished.is_for_preview:
+            reason = f"its rehearsal has failed. {report.summary.rstrip('.')}"
             return build_end(state, replace(stored, value=deployment), DeploymentStatus.FAILED, now, reason)
-        return build_write(deployment.with_status(DeploymentStatus.QUEUED, now), stored, "a rehearsal has passed")
+        queued = deployment.with_status(DeploymentStatus.QUEUED, now)
+        return build_write(queued, stored, f"rehearsal of {deployment.stack}: {report.outcome}")
 
     await background.commit(record_report)
 
 
-class _Rehearsal:
-    """One attempt to rehearse a deployment."""
+async def _expire() -> None:
+    await asyncio.sleep(TIMEOUT_S)
+    raise Obstacle(f"It has not ended within {TIMEOUT_S / 3600:g} hours. Try the release on a 'swarmlet stack clone'.")
 
-    def __init__(self, background: Background, network: PeerNetwork, planner: Planner, key: StateKey) -> None:
+
+class _Rehearsal:
+    """One attempt to rehearse a deployment. Its `evidence` stays valid if an `Obstacle` ends it early."""
+
+    def __init__(self, background: Background, network: PeerNetwork, planner: Planner, clone: RehearsalClone) -> None:
         self._background = background
         self._agent = background.agent
         self._network = network
-        self._planner = planner
-        self._key = key
-        self._principal = planner.inputs.principal
+        self._clone = clone
+        self._profiler = background.agent.get(Profiler)
+        self._new_specs = planner.update.parsed.services
         self._check = planner.inputs.request.check
-        self._parent = background.deployment.stack
-        self._name = StackName(f"{REHEARSAL_PREFIX}{self._parent}-{secrets.token_hex(3)}")
-        """The name of the clone."""
+        self.evidence = Evidence()
 
     @property
     def _state(self) -> ClusterState:
         return self._agent.consensus.replica.state
 
-    async def create_clone(self) -> None:
-        """Begin to clone the stack, in place of the clone of an interrupted attempt."""
-        if len(self._name) > NAME_CHARACTERS_MAX:
-            raise _give_up(f"the name {self._parent} is too long for a rehearsal's clone")
-        request = CloneRequest(name=self._name, ttl_s=CLONE_TTL_S, has_routes=False)
-        builder = CloneBuilder(self._agent, self._key, self._principal, self._parent, request)
+    async def run(self) -> None:
+        """Examine the current release, the new one and the rollback."""
+        evidence = self.evidence
+        if uncopied_data := obstacles.find_uncopied_data(self._state, self._clone.record):
+            evidence.obstacles.append(uncopied_data)  # the rest of the stack can still show harm
+        baseline = await self._measure_current_release()
 
-        async def build(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
-            earlier = stored.value.rehearsal
-            assert earlier is not None
-            if earlier.attempts >= ATTEMPTS_MAX:
-                raise _give_up(f"it was interrupted {ATTEMPTS_MAX} times")
-            attempt = earlier.model_copy(update={"clone": self._name, "attempts": earlier.attempts + 1})
-            transaction = stored.build_update(rehearsal=attempt)
-            if earlier.clone in state.stacks:
-                transaction = transaction.merge(build_stack_removal(state, StackName(earlier.clone)))
-            clone = await asyncio.to_thread(builder.build, self._copy_snapshot())
-            return clone.merge(transaction)
-
-        await self._background.commit(build)
-        await self._background.log(LineKind.PROGRESS, f"cloning {self._parent} as {self._name}")
-
-    async def keep_clone(self) -> None:
-        """Postpone the clone's expiry, until cancelled."""
-        while True:
-            await asyncio.sleep(RENEWAL_S)
-            await self._background.commit(self._build_renewal)
-
-    def _build_renewal(self, _state: ClusterState, _stored: Versioned[Deployment]) -> Transaction:
-        expires_at = self._agent.clocks.now() + CLONE_TTL_S
-        return self._require_clone().build_update("renew a rehearsal's clone", expires_at=expires_at)
-
-    async def examine_releases(self) -> RehearsalReport:
-        """Run the current release, the new one and the rollback on the clone."""
-        await self._wait_until(lambda: self._require_clone().value.step in (CloneStep.CREATED, CloneStep.FAILED))
-        clone = self._require_clone().value
-        if clone.error:
-            raise _give_up(clone.error)
-
-        # The current release shows which requests and checks can pass in a clone at all.
-        # Here and below, a failure is a text that gives the reason, and an empty one means success.
-        old_failure = await self._wait_for_outcome()
-        probes = []
-        old_code_passes_check = False
-        if not old_failure:
-            probes = [
-                probe for probe in list_probes(self._planner.update.parsed.services) if not await self._send(probe)
-            ]
-            old_code_passes_check = bool(self._check) and not await self._run_check()
-
-        # Deploy the new release on the clone, and repeat the requests that have passed.
-        earlier_task_ids = {task.id for task in self._list_tasks()}
-
-        await self._background.log(LineKind.PROGRESS, "deploying the new release on the clone")
-        await self._background.commit(self._build_release)
-        failure = await self._examine(probes, runs_check=bool(self._check))
-        warnings = list(clone.warnings)
-        if old_failure:
-            warnings.append(f"the current release was not healthy in the clone either: {old_failure}")
-        migrations_s = self._measure_migrations(earlier_task_ids)
-        report = RehearsalReport(failure=failure, migrations_s=migrations_s, warnings=tuple(warnings))
+        await self._log("deploying the new release on the clone")
+        async with self._profiler.watch_locks(self._clone.name, list(baseline.second.volumes.values())) as watch:
+            failure, downtime = await self._clone.deploy_new_release()
         if failure:
-            return report.model_copy(update={"diagnosis": await self._diagnose()})
+            await self._explain_failure(f"The release did not become healthy. {failure}", baseline)
+            return
+        evidence.obstacles += watch.errors
+        evidence.findings += comparison.judge_locks(baseline.second, baseline.locks, watch.locks)
+        evidence.migrations_s = self._clone.measure_migrations()
+        evidence.downtime_s = downtime.downtime_s
 
-        if old_failure:
-            verdict = RollbackVerdict.UNKNOWN
-            reason = "the current release does not start in isolation"
-        elif clone.lacks_database:
-            verdict = RollbackVerdict.UNKNOWN
-            reason = "the clone's database was EMPTY, so the migrations have not met the real data either"
+        # The check comes last, so that its own writes are not taken for the release's.
+        await self._log("comparing the requests and the data")
+        failure = await self._compare_requests(baseline)
+        incompatibilities = await self._compare_data(baseline)
+        if self._check and not failure:
+            failure = await self._clone.run_check(self._check)
+            evidence.checked.append(f"the command in {self._check[0]}")
+        if failure:
+            await self._explain_failure(failure, baseline)
+            return
+        await self._note_omissions(baseline)
+
+        if incompatibilities:
+            evidence.rollback = verdicts.judge_incompatibilities(incompatibilities)
         else:
-            verdict, reason = await self._try_rollback(probes, runs_check=old_code_passes_check)
-        checks = list(dict.fromkeys(map(str, probes)))
-        if self._check:
-            checks.append(" ".join(self._check)[:REASON_CHARS_MAX])
-        return report.model_copy(update={"checks": tuple(checks), "rollback": verdict, "rollback_reason": reason})
+            evidence.rollback = await self._try_rollback(baseline)
+        if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
+            evidence.downtime_s = max(downtime.downtime_s, downtime.replacement_s)
 
-    async def _build_release(self, _state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
-        """Return the transaction that updates the clone to what its parent would be after the deployment."""
-        update = self._planner.update
-        await update.build_transaction(stored.value, is_dry_run=False)
-        self._background.require_uploads(self._planner)
-        before = update.effects.before
-        # The parent's transaction is never committed. The clone copies the services from the state after it.
-        source = SourceCluster(update.effects.after, self._agent.vault)
-        clone = self._require_clone().value
-        request = CopyRequest(self._parent, self._name, backups={}, clone=clone, release=Release(self._principal.name))
-        context = replace(self._agent.admission_context(), is_copy=True)
-        copier = StackCopier(before.reconcile_input, self._agent.vault, self._key, context)
+    async def _measure_current_release(self) -> _Baseline:
+        """Start the current release, and learn what it answers and what it changes by itself."""
+        clone = self._clone
+        parent = clone.record.parent
+        specs = SourceCluster(self._state, self._agent.vault).decrypt_services(parent)
+        if failure := await clone.start_current_release():
+            await self._reject_baseline(failure)
+        passes_check = bool(self._check) and not await clone.run_check(self._check)
 
-        def build() -> Transaction:
-            copy = copier.build_update(source, request)
-            spec = StackSpec(name=self._name, services=source.decrypt_services(self._parent))
-            # Keep the release's images and bundles from being garbage-collected while the transaction commits.
-            return update.images.protect(before.state, spec, copy, update.bundles.uploads)
+        await self._log("measuring the current release")
+        # A pull request's code must not learn the paths that production's users have visited.
+        uses_samples = not clone.is_for_preview
+        requests = await collect_requests(self._agent, self._network, parent, specs, uses_samples=uses_samples)
+        first = await self._measure()
+        async with self._profiler.watch_locks(clone.name, list(first.volumes.values())) as watch:
+            first_responses = await self._replay(specs, requests)
+            # Many programs clean up or rewrite something at each start, whatever their version.
+            if first.volumes and (failure := await clone.restart_changing_services(kept_ids=first.servers)):
+                await self._reject_baseline(failure)
+            second_responses = await self._replay(specs, requests)
+        second = await self._measure(first)
 
-        return await asyncio.to_thread(build)
+        responses = [first_responses, second_responses]
+        if compare_responses(responses, second_responses).is_baseline_broken:
+            await self._reject_baseline("It answers its requests with server errors.")
+        attempts = await self._list_blocked_attempts()
+        return _Baseline(specs, first, second, watch.locks, requests, responses, attempts, passes_check)
 
-    async def _try_rollback(self, probes: Sequence[Probe], *, runs_check: bool) -> tuple[RollbackVerdict, str]:
-        """Start the current release on the data that the new one has left, and return the verdict with its reason."""
-        remedy = "only 'swarmlet restore' undoes this release"
+    async def _reject_baseline(self, failure: str) -> NoReturn:
+        """Raise the `Obstacle` for a current release that does not work in the clone."""
+        cause = "The current release does not work in the clone, so there is nothing to compare with."
+        self.evidence.diagnosis += [failure, *await self._clone.diagnose()]
+        explanation = await self._find_obstacle(tolerated={}) or " ".join(self.evidence.obstacles)
+        raise Obstacle(f"{cause} {explanation or 'If it fails in production too, deploy the fix without a rehearsal.'}")
 
-        def plan_rollback() -> Deployment:
-            inputs = self._agent.take_snapshot().reconcile_input
-            # Go back to the clone's deployment 1, which is production's current release, and restore no data.
-            return plan_requested_rollback(inputs, self._name, self._principal.name, 1)
+    async def _explain_failure(self, failure: str, baseline: _Baseline) -> None:
+        """Record a failure of the new release, and anything else that could have caused it."""
+        self.evidence.failure = failure
+        self.evidence.diagnosis += await self._clone.diagnose()
+        if obstacle := await self._find_obstacle(baseline.blocked_attempts):
+            raise Obstacle(obstacle)
+        await self._note_omissions(baseline)
 
-        planned = plan_rollback()
+    async def _find_obstacle(self, tolerated: BlockedAttempts) -> str:
+        """Return a cause of a failure that lies outside the release. `RehearsalClone.supervise` raises the others."""
+        await asyncio.sleep(REPORT_DELAY_S)
+        missing_network = obstacles.find_missing_network(await self._list_blocked_attempts(), tolerated)
+        return missing_network or self._clone.find_shortage()
+
+    async def _compare_requests(self, baseline: _Baseline) -> str:
+        """Replay the requests against the new release, and return its failure if it is broken as a whole."""
+        result = compare_responses(baseline.responses, await self._replay(self._new_specs, baseline.requests))
+        self.evidence.findings += result.findings
+        self.evidence.not_checked += result.not_checked
+        if result.compared_count:
+            self.evidence.checked.append(format_count(result.compared_count, "GET request"))
+        return "The release fails requests that the current one answers." if result.is_broken else ""
+
+    async def _compare_data(self, baseline: _Baseline) -> Sequence[Finding]:
+        """Compare the data that the new release has left, and return the changes with which the old code fails."""
+        after = await self._measure(baseline.first)
+        result = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)
+        self.evidence.findings += result.findings
+        self.evidence.checked += result.checked
+        self.evidence.not_checked += result.not_checked
+        return result.incompatibilities
+
+    async def _note_omissions(self, baseline: _Baseline) -> None:
+        """List the parts of the stack that a clone does not have or does not run."""
+        not_checked = self.evidence.not_checked
+        attempts = await self._list_blocked_attempts()
+        for service, destinations in sorted(attempts.items()):
+            not_checked.append(f"what {service} does with {format_names(sorted(destinations))} (no network)")
+        # A stack without data of its own that calls out probably keeps its data there.
+        if not baseline.first.has_data and (obstacle := obstacles.find_missing_network(attempts, tolerated={})):
+            self.evidence.obstacles.append(f"The clone has no data to compare. {obstacle}")
+
+        if any(overrides.has_outbound for overrides in self._clone.overrides.values()):
+            not_checked.append("data outside the stack, such as a managed database")
+        if names := [name for name, spec in self._new_specs.items() if spec.job and spec.job.schedule]:
+            not_checked.append(f"scheduled jobs: {format_names(names)}")
+        not_checked += self._clone.record.warnings
+        if not self._check:
+            not_checked.append("writes, and anything behind a login")
+
+    async def _try_rollback(self, baseline: _Baseline) -> RollbackResult:
+        """Start the current release on the data that the new one has left, and judge it."""
+        planned = self._clone.plan_rollback()
         # A rollback leaves a database on its new image if that may have converted the files, so it undoes too little.
         if kept_names := list_kept_services(self._state, planned):
-            return RollbackVerdict.UNSAFE, f"{', '.join(kept_names)} may convert its files; {remedy}"
+            self.evidence.not_checked.append(f"the old image of {format_names(kept_names)} (a rollback keeps the new)")
         if not changes_services(self._state, planned):
-            return RollbackVerdict.SAFE, "the release changes nothing that a clone has"
+            return RollbackResult(reason="It would change nothing that a clone has.")
 
-        await self._background.log(LineKind.PROGRESS, "starting the current release on the new data")
-        await self._background.commit(lambda state, _: build_rollback(state, plan_rollback(), self._agent.clocks.now()))
-        if failure := await self._examine(probes, runs_check=runs_check):
-            return RollbackVerdict.UNSAFE, f"the old code fails on the new data ({failure}); {remedy}"
-        if runs_check:
-            evidence = "the same checks"
-        elif probes:
-            evidence = "the same requests (--check can test more)"
-        else:
-            evidence = "health checks, and no more (--check can test more)"
-        return RollbackVerdict.SAFE, f"the old code starts on the new data and passes {evidence}"
+        await self._log("starting the current release on the new data")
+        if failure := await self._clone.roll_back():
+            return await self._blame_old_code(failure)
+        result = compare_responses(baseline.responses, await self._replay(baseline.specs, baseline.requests))
+        for finding in result.findings:
+            if finding.kind is not FindingKind.NOTE:
+                return await self._blame_old_code(f"{finding.subject}: {finding.change}.")
 
-    async def _examine(self, probes: Sequence[Probe], *, runs_check: bool) -> str:
-        """Return the first failure of the clone's present release; empty if there is none."""
-        if failure := await self._wait_for_outcome():
-            return failure
-        for probe in probes:
-            if failure := await self._send(probe):
-                return failure
-        return await self._run_check() if runs_check else ""
+        if not self._check:
+            return RollbackResult(reason="The old code starts, but no write was tried. Add one with --check.")
+        if not baseline.passes_check:
+            return RollbackResult(reason="The old code starts, but it fails the check even on its own data.")
+        if service_id(self._clone.name, self._check[0]) in baseline.first.servers and len(baseline.specs) > 1:
+            return RollbackResult(reason="The check runs in the database's service. Run it in the application's.")
+        before = await self._measure(baseline.first)
+        if failure := await self._clone.run_check(self._check):
+            return await self._blame_old_code(failure)
+        after = await self._measure(before)
+        written = await asyncio.to_thread(comparison.list_new_writes, baseline.first, baseline.second, before, after)
+        return verdicts.judge_writes(written)
 
-    async def _wait_for_outcome(self) -> str:
-        """Wait until the clone's current deployment has ended, and return why it is not healthy; empty if it is."""
+    async def _blame_old_code(self, failure: str) -> RollbackResult:
+        await asyncio.sleep(REPORT_DELAY_S)  # `RehearsalClone.supervise` ends the rehearsal if a limit was the cause
+        return verdicts.judge_unsafe_rollback(f"The old code fails on the new data. {failure}")
 
-        def get_current() -> Deployment:
-            self._require_clone()
-            current = self._state.current_deployment(self._name)
-            assert current is not None
-            return current.value
+    async def _measure(self, earlier: Measurement | None = None) -> Measurement:
+        """Profile the clone's volumes. Raises `Obstacle` unless all were read, since a missing table looks dropped."""
+        prefix = f"{self._clone.name}_"
+        profiles = await self._profiler.profile(self._clone.name, list(earlier.volumes.values()) if earlier else ())
+        for profile in profiles:
+            if profile.errors:
+                await asyncio.sleep(REPORT_DELAY_S)  # a limit or a lost node is the better explanation
+                raise Obstacle(profile.errors[0].replace(prefix, ""))
+        return Measurement(time.monotonic(), {profile.volume.removeprefix(prefix): profile for profile in profiles})
 
-        await self._wait_until(lambda: get_current().status.is_outcome)
-        deployment = get_current()
-        return "" if deployment.status is DeploymentStatus.HEALTHY else deployment.reason or deployment.status
+    async def _replay(self, specs: Mapping[str, ServiceSpec], requests: RequestSet) -> Responses:
+        return await replay(self._agent, self._network, self._clone.name, specs, requests)
 
-    async def _send(self, probe: Probe) -> str:
-        """Send a probe to a ready task of its service, and return why it has failed; empty if it has not."""
-        snapshot = self._agent.take_snapshot()
-        for stored in snapshot.state.tasks_of(service_id(self._name, probe.service)):
-            if stored.value.desired is DesiredTaskState.RUN and snapshot.is_ready(stored.value):
-                return await send_probe(self._network, stored.value, probe)
-        return f"{probe} gets no response"
+    async def _list_blocked_attempts(self) -> BlockedAttempts:
+        return await count_blocked_attempts(self._agent, self._network, self._clone.name)
 
-    async def _run_check(self) -> str:
-        """Run the user's command in the clone, log its output, and return why it has failed; empty if it has not."""
-        service_name, *command = self._check
-        service = service_id(self._name, service_name)
-        if service not in self._state.services:
-            return f"the check did not run: this release has no service {service_name}"
-        await self._background.log(LineKind.PROGRESS, f"running the check in {service_name}")
-        run_name = secrets.token_hex(16)
-        run_id = one_off_id(service, run_name)
-
-        def build_run(state: ClusterState, _stored: Versioned[Deployment]) -> Transaction:
-            request = OneOffRequest(command=tuple(command))
-            overrides = build_overrides(state, self._agent.vault, self._key, service, request)
-            now = self._agent.clocks.now()
-            run = start_one_off_run(state, service, run_name, overrides, CHECK_TIMEOUT_S, now, needs_dependencies=True)
-            # The command can read the data, and the rehearsal may have begun hours ago.
-            return run.merge(require_credential(state, self._principal, self._parent))
-
-        def has_ended() -> bool:
-            self._require_clone()
-            return not self._state.one_off_runs[run_id].value.state.is_active
-
-        await self._background.commit(build_run)
-        await self._wait_until(has_ended)
-        run = self._state.one_off_runs[run_id].value
-        for stored in list(self._state.all_tasks_of(service)):
-            if stored.value.run == run.id:
-                await self._background.log(LineKind.PROGRESS, *await self._read_log(stored.value, CHECK_LINES_MAX))
-        if run.state is RunState.SUCCEEDED:
-            return ""
-        outcome = run.reason if run.exit_code is None else f"exit status {run.exit_code}"
-        return f"the check has failed with {outcome}"
-
-    def _measure_migrations(self, earlier_task_ids: set[TaskId]) -> dict[str, float]:
-        """Return how long each of the new release's tasks took that has run to completion, by service."""
-        snapshot = self._agent.take_snapshot()
-        durations_s = {}
-        for task in self._list_tasks():
-            status = snapshot.task_status(task)
-            has_succeeded = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
-            if status and has_succeeded and task.id not in earlier_task_ids:
-                durations_s[self._shorten(task)] = max(0.0, status.changed_at - task.created_at)
-        return durations_s
-
-    async def _diagnose(self) -> tuple[str, ...]:
-        """Return the diagnosis and the last output of the failed tasks, which are about to go with the clone."""
-        lines = []
-        with suppress(SwarmletError):
-            if verdict := await diagnose_stack(self._agent, self._principal, self._name):
-                lines.append(f"diagnosis: {verdict}")
-
-        snapshot = self._agent.take_snapshot()
-        failed_tasks = []
-        for task in self._list_tasks():
-            status = snapshot.task_status(task)
-            if status and (status.exit_code or status.restarts or status.health is Health.UNHEALTHY):
-                failed_tasks.append(task)
-        for task in failed_tasks[:FAILED_TASKS_SHOWN_MAX]:
-            lines += [f"{self._shorten(task)} | {line}" for line in await self._read_log(task, TASK_LINES_MAX)]
-        return tuple(line[:REASON_CHARS_MAX] for line in lines)
-
-    async def _read_log(self, task: Task, lines_max: int) -> list[str]:
-        """Return a task's last lines, and why any are missing.
-
-        They end up in CI logs. So they come from the archive, which the task's node has redacted: only that node knows
-        all the task's secrets.
-        """
-        query = LogSearchQuery(task=task.id, tail=lines_max)
-        try:
-            reply = await self._agent.get(LogsComponent).search(self._name, query)
-        except SwarmletError as error:
-            return [f"(its log can't be read: {error})"]
-        lines = [strip_terminal_escapes(line.text) for line in reply.lines]
-        return lines + [f"({gap})" for gap in reply.gaps]
-
-    def _list_tasks(self) -> list[Task]:
-        """Return the tasks of the clone's services and jobs, without those of the check."""
-        state = self._state
-        tasks = [stored.value for stored in state.tasks.values() if stack_of(stored.value.service) == self._name]
-        return [task for task in tasks if task.run not in state.one_off_runs]
-
-    def _shorten(self, task: Task) -> str:
-        """Return the name of a task's service without the clone's name."""
-        return task.service.removeprefix(f"{self._name}.")
-
-    def _require_clone(self) -> Versioned[Clone]:
-        if self._name not in self._state.stacks:
-            raise _give_up("its clone was removed, by a user or because production needed the space")
-        return self._state.clones[self._name]
-
-    async def _wait_until(self, condition: Callable[[], bool]) -> None:
-        await wait_until(condition, self._agent.consensus.replica.changed)
-
-    def _copy_snapshot(self) -> ClusterSnapshot:
-        snapshot = self._agent.take_snapshot()
-        return replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
-
-
-def _give_up(cause: str) -> ActionFailed:
-    """Return the error for a rehearsal that could not be carried out, and so says nothing about the release."""
-    return ActionFailed("NotRehearsed", f"it could not be rehearsed: {cause}")
+    async def _log(self, line: str) -> None:
+        await self._background.log(LineKind.PROGRESS, line)

@@ -190,7 +190,7 @@ class Execution:
             age_recipient=repository.keys.age_recipient,
             fingerprint_key=repository.private.age_identity,
             fingerprint=attempt.fingerprint,
-            rehearses=deployment.rehearsal is not None,
+            rehearses=deployment.rehearsal is not None and not deployment.rehearsal.is_for_preview,
             pulls=attempt.pulls,
             # Also a preview gets the followed stack's host here: its isolation later replaces that with its own.
             default_host=f"{format_stack_label(attempt.source)}.{domain}" if domain else "",

@@ -8,11 +8,12 @@ import typer
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
 from swarmlet.cli.options import DRY_RUN, DryRunOption, is_interactive
-from swarmlet.cli.output import ProgressPrinter, print_result
+from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result, print_text
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.deployments.commands.arguments import AcceptRiskOption, StackOrNumberArgument, resolve_deployment
+from swarmlet.features.deployments.commands.deploy_output import format_rehearsal
 from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, require_success
 from swarmlet.features.deployments.endpoints import (
     APPROVE_DEPLOYMENT,
@@ -61,6 +62,8 @@ def approve(
             "NotHeld", f"deployment {view.number} is not held, but {view.status}: see 'swarmlet history'"
         )
     elif is_interactive() or DRY_RUN.get():
+        if view.rehearsal is not None and not is_machine_readable():
+            print_text("\n".join(format_rehearsal(stack, view.rehearsal, is_brief=True)))
         ask_for_approval(client, view)
 
     # If no approval was sent above, the deployment is still held, and `require_success` exits with its risks.

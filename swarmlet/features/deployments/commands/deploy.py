@@ -113,7 +113,7 @@ def deploy(
     stack is rolled back. Once the files are sent, the cluster continues without this command.
 
     A deployment that could lose data is held. A terminal asks for approval. Otherwise the command exits with 3, as it
-    does if a rehearsal finds a risk.
+    does if a rehearsal finds a risk or cannot be completed.
     """
     if (check is not None or apply) and not rehearse:
         raise typer.BadParameter("--check and --apply need --rehearse")
@@ -251,7 +251,7 @@ def _watch(
     is_report_shown = False
     while True:
         if view.rehearsal is not None and not is_report_shown and not is_machine_readable():
-            print_text("\n".join(format_rehearsal(stack, view.rehearsal)))
+            print_text("\n".join(format_rehearsal(stack, view.rehearsal, is_brief=True)))
             is_report_shown = True
         if view.status is not DeploymentStatus.HELD:
             break
@@ -272,6 +272,8 @@ def _watch(
 def _report_rehearsal(client: ApiClient, view: DeploymentView) -> None:
     """End the command for a deployment that was only to be rehearsed."""
     print_if_machine_readable(view)
+    if view.status is DeploymentStatus.NOT_REHEARSED:
+        raise typer.Exit(RISK_STATUS)  # the report has the cause and the remedy
     require_success(client, view)
     open_risks = [risk for risk in view.risks if not risk.approved_by]
     for line in format_risks(open_risks):

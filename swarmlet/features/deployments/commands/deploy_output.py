@@ -3,13 +3,11 @@
 from collections.abc import Iterator, Sequence
 
 from swarmlet.api.schema.stacks import DeployReply
-from swarmlet.model.deployments import RehearsalReport, RollbackVerdict
+from swarmlet.model.quantities import format_duration
+from swarmlet.model.rehearsals import FindingKind, RehearsalReport
 
-ROLLBACK_VERDICTS = {
-    RollbackVerdict.SAFE: "is safe",
-    RollbackVerdict.UNSAFE: "is UNSAFE",
-    RollbackVerdict.UNKNOWN: "could not be tested",
-}
+SUBJECT_WIDTH_MAX = 40
+NOTES_SHOWN_MAX = 5
 
 
 def summarize_changes(reply: DeployReply, undelivered: Sequence[str] = ()) -> str:
@@ -24,13 +22,29 @@ def summarize_changes(reply: DeployReply, undelivered: Sequence[str] = ()) -> st
     return "; ".join(parts) or "nothing changed"
 
 
-def format_rehearsal(stack: str, report: RehearsalReport) -> Iterator[str]:
-    """Yield the lines of a rehearsal's report."""
-    verdict = f"FAILED: {report.failure}" if report.failure else "the release became healthy"
-    yield f"{stack}: rehearsal on a copy of its data: {verdict}"
+def format_rehearsal(stack: str, report: RehearsalReport, *, is_brief: bool) -> Iterator[str]:
+    """Yield the lines of a rehearsal's report. A brief one has every risk, but only the first harmless changes."""
+    yield f"Rehearsal of {stack}: {report.outcome.upper()}. {report.summary}"
     yield from (f"  {line}" for line in report.diagnosis)
-    yield from (f"  {name} took {took_s:.1f} s" for name, took_s in report.migrations_s.items())
-    yield from (f"  passed: {check}" for check in report.checks)
-    if not report.failure:
-        yield f"  a rollback without data {ROLLBACK_VERDICTS[report.rollback]}: {report.rollback_reason}"
-    yield from (f"  warning: {warning}" for warning in report.warnings)
+
+    risks = [finding for finding in report.findings if finding.kind is not FindingKind.NOTE]
+    notes = [finding for finding in report.findings if finding.kind is FindingKind.NOTE]
+    shown = risks + (notes[:NOTES_SHOWN_MAX] if is_brief else notes)
+    width = min(SUBJECT_WIDTH_MAX, max((len(finding.subject) for finding in shown), default=0))
+    for finding in shown:
+        mark = " " if finding.kind is FindingKind.NOTE else "!"
+        yield f"  {mark} {finding.subject:{width}}  {finding.change}"
+    if len(shown) < len(report.findings):
+        yield "    … and more harmless changes, which 'swarmlet history' shows with the deployment's number"
+
+    if report.downtime_s is not None:
+        downtime = f"about {format_duration(report.downtime_s)}" if report.downtime_s else "none"
+        durations = [f"{name} took {format_duration(took_s)}." for name, took_s in report.migrations_s.items()]
+        yield " ".join([f"Downtime: {downtime}.", *durations])
+    if report.rollback_reason:
+        yield f"Rollback: {report.rollback}. {report.rollback_reason}"
+    if report.checked:
+        yield f"Checked: {', '.join(report.checked)}."
+    if report.not_checked:
+        yield "Not checked:"
+        yield from (f"  - {item}" for item in report.not_checked)

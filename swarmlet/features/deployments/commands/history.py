@@ -156,7 +156,7 @@ def _format_summary(view: DeploymentView) -> Iterator[str]:
     yield from (f"  {remark}" for remark in _list_remarks(view))
     yield from (f"  {line}" for line in format_risks(view.risks))
     if view.rehearsal is not None:
-        yield from format_rehearsal(view.stack, view.rehearsal)
+        yield from format_rehearsal(view.stack, view.rehearsal, is_brief=False)
 
 
 def _list_remarks(view: DeploymentView) -> list[str]:

@@ -15,9 +15,9 @@ from swarmlet.model.deployments import (
     Origin,
     Risk,
     RiskKind,
-    RollbackVerdict,
 )
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
+from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RollbackVerdict
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
@@ -69,7 +69,8 @@ def choose_wait(deployment: Deployment, *, is_blocked: bool) -> DeploymentStatus
     if deployment.rehearsal is not None and deployment.rehearsal.report is None:
         return DeploymentStatus.REHEARSING
     if deployment.is_only_rehearsal:
-        return DeploymentStatus.REHEARSED
+        is_incomplete = any(risk.kind is RiskKind.NOT_REHEARSED for risk in deployment.risks)
+        return DeploymentStatus.NOT_REHEARSED if is_incomplete else DeploymentStatus.REHEARSED
     if deployment.unapproved_risks:
         return DeploymentStatus.HELD
     return None
@@ -147,10 +148,18 @@ def _with_approvals(deployment: Deployment, risk_ids: Sequence[str], author: str
 
 
 def _list_rehearsal_risks(deployment: Deployment) -> list[Risk]:
-    """Return a risk if the trial on a clone has not shown that the old release runs on the new release's data."""
-    report = deployment.rehearsal.report if deployment.rehearsal else None
-    if report is None or report.rollback is RollbackVerdict.SAFE:
+    """Return one risk for each kind of harm that a deployment's rehearsal has found, or could not rule out."""
+    report = deployment.binding_report
+    if report is None:
         return []
-    finding = "is UNSAFE" if report.rollback is RollbackVerdict.UNSAFE else "could not be tested"
-    text = f"a rollback without data {finding}: {report.rollback_reason}"
-    return [Risk(kind=RiskKind.UNSAFE_ROLLBACK, subject=deployment.stack, text=text)]
+    texts = {}
+    if report.outcome is RehearsalOutcome.NOT_REHEARSED:
+        texts[RiskKind.NOT_REHEARSED] = report.summary
+    for kind in FindingKind:
+        findings = [finding for finding in report.findings if finding.kind is kind]
+        if findings and kind is not FindingKind.NOTE:
+            remainder = ", and more in the rehearsal's report" if len(findings) > 1 else ""
+            texts[RiskKind(kind)] = f"{findings[0].subject} {findings[0].change}{remainder}."
+    if report.rollback is RollbackVerdict.UNSAFE:
+        texts[RiskKind.UNSAFE_ROLLBACK] = report.rollback_reason
+    return [Risk(kind=kind, subject=deployment.stack, text=text) for kind, text in texts.items()]

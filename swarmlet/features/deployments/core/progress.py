@@ -10,18 +10,16 @@ stopped. Invariants:
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from swarmlet.features.deployments.core import losses, quiescence
+from swarmlet.features.deployments.core import losses, overlap, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
-from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef
-from swarmlet.model.ids import StackName, is_rehearsal, stack_of
-from swarmlet.model.objects import Service, Task
-from swarmlet.model.observed import Phase
+from swarmlet.model.ids import StackName, is_rehearsal
+from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
@@ -85,7 +83,7 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
     if not deployment.status.blocks_volumes:
         return ""
     if deployment.status is DeploymentStatus.STOPPING:
-        return "waiting for the tasks from before the restore to stop"
+        return "waiting for the old tasks to stop"
     if not deployment.operations:
         try:
             # The result is discarded: only an error is of interest, which says why no snapshot can begin.
@@ -308,10 +306,14 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
     """Return the next step of a deployment's snapshot or restore, or None while it has to wait."""
     state = inputs.state
     deployment = stored.value
+    if deployment.status is DeploymentStatus.STOPPING and deployment.avoids_overlap:
+        if overlap.have_old_tasks_stopped(inputs, deployment, STOP_WAIT_S):
+            return _build_start(inputs, stored)
+        return overlap.build_stops(inputs, stored)
     if deployment.status is DeploymentStatus.STOPPING:
         # The data has been restored. The new tasks start once no task from before the restore can write to it.
         is_overdue = inputs.now - deployment.activated_at > STOP_WAIT_S
-        may_run = any(_may_still_write(inputs, deployment.stack, task.value) for task in state.tasks.values())
+        may_run = any(overlap.may_still_write(inputs, deployment.stack, task.value) for task in state.tasks.values())
         return _build_start(inputs, stored) if is_overdue or not may_run else None
 
     operations = _find_operations(state, deployment)
@@ -346,7 +348,10 @@ def _begin_capture(
 ) -> Transaction | None:
     """Let prepared snapshots copy the last changes, once the tasks that stop first anyway have stopped."""
     deployment = stored.value
-    if deployment.stops_requested_at:
+    if deployment.avoids_overlap:
+        if not overlap.have_old_tasks_stopped(inputs, deployment, STOP_WAIT_S):
+            return overlap.build_stops(inputs, stored)
+    elif deployment.stops_requested_at:
         waited_s = inputs.now - deployment.stops_requested_at
         wait_s = STOP_WAIT_S if quiescence.is_any_client_stopping(inputs, deployment) else STOP_ORDER_WAIT_S
         if waited_s < wait_s and not quiescence.is_quiescent(inputs, deployment):
@@ -470,15 +475,6 @@ def _build_start(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Trans
     """Let the services of a deployment start."""
     started = stored.value.with_status(DeploymentStatus.ROLLING_OUT, inputs.now, operations=(), applied_at=inputs.now)
     return _build_status(stored, started).merge(build_hold_release(inputs.state, started.stack, inputs.now))
-
-
-def _may_still_write(inputs: ReconcileInput, stack: StackName, task: Task) -> bool:
-    """Return whether a service's task from before a restore may be running. One on a silent node is not awaited."""
-    if stack_of(task.service) != stack or task.run or task.final_exit_code is not None:
-        return False
-    status = inputs.observed.status(task.node, task.id)
-    has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
-    return not has_ended and is_available(inputs, task.node)
 
 
 def _find_operations(state: ClusterState, deployment: Deployment) -> list[VolumeOperation]:

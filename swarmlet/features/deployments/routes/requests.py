@@ -212,12 +212,14 @@ def _create_deployment(call: Call, state: ClusterState, intent: DeploymentIntent
 
 def _check_rehearsal(call: Call, deployment: Deployment, request: DeployRequest) -> None:
     """Refuse a request that expects a rehearsal which its deployment lacks, since it would reach production."""
-    if request.check and deployment.rehearsal is None:
+    # The cluster requests a preview's rehearsal itself, and runs none of the caller's commands in it.
+    is_requested = deployment.rehearsal is not None and not deployment.rehearsal.is_for_preview
+    if request.check and not is_requested:
         raise gate.refuse(deployment, "is not rehearsed, so its check would not run", RefusalKind.INVALID)
     requested = Rehearsal(applies=request.rehearsal == "first")
     if request.rehearsal is not None and deployment.rehearsal != requested:
         raise gate.refuse(deployment, f"was not opened with the rehearsal '{request.rehearsal}'", RefusalKind.INVALID)
-    if deployment.rehearsal is not None:
+    if is_requested:
         check_permission(call.principal, Permission.EXEC, deployment.stack)  # the caller may have lost it since
 
 

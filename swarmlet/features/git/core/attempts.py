@@ -104,14 +104,12 @@ def build_opening(state: ClusterState, attempt: GitAttempt, token_digest: str, n
             raise GitFailed("its clone was removed: see 'swarmlet events'")
         preconditions.append(state.stacks[attempt.stack].unchanged_precondition)
 
-    # A first deploy has no data to rehearse on, and a preview is a copy already.
-    rehearses = source.value.options.rehearses and attempt.stack in state.stacks and not attempt.pull_request
     deployment = create_deployment(state, attempt.stack, GIT_PRINCIPAL_PREFIX + attempt.source, now).with_status(
         DeploymentStatus.BUILDING,
         now,
         origin=Origin.GIT,
         commit=attempt.commit.hash,
-        rehearsal=Rehearsal(applies=True) if rehearses else None,
+        rehearsal=_choose_rehearsal(state, source.value, attempt),
     )
     credential = _describe_credential(source.value, attempt, deployment, token_digest)
     commit = stored.value.commit.model_copy(update={"deployment": deployment.number})
@@ -177,12 +175,21 @@ def build_cancellations(state: ClusterState, source: str, now: float, reason: st
                 yield build_end(state, deployment, DeploymentStatus.CANCELLED, now, reason)
 
 
+def _choose_rehearsal(state: ClusterState, source: GitSource, attempt: GitAttempt) -> Rehearsal | None:
+    """Return the rehearsal of an attempt's deployment. A first deploy and an empty preview have no data for one."""
+    options = source.options
+    if attempt.pull_request:
+        has_data = options.previews is not None and options.previews.data_from is not None
+        return Rehearsal(applies=True, is_for_preview=True) if has_data else None
+    return Rehearsal(applies=True) if options.rehearses and attempt.stack in state.stacks else None
+
+
 def _describe_credential(source: GitSource, attempt: GitAttempt, deployment: Deployment, digest: str) -> Credential:
     """Return the record of an attempt's API token, which may deploy only the attempt's stack."""
     permissions = []
     if source.options.builds:
         permissions.append(Permission.BUILD)
-    if deployment.rehearsal is not None:
+    if deployment.rehearsal is not None and not attempt.pull_request:
         permissions.append(Permission.EXEC)
     return Credential(
         name=attempt.credential,

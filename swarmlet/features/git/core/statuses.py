@@ -10,6 +10,7 @@ from swarmlet.features.git.core.attempts import find_deployment
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.git import GIT_ATTEMPTS, CommitState, GitAttempt, TriedCommit
 from swarmlet.model.ids import StackName
+from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
@@ -36,9 +37,13 @@ class CommitStatus(NamedTuple):
     commit: str
     state: CommitState
     deployment: int
+    preview_outcome: RehearsalOutcome | None = None
+    """The outcome of a preview's rehearsal, which tells what merging the pull request would do."""
 
     def describe(self) -> str:
         """Return the text that the forge shows."""
+        if self.state is CommitState.DEPLOYED and self.preview_outcome:
+            return f"Deployed. Rehearsal: {self.preview_outcome}. See 'swarmlet history {self.stack} {self.deployment}'"
         if self.state is CommitState.DEPLOYED:
             return "Deployed"
         if self.state is CommitState.HELD:
@@ -96,7 +101,23 @@ def list_unreported(state: ClusterState, attempt: GitAttempt) -> Iterator[Commit
         has_outcome = commit.reported is not None and commit.reported not in _OPEN_STATES
         if commit_state is commit.reported or (has_outcome and commit_state is CommitState.PENDING):
             continue
-        yield CommitStatus(attempt.stack, commit.hash, commit_state, commit.deployment)
+        outcome = _find_preview_outcome(state, attempt, commit)
+        yield CommitStatus(attempt.stack, commit.hash, commit_state, commit.deployment, outcome)
+
+
+def _find_preview_outcome(state: ClusterState, attempt: GitAttempt, commit: TriedCommit) -> RehearsalOutcome | None:
+    """Return the outcome of a preview's last rehearsal up to a commit. A commit that changes nothing gets none."""
+    history = state.deployments.get(attempt.stack, {})
+    for number in sorted(history, reverse=True):
+        deployment = history[number].value
+        if number > commit.deployment:
+            continue
+        rehearsal = deployment.rehearsal
+        if rehearsal and rehearsal.is_for_preview and rehearsal.report:
+            return rehearsal.report.outcome
+        if deployment.position:
+            break  # this release was not rehearsed
+    return None
 
 
 def list_unsettled_commits(state: ClusterState, attempt: GitAttempt) -> list[TriedCommit]:

@@ -50,7 +50,10 @@ def describe_release(
 
     encrypted_source = ""
     if key is not None:
-        source = describe_source(request.collect_texts(), request.variables, request.profiles, parsed.services.values())
+        # The variables for a rehearsal may be secrets too.
+        specs = list(parsed.services.values())
+        specs += [overrides.apply(parsed.services[name]) for name, overrides in parsed.rehearsal_overrides.items()]
+        source = describe_source(request.collect_texts(), request.variables, request.profiles, specs)
         source = source.model_copy(update={"project": _describe_project(request, parsed)})
         encrypted_source = encrypt_source(state, vault, key, stack, source)
         # An unchanged source must keep its ciphertext, even after the key has been rotated.

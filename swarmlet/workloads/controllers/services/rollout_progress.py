@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import FieldOf
-from swarmlet.model.ids import NodeId, ServiceId, service_id
+from swarmlet.model.ids import NodeId, ServiceId, is_rehearsal, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import init_dependencies, is_init_service
@@ -182,6 +182,9 @@ class RolloutProgress(Struct):
         if is_init_service(self.service.value.spec):
             # An init service is typically a migration, and running an older migration would not undo a newer one.
             return False
+        deployment = self.view.state.current_deployment(self.service.value.stack)
+        if deployment is not None and deployment.value.avoids_overlap and deployment.value.applied_at:
+            return False  # a rehearsal has shown that the old code fails on the new data
         target = self._rollback_target()
         return target is None or not (self._may_have_upgraded_files(target) or self._may_be_restored())
 
@@ -447,6 +450,9 @@ class RolloutProgress(Struct):
 
     def _roll_back(self, target: Revision, reason: str) -> None:
         """Prepare the transaction that rolls the service back to `target`, or pause if that is unsafe or refused."""
+        if is_rehearsal(self.service.value.stack):
+            self._pause(reason)  # the failed tasks stay, so that they can be examined
+            return
         if self._may_be_restored():
             self._pause(reason)  # the deployment goes back as a whole, with its data if that loses nothing
             return

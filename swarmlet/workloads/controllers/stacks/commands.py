@@ -79,6 +79,7 @@ class Release(Struct, frozen=True):
 
 
 ANONYMOUS_RELEASE = Release()
+OVERLAP_HOLD = "waits until the old tasks have stopped, since they would fail on the new data"
 
 
 def build_deploy(
@@ -136,12 +137,14 @@ def build_deploy(
 def _with_hold(service: Service, deployment: Deployment, release: Release) -> Service:
     """Return the service with its `hold` set to the reason why its tasks may not start yet, or cleared if they may."""
     name = service.spec.name
-    is_snapshotting = deployment.status is DeploymentStatus.SNAPSHOTTING
+    is_about_to_start = _is_about_to_start(service, deployment.changed, deployment.inherited)
     hold = ""
     if name in release.holds:
         hold = release.holds[name]
-    elif is_snapshotting and _is_about_to_start(service, deployment.changed, deployment.inherited):
+    elif deployment.status is DeploymentStatus.SNAPSHOTTING and is_about_to_start:
         hold = f"waits for the snapshot before deployment {deployment.number}"
+    elif deployment.status is DeploymentStatus.STOPPING and is_about_to_start:
+        hold = OVERLAP_HOLD
     return service.model_copy(update={"hold": hold, "stops_on_hold": False})
 
 
@@ -283,13 +286,19 @@ def _describe_deployment(
     # store's revision counter keeps the snapshot name unique.
     deployment = release.deployment or deployments.create_deployment(state, stack, release.author, now)
     snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{deployment.number}-{state.revision}"
+    if volumes:
+        status = DeploymentStatus.SNAPSHOTTING
+    elif deployment.avoids_overlap and starts_task:
+        status = DeploymentStatus.STOPPING
+    else:
+        status = DeploymentStatus.ROLLING_OUT
     return deployment.with_status(
-        DeploymentStatus.SNAPSHOTTING if volumes else DeploymentStatus.ROLLING_OUT,
+        status,
         now,
         services=deployments.index_specs_by_name(new_services.values()),
         source=release.source,
         is_edit=release.is_edit,
-        applied_at=0.0 if volumes else now,  # stays 0 until the snapshots are taken and the services may start
+        applied_at=now if status is DeploymentStatus.ROLLING_OUT else 0.0,
         changed=changed,
         inherited=tuple(inherited),
         adjusted=adjusted,

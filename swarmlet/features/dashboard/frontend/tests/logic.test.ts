@@ -113,10 +113,9 @@ test("a stage lasts until the next or until now, and an outcome has no duration"
   deepEqual(durations(13), [3, null]);
 });
 
-test("a rehearsal advises against a deploy unless it has shown a safe rollback and found no risk", () => {
-  const advises = (rollback: string, ...risks: object[]) =>
-    advisesAgainst({ status: "rehearsed", risks, rehearsal: { rollback } } as DeploymentView);
-  deepEqual([advises("safe"), advises("unknown"), advises("unsafe"), advises("safe", {})], [false, true, true, true]);
+test("a rehearsal advises against a deploy if it has failed or has found a risk", () => {
+  const advises = (status: string, ...risks: object[]) => advisesAgainst({ status, risks } as DeploymentView);
+  deepEqual([advises("rehearsed"), advises("failed"), advises("not rehearsed", {})], [false, true, true]);
 });
 
 test("a risk that has grown or gone since it was shown has changed", () => {

@@ -9,9 +9,8 @@ export const deploymentUrl = ({ stack, number }: { stack: string; number: number
 /** Return whether a deployment with this status has changed nothing so far. */
 export const isWaiting = (status: DeploymentStatus) => ["building", "queued", "rehearsing", "held"].includes(status);
 
-/** Return whether a rehearsal has failed, has found a risk, or could not show that a rollback is safe. */
-export const advisesAgainst = ({ status, risks, rehearsal }: DeploymentView) =>
-  status === "failed" || risks.length > 0 || (!!rehearsal && rehearsal.rollback !== "safe");
+/** Return whether a rehearsal has failed or has found a risk. One that could not be completed is a risk too. */
+export const advisesAgainst = ({ status, risks }: DeploymentView) => status === "failed" || risks.length > 0;
 
 /** Return whether a risk is no longer as it was shown. A risk keeps its id when it grows, such as by more files. */
 export const hasChangedRisk = (shown: RiskView[], current: RiskView[]) =>

@@ -5,7 +5,7 @@ import { ActionButton } from "../actions/ActionDialog";
 import { approveDeployment, cancelDeployment } from "../actions/deployments";
 import { Diff, Risks } from "../actions/Plan";
 import { rollBackStack } from "../actions/undo";
-import type { DeploymentView, LogLine, RehearsalReport } from "../api/schema";
+import type { DeploymentView, LogLine } from "../api/schema";
 import { Card, Facts, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, now, Time } from "../components/values";
 import { countDropped, deploymentUrl, describeDeployment, describeRequester, listStages } from "../logic/deployments";
@@ -17,8 +17,8 @@ import { useDeploymentLog } from "../state/deploymentLog";
 import { useApi } from "../state/resource";
 import { Editor } from "./Editor";
 import { Commit } from "./Git";
+import { Report } from "./Report";
 
-const VERDICTS = { safe: "is safe", unsafe: "is UNSAFE", unknown: "could not be tested" };
 /** A log follows its end only while the reader has scrolled to within this distance of it. */
 const FOLLOW_MARGIN_PX = 40;
 
@@ -93,35 +93,11 @@ function Summary({ deployment, repository }: { deployment: DeploymentView; repos
         {reason && <p class={`notice ${toneOf(status)}`}>{reason}</p>}
         <Notice tone="busy" text={deployment.progress} />
         {status === "held" && <p>Nothing has changed yet. The deployment continues once its risks are approved.</p>}
+        {deployment.rehearsal && <Report report={deployment.rehearsal} />}
         <Risks risks={deployment.risks} />
         <Notice text={[...deployment.warnings, ...deployment.notes]} />
-        {deployment.rehearsal && <Report report={deployment.rehearsal} />}
       </div>
     </section>
-  );
-}
-
-export function Report({ report }: { report: RehearsalReport }) {
-  const facts = [
-    ...Object.entries(report.migrations_s).map(([name, seconds]) => `${name} took ${formatDuration(seconds)}`),
-    ...report.checks.map((check) => `passed: ${check}`),
-  ];
-  return (
-    <div class="column tight">
-      {report.failure ? (
-        <p class="notice bad">The release FAILED on the copy: {report.failure}</p>
-      ) : (
-        <>
-          <Notice tone="good" text={["The release became healthy on the copy.", ...facts]} />
-          <Notice
-            tone={report.rollback === "safe" ? "good" : "warn"}
-            text={`A rollback without data ${VERDICTS[report.rollback]}: ${report.rollback_reason}`}
-          />
-        </>
-      )}
-      {report.diagnosis.length > 0 && <pre class="console">{report.diagnosis.join("\n")}</pre>}
-      <Notice text={report.warnings} />
-    </div>
   );
 }
 

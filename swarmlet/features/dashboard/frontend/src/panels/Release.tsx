@@ -17,7 +17,7 @@ import { fillPath, pageUrl } from "../logic/urls";
 import { can, readOnlyReason } from "../state/cluster";
 import { buildRequest, drafts, isEdited, setDraft, type Draft } from "../state/drafts";
 import { useApi } from "../state/resource";
-import { Report } from "./Deployment";
+import { Report } from "./Report";
 
 interface Props {
   stack: string;

@@ -1,0 +1,215 @@
+"""Compare a clone's data under the new release with its data under the current one, and leave out the noise.
+
+There are three measurements: two under the current release, and one under the new release. Both later ones are compared
+with the first, since only the data of the first has come from production.
+
+Whatever the current release changes is noise, but only at about its own rate. A table from which it deletes a few
+expired rows is therefore still protected from a release that deletes them all. The idea is that of Twitter's Diffy.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from swarmlet.features.rehearsals.core.differences import Difference, format_count
+from swarmlet.features.rehearsals.core.files import FileId, compare_files, index_files, list_written_files
+from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, TableLock, VolumeProfile
+from swarmlet.features.rehearsals.core.rows import Table
+from swarmlet.features.rehearsals.core.tables import compare_tables, list_changed_tables
+from swarmlet.model.quantities import format_duration, format_size
+from swarmlet.model.rehearsals import Finding, FindingKind
+
+NOISE_MARGIN = 2.0
+"""How many times faster than under the current release a change may be, and still count as noise."""
+LONG_LOCK_S = 5.0
+"""Requests that wait for longer begin to time out, and to exhaust the application's connections."""
+NOTED_LOCK_S = 0.5
+NOTED_GROWTH_BYTES = 10 * 2**20
+NAMES_SHOWN_MAX = 3
+
+
+class Measurement(NamedTuple):
+    """The profiles of all of a clone's volumes."""
+
+    at: float
+    """When they were complete, in seconds on any one clock."""
+    volumes: Mapping[str, VolumeProfile]
+    """By the volume's name in the report."""
+
+    @property
+    def databases(self) -> dict[tuple[str, str], DatabaseProfile]:
+        """The databases that have tables, by their volume and their name."""
+        databases = {}
+        for label, volume in self.volumes.items():
+            for database in volume.databases:
+                if database.tables:
+                    databases[label, database.name] = database
+        return databases
+
+    @property
+    def servers(self) -> set[str]:
+        """The ids of the services that run a database server."""
+        servers = set[str]()
+        for volume in self.volumes.values():
+            servers.update(volume.servers)
+        return servers
+
+    @property
+    def has_data(self) -> bool:
+        """Whether there is any table or file."""
+        return bool(self.databases) or any(volume.file_count for volume in self.volumes.values())
+
+
+class DataComparison(NamedTuple):
+    """What the new release has done to the data."""
+
+    findings: Sequence[Finding] = ()
+    incompatibilities: Sequence[Finding] = ()
+    """The findings with which statements of the old code fail."""
+    checked: Sequence[str] = ()
+    not_checked: Sequence[str] = ()
+
+
+def compare_data(first: Measurement, second: Measurement, after: Measurement) -> DataComparison:
+    """Return the changes by `after` that exceed those between two measurements of the current release."""
+    first_tables, second_tables, after_tables = _index_tables(first, second, after)
+    live_files = list_written_files(first.volumes, second.volumes)
+
+    def compare(tables: Mapping[str, Table], measurement: Measurement) -> list[Difference]:
+        return [*compare_tables(first_tables, tables), *compare_files(first.volumes, measurement.volumes, live_files)]
+
+    noise = compare(second_tables, second)
+    noise_amounts = Counter[tuple[str, bool]]()
+    for difference in noise:
+        noise_amounts[_identify_noise(difference)] += difference.amount
+    noise_factor = NOISE_MARGIN * (after.at - first.at) / (second.at - first.at)
+
+    findings = []
+    incompatibilities = []
+    ignored_subjects = set()
+    for difference in compare(after_tables, after):
+        tolerated_amount = noise_amounts[_identify_noise(difference)] * noise_factor
+        if difference in noise or 0 < difference.amount <= tolerated_amount:
+            if difference.kind is not FindingKind.NOTE:
+                ignored_subjects.add(difference.subject)
+            continue
+        finding = Finding(kind=difference.kind, subject=difference.subject, change=difference.change)
+        findings.append(finding)
+        if difference.breaks_old_code:
+            incompatibilities.append(finding)
+    findings += _find_growth(second, after)
+
+    not_checked = list(_describe_limits(first, first_tables, live_files))
+    if ignored_subjects:
+        not_checked.append(f"changes to {format_names(sorted(ignored_subjects))} that the current release makes too")
+    return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked)
+
+
+def list_new_writes(first: Measurement, second: Measurement, before: Measurement, after: Measurement) -> list[str]:
+    """Name the tables that were written between `before` and `after`, but that the current release has left alone.
+
+    A stack without a database gets the names of volumes instead. A log or a heartbeat is no evidence of a write.
+    """
+    first_tables, second_tables, before_tables, after_tables = _index_tables(first, second, before, after)
+    if before_tables:
+        busy_labels = list_changed_tables(first_tables, second_tables)
+        return [label for label in list_changed_tables(before_tables, after_tables) if label not in busy_labels]
+    busy_directories = set(map(_get_directory, list_written_files(first.volumes, second.volumes)))
+    directories = set(map(_get_directory, list_written_files(before.volumes, after.volumes)))
+    return sorted({directory.volume for directory in directories - busy_directories})
+
+
+def judge_locks(before: Measurement, usual_locks: Sequence[TableLock], locks: Sequence[TableLock]) -> Iterator[Finding]:
+    """Yield a finding for each existing table that the new release has blocked, longest first.
+
+    Args:
+        usual_locks: Those of the current release. Some programs hold their SQLite file for as long as they run.
+    """
+    existing_tables = set()
+    for database in before.databases.values():
+        existing_tables.add((database.name, ""))
+        existing_tables.update((database.name, table.name) for table in database.tables)
+    usually_locked = {(lock.database, lock.table) for lock in usual_locks if lock.duration_s >= LONG_LOCK_S}
+
+    for lock in sorted(locks, key=lambda lock: -lock.duration_s):
+        if lock.duration_s >= NOTED_LOCK_S and (lock.database, lock.table) in existing_tables - usually_locked:
+            kind = FindingKind.LONG_LOCK if lock.duration_s >= LONG_LOCK_S else FindingKind.NOTE
+            blocked = "reads and writes" if lock.blocks_reads else "writes"
+            change = f"{blocked} blocked for {format_duration(lock.duration_s)}"
+            yield Finding(kind=kind, subject=lock.table or lock.database, change=change)
+
+
+def format_names(names: Sequence[str]) -> str:
+    """Join the first few names, and count the others."""
+    shown = ", ".join(names[:NAMES_SHOWN_MAX])
+    return f"{shown} and {len(names) - NAMES_SHOWN_MAX:,} more" if len(names) > NAMES_SHOWN_MAX else shown
+
+
+def _identify_noise(difference: Difference) -> tuple[str, bool]:
+    """Return the key under which noise is summed. Harmless changes must not excuse harmful ones in the same place."""
+    return difference.subject, difference.kind is FindingKind.NOTE
+
+
+def _get_directory(file: FileId) -> FileId:
+    return FileId(file.volume, file.path.rpartition("/")[0])
+
+
+def _index_tables(*measurements: Measurement) -> list[dict[str, Table]]:
+    """Return each measurement's tables by their labels, which name a database or a volume only if there are several."""
+    locations = set[tuple[str, str]]()
+    for measurement in measurements:
+        locations.update(measurement.databases)
+    name_counts = Counter(name for _, name in locations)
+
+    indexes = []
+    for measurement in measurements:
+        tables = {}
+        for (volume, name), database in measurement.databases.items():
+            prefix = f"{volume}/{name}:" if name_counts[name] > 1 else f"{name}:"
+            for profile in database.tables:
+                label = prefix + profile.name if len(locations) > 1 else profile.name
+                tables[label] = Table(label, profile)
+        indexes.append(tables)
+    return indexes
+
+
+def _find_growth(before: Measurement, after: Measurement) -> Iterator[Finding]:
+    old_databases = before.databases
+    for location, new in after.databases.items():
+        old = old_databases.get(location)
+        if old is not None and new.size_bytes - old.size_bytes >= NOTED_GROWTH_BYTES:
+            change = f"grew from {format_size(old.size_bytes)} to {format_size(new.size_bytes)}"
+            yield Finding(kind=FindingKind.NOTE, subject=new.name, change=change)
+
+
+def _describe_coverage(measurement: Measurement) -> Iterator[str]:
+    table_counts = Counter[str]()
+    row_counts = Counter[str]()
+    for database in measurement.databases.values():
+        table_counts[database.engine] += len(database.tables)
+        row_counts[database.engine] += sum(table.row_count for table in database.tables)
+    for engine, table_count in table_counts.items():
+        yield f"{format_count(row_counts[engine], 'row')} in {format_count(table_count, f'{engine} table')}"
+    if file_count := sum(volume.file_count for volume in measurement.volumes.values()):
+        yield format_count(file_count, "file")
+
+
+def _describe_limits(first: Measurement, tables: Mapping[str, Table], live_files: set[FileId]) -> Iterator[str]:
+    """Yield what the comparison has left out."""
+    sampled_labels = []
+    for label, table in tables.items():
+        if any(column.totals is None for column in table.profile.columns):
+            sampled_labels.append(label)
+    if sampled_labels:
+        yield f"most values of {format_names(sampled_labels)} (too large: rows were counted, and values sampled)"
+
+    for label, volume in first.volumes.items():
+        if volume.file_divisor > 1:
+            yield f"most files of {label} (too many: they were counted, and 1 in {volume.file_divisor} compared)"
+        elif volume.are_files_sampled:
+            yield f"parts of the large files in {label}"
+        for directory in volume.idle_databases:
+            yield f"the tables in {label}/{directory} (no server runs on them)"
+    if rewritten_files := sorted(live_files & index_files(first.volumes).keys()):
+        paths = [f"{file.volume}/{file.path}" for file in rewritten_files]
+        yield f"the contents of {format_names(paths)} (the current release writes there too)"

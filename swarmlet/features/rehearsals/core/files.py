@@ -1,0 +1,113 @@
+"""Compare the files of a stack's volumes before and after. A file is lost if its content is nowhere any more."""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from swarmlet.features.rehearsals.core.differences import Difference, format_count
+from swarmlet.features.rehearsals.core.profiles import FILE_HEAD_BYTES, FileProfile, VolumeProfile
+from swarmlet.model.quantities import format_size
+from swarmlet.model.rehearsals import FindingKind
+
+
+class FileId(NamedTuple):
+    """A file's volume, by its name in the report, and its path."""
+
+    volume: str
+    path: str
+
+
+class _Fate(NamedTuple):
+    kind: FindingKind
+    verb: str
+
+
+def compare_files(
+    before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile], live_files: Collection[FileId]
+) -> Iterator[Difference]:
+    """Yield the differences of each top-level directory, so that a cache's churn hides no loss beside it.
+
+    Args:
+        live_files: The files that the current release writes to, so that another content is no finding.
+    """
+    old_files = index_files(before)
+    new_files = index_files(after)
+    old_digests = {file.digest for file in old_files.values()}
+    # Content has moved only if it is at a path that did not have it. An older duplicate does not replace a file.
+    arrivals = [new_files[id_] for id_ in new_files if not _has_same_content(old_files.get(id_), new_files[id_])]
+    arrived_digests = Counter(file.digest for file in arrivals)
+    added_sizes_by_head = {file.head_digest: file.size_bytes for id_, file in new_files.items() if id_ not in old_files}
+
+    groups = defaultdict[tuple[str, _Fate], list[FileProfile]](list)
+    for id_, old in old_files.items():
+        new = new_files.get(id_)
+        if not old.size_bytes or _has_same_content(old, new):
+            continue
+        is_live = id_ in live_files
+        # A log that is rotated has usually grown since it was measured.
+        is_rotated = is_live and added_sizes_by_head.get(old.head_digest, 0) >= old.size_bytes
+        # Files that have exchanged their contents have not moved.
+        is_vacated = new is None or new.digest not in old_digests
+        if is_rotated or (old.digest in arrived_digests and is_vacated):
+            fate = _Fate(FindingKind.NOTE, "moved")
+        elif new is None:
+            fate = _Fate(FindingKind.LOSES_DATA, "deleted")
+        else:
+            fate = _judge_rewrite(old, new, is_live=is_live, is_duplicate=arrived_digests[new.digest] > 1)
+        directory, separator, _ = id_.path.partition("/")
+        subject = f"{id_.volume}/{directory}/" if separator else f"{id_.volume}/"
+        groups[subject, fate].append(old)
+
+    for (subject, fate), files in groups.items():
+        size = format_size(sum(file.size_bytes for file in files))
+        example = min(file.path for file in files)
+        amount = example if len(files) == 1 else f"{format_count(len(files), 'file')}, such as {example}"
+        yield Difference(fate.kind, subject, f"{fate.verb}: {amount} ({size})", len(files))
+    yield from _compare_counts(before, after)
+
+
+def index_files(volumes: Mapping[str, VolumeProfile]) -> dict[FileId, FileProfile]:
+    """Return the listed files of all volumes."""
+    files = {}
+    for label, volume in volumes.items():
+        for file in volume.files:
+            files[FileId(label, file.path)] = file
+    return files
+
+
+def list_written_files(before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]) -> set[FileId]:
+    """Return the files that are new or were written to, even if with the same content."""
+    old_files = index_files(before)
+    return {id_ for id_, file in index_files(after).items() if old_files.get(id_) != file}
+
+
+def _has_same_content(first: FileProfile | None, second: FileProfile | None) -> bool:
+    return first is not None and second is not None and first.digest == second.digest
+
+
+def _judge_rewrite(old: FileProfile, new: FileProfile, *, is_live: bool, is_duplicate: bool) -> _Fate:
+    """Judge a file whose old content is gone. `is_duplicate` says that other files have got the same new content."""
+    if not new.size_bytes:
+        return _Fate(FindingKind.LOSES_DATA, "emptied")
+    if is_live:
+        # This may be a database of an unknown format, of which only the size says anything.
+        has_halved = old.size_bytes > FILE_HEAD_BYTES and new.size_bytes < old.size_bytes / 2
+        return _Fate(FindingKind.CHANGES_DATA, "shrunk") if has_halved else _Fate(FindingKind.NOTE, "changed")
+    if is_duplicate:
+        return _Fate(FindingKind.LOSES_DATA, "overwritten")
+
+    is_appended = new.size_bytes > old.size_bytes and new.head_digest == old.head_digest
+    # Releases add settings to configuration files, and replace the numbers in version files.
+    is_edited_text = old.is_text and new.is_text and new.size_bytes >= old.size_bytes
+    if is_appended or is_edited_text:
+        return _Fate(FindingKind.NOTE, "changed")
+    return _Fate(FindingKind.CHANGES_DATA, "rewritten")
+
+
+def _compare_counts(before: Mapping[str, VolumeProfile], after: Mapping[str, VolumeProfile]) -> Iterator[Difference]:
+    """Yield a difference for each volume that has too many files to list, and has fewer now."""
+    for label, old in before.items():
+        lost_count = old.file_count - (after[label].file_count if label in after else 0)
+        if old.file_divisor > 1 and lost_count > 0:
+            change = f"deleted: at least {lost_count:,} of {format_count(old.file_count, 'file')}"
+            yield Difference(FindingKind.LOSES_DATA, label, change, lost_count)
