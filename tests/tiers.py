@@ -78,6 +78,7 @@ AREAS = {
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
     "deployments": "clones dashboard_deployments deploy_snapshots deployments interrupted_restores rehearsal risks "
     "undo",
+    "rehearsals": "rehearsal rehearsal_outcomes",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "

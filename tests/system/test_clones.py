@@ -163,7 +163,11 @@ def test_rehearsal_quotes_no_secret_from_a_log_or_a_check(shop: Stack) -> None:
 @pytest.mark.cluster
 def test_rehearsal_with_a_check_applies_a_release_that_is_safe(shop: Stack) -> None:
     shop.deploy(release(1), data=BTRFS)
-    check = ("--rehearse", "--check", "worker sh -c 'busybox grep -qx $VERSION /data/schema'")
+    check = (
+        "--rehearse",
+        "--check",
+        "worker sh -c 'busybox grep -qx $VERSION /data/schema && echo order >>/data/orders'",
+    )
 
     rehearsed = shop.deploy(release(2), *check, "-o", "json", data=BTRFS)
     assert (json.loads(rehearsed.stdout)["rehearsal"]["rollback"], describe(shop)) == ("safe", "1: 1")

@@ -135,7 +135,7 @@ def test_failing_release_is_caught_by_its_rehearsal(page: Page, lab: Cluster) ->
 
     button(page, "Rehearse").click()
 
-    expect(card(page, "Plan")).to_contain_text("The release FAILED on the copy")
+    expect(card(page, "Plan")).to_contain_text("Rehearsal: failed.")
     expect(card(page, "Plan")).to_contain_text("cannot convert 1")
     expect(button(page, "Deploy anyway")).to_be_visible()
     check_page(page)
@@ -163,11 +163,11 @@ def test_file_and_variable_are_edited_rehearsed_and_deployed(page: Page, lab: Cl
     button(page, "Save").click()
     plan(page, release(2))
     expect(card(page, "Plan")).to_contain_text("+ environment.GREETING: welcome")
-    page.get_by_label("Check").fill("web test -s /data/schema")
+    page.get_by_label("Check").fill("web test -s /data/schema && echo order >>/data/orders")
 
     button(page, "Rehearse").click()
 
-    expect(card(page, "Plan")).to_contain_text("A rollback without data is safe")
+    expect(card(page, "Plan")).to_contain_text("Rollback: safe.")
     check_page(page)
     assert describe(lab) == "hello: 1"
     deploy(page)

@@ -286,7 +286,11 @@ def finish(releases: Sequence[Release]) -> None:
         for release in releases:
             release.open_gates()
         for release in releases:
-            if not (deployment := release.get("/deployments/2"))["ended_at"]:
+            deployment = release.get("/deployments/2")
+            if release.stage == "rehearsing" and deployment["status"] == "held":
+                approval = {"risks": [f"not-rehearsed:{release.stack}"]}
+                release.entry.request("POST", f"/v1/stacks/{release.stack}/deployments/2/approvals", approval)
+            if not deployment["ended_at"]:
                 raise NotYet(deployment)
         return True
 
@@ -298,11 +302,9 @@ def list_possible_outcomes(victim: str, stage: str) -> set[str]:
         return {"rolled back"}
     if (victim, stage) == ("client", "building"):
         return {"failed"}  # only the client had the files
-    # The loss of the data's node interrupts a snapshot, a check or an observation, which then proves nothing.
+    # The loss of the data's node interrupts a snapshot or an observation, which then proves nothing.
     if victim == "data" and stage in ("snapshotting", "observing"):
         return {"healthy", "rolled back"}
-    if (victim, stage) == ("data", "rehearsing"):
-        return {"healthy", "failed"}
     return {"healthy"}
 
 
@@ -329,7 +331,9 @@ def check_outcome(release: Release, victim: str, struck_at: float) -> None:
     assert sum(BUILD_OUTPUT in line for line in log) == 1, log
     assert log.count(outcome) == 1, log
     if victim != "client":
-        expected_status = HELD_STATUS if release.stage == "held" else EXIT_STATUSES[outcome]
+        # A rehearsal that loses its node blames no release, and leaves the decision to a person.
+        is_held = release.stage == "held" or (victim, release.stage) == ("data", "rehearsing")
+        expected_status = HELD_STATUS if is_held else EXIT_STATUSES[outcome]
         assert release.client.wait(WITHIN_S) == expected_status, release.read_client_output()
 
 

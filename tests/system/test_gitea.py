@@ -183,7 +183,7 @@ def test_over_https_a_rehearsal_guards_production_and_a_fork_waits_for_a_copy_of
     team.follow(team.gitea.url("ada/guestbook"), "--rehearse", "--preview-data", "guestbook")
     team.wait_for_status(team.push_crashing_release(), "failure")
     deployment = team.agent.get(f"/v1/stacks/guestbook/deployments/{team.get_view()['deployment']}")
-    assert deployment["rehearsal"]["failure"] and not deployment["activated_at"]
+    assert deployment["rehearsal"]["outcome"] == "failed" and not deployment["activated_at"]
 
     # A reader needs no fork on Gitea: a push to refs/for/ opens a pull request in the repository itself.
     team.gitea.request("PUT", f"{REPOSITORY}/collaborators/eve", {"permission": "read"})
@@ -193,8 +193,12 @@ def test_over_https_a_rehearsal_guards_production_and_a_fork_waits_for_a_copy_of
     eventually("it waits", lambda: f"approve guestbook {commit}" in str(team.agent.get("/v1/follows")), WITHIN_S, 0.5)
     assert not [clone for clone in team.agent.get("/v1/clones")["items"] if "-pr-" in clone["name"]]
     team.agent.cli("stack", "approve", "guestbook", commit)
-    page = team.visit_preview(team.wait_for_status(commit, "success")["target_url"])
+    status = team.wait_for_status(commit, "success")
+    page = team.visit_preview(status["target_url"])
     assert "Ada" in page and "from Eve" in page
+    assert status["description"].startswith("Deployed. Rehearsal: passed.")
+    report = team.agent.cli(*status["description"].split("'")[1].split()[1:]).stdout
+    assert "in 1 PostgreSQL table" in report and "GET request" in report
 
 
 def test_a_dockerfile_alone_is_served_and_a_removed_key_is_a_standing_problem(team: Team) -> None:

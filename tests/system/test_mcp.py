@@ -127,7 +127,7 @@ async def test_from_a_failing_application_to_its_deployed_fix(guestbook: Guestbo
         check = "app curl --fail --silent http://proxy/"
         replace_code(guestbook, BUG, FIX)
         await agent.call("deploy", stack="guestbook-fix")
-        assert "passed: " in await agent.call("rehearse", stack="guestbook", check=check)
+        assert "PASSED" in await agent.call("rehearse", stack="guestbook", check=check)
         assert "is not a clone" in await agent.call("deploy", stack="guestbook", fails=True)
         assert "is not a clone" in await agent.call("rollback", stack="guestbook", fails=True)
     with pytest.raises(ApiFailure):

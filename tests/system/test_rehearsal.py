@@ -110,10 +110,13 @@ def test_rehearsal_catches_a_migration_that_fails_only_on_the_real_data(guestboo
 def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(guestbook: Guestbook) -> None:
     guestbook.write("ALTER TABLE guests ADD title text DEFAULT 'guest', DROP name", column="title")
 
-    rehearsed = guestbook.rehearse("--apply", "--accept-risk", "unsafe-rollback:guestbook")
+    rehearsed = guestbook.rehearse(
+        "--apply", "--accept-risk=unsafe-rollback:guestbook", "--accept-risk=loses-data:guestbook"
+    )
 
     assert rehearsed.returncode == 0 and "cannot-be-undone" not in rehearsed.stderr, output(rehearsed)
-    assert "a rollback without data is UNSAFE" in rehearsed.stdout and "migrate took" in rehearsed.stdout
+    assert "dropped: 3 values" in rehearsed.stdout
+    assert "Rollback: unsafe" in rehearsed.stdout and "migrate took" in rehearsed.stdout
     assert guestbook.visit(name="Late") == ["guest", "guest", "guest", "Late"]
     assert guestbook.history()[0]["snapshots"] == ["guestbook_data"]
 

@@ -90,6 +90,7 @@ class Reader:
             "https://git.example.org/you/guestbook.git": gitea.url("ada/guestbook"),
             "--token-stdin": f"--token-stdin --ca-file {gitea.ca_file}",
             "guestbook --before 5": "guestbook --before 5 --yes",
+            "approve guestbook": "approve guestbook 8 --accept-risk loses-data:guestbook",
             "~": str(self.home),
             "hetzner": "command",
             "{sizes: [cx23], locations: [fsn1]}": json.dumps(self.cloud.settings),
@@ -246,13 +247,13 @@ def test_deleted_rows_come_back_with_a_restore(reader: Reader) -> None:
 def test_push_is_rehearsed_and_deployed(reader: Reader) -> None:
     reader.follow("git init")
     reader.follow("stack follow")
-
-    reader.follow("git push")
     reader.wait_until_deployed("main")
 
-    assert reader.follow("stack follows").endswith(render_page("Grace"))
-    report = reader.type("swarmlet stack git guestbook")
-    assert "a rollback without data is safe" in report and report.count("passed: GET / on proxy:80") == 1
+    reader.follow("git push")
+    eventually("it is held", lambda: " held " in reader.type("swarmlet stack follows"), WITHIN_S, 3)
+
+    assert "GET request" in reader.follow("history")
+    assert reader.follow("approve").endswith(render_page("Grace"))
 
 
 def test_pull_request_gets_a_preview_with_a_copy_of_the_data(reader: Reader) -> None:

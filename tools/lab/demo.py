@@ -170,7 +170,7 @@ def show_a_project_with_data(cluster: Cluster) -> None:
     project.add_migration("if busybox grep -n -- - /data/notes; then echo 'a note has a dash'; exit 1; fi")
     began, rehearsal = time.monotonic(), project.deploy("--rehearse", check=False)
     assert rehearsal.returncode == 1 and "a note has a dash" in rehearsal.stdout, rehearsal
-    say(rehearsal.stdout[rehearsal.stdout.index("notes: rehearsal") :].rstrip())
+    say(rehearsal.stdout[rehearsal.stdout.index("Rehearsal of notes") :].rstrip())
     assert visit() == notes
     say(f"   {time.monotonic() - began:6.2f} s  caught on a clone; production still serves its note\n")
 

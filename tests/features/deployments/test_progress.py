@@ -7,20 +7,20 @@ from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_r
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
 from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
+from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult, build_report
 from swarmlet.features.stacks.deploy.risks import find_unsaved_upgrades
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import (
     DeploymentStatus,
     Origin,
     Rehearsal,
-    RehearsalReport,
     Risk,
     RiskKind,
-    RollbackVerdict,
 )
 from swarmlet.model.git import FollowOptions, GitSource
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness, Phase
+from swarmlet.model.rehearsals import Finding, FindingKind, RollbackVerdict
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import build_write
@@ -354,14 +354,42 @@ def test_database_on_a_host_path_is_a_risk_with_a_new_image_but_not_with_a_migra
     assert all(PATH.source in risk.text for risk in risks)
 
 
-@pytest.mark.parametrize("verdict", RollbackVerdict)
-def test_rehearsed_deployment_is_held_unless_its_rollback_is_safe(cluster: Releases, verdict: RollbackVerdict) -> None:
-    number = cluster.open(rehearsal=Rehearsal(applies=True, report=RehearsalReport(rollback=verdict)))
+def find(*kinds: FindingKind) -> list[Finding]:
+    return [Finding(kind=kind, subject="users", change="changed") for kind in kinds]
+
+
+@pytest.mark.parametrize(
+    ("evidence", "outcome", "risks"),
+    [
+        (Evidence(findings=find(FindingKind.NOTE)), "passed", ""),
+        (Evidence(rollback=RollbackResult(RollbackVerdict.SAFE)), "passed", ""),
+        (Evidence(rollback=RollbackResult(RollbackVerdict.UNSAFE)), "needs approval", "unsafe-rollback"),
+        (
+            Evidence(findings=find(*[FindingKind.LOSES_DATA] * 500, *FindingKind)),
+            "needs approval",
+            "loses-data changes-data breaks-requests long-lock unsafe-rollback",
+        ),
+        (Evidence(failure="It crashed.", obstacles=["No network."]), "could not be rehearsed", "not-rehearsed"),
+        (
+            Evidence(obstacles=["A host path."], findings=find(FindingKind.LOSES_DATA)),
+            "could not be rehearsed",
+            "not-rehearsed loses-data",
+        ),
+    ],
+)
+def test_rehearsed_deployment_is_held_unless_it_has_passed_or_is_a_preview(
+    cluster: Releases, evidence: Evidence, outcome: str, risks: str
+) -> None:
+    report = build_report(evidence)
+    number = cluster.open(rehearsal=Rehearsal(applies=True, report=report))
+    preview_number = cluster.open(rehearsal=Rehearsal(applies=True, is_for_preview=True, report=report))
 
     deployment = gate.with_risks(cluster.stored(number).value, [], (), cluster.now)
+    preview = gate.with_risks(cluster.stored(preview_number).value, [], (), cluster.now)
 
-    expected = None if verdict is RollbackVerdict.SAFE else DeploymentStatus.HELD
-    assert gate.choose_wait(deployment, is_blocked=False) is expected
+    assert (report.outcome, [risk.kind for risk in deployment.risks]) == (outcome, risks.split())
+    assert gate.choose_wait(deployment, is_blocked=False) is (DeploymentStatus.HELD if risks else None)
+    assert gate.choose_wait(preview, is_blocked=False) is None
 
 
 def test_approval_of_one_risk_releases_no_other(cluster: Releases) -> None:

@@ -99,7 +99,7 @@ def compare_data(first: Measurement, second: Measurement, after: Measurement) ->
             incompatibilities.append(finding)
     findings += _find_growth(second, after)
 
-    not_checked = list(_describe_limits(first, first_tables, live_files))
+    not_checked = [*_describe_sampling(first_tables, after_tables), *_describe_file_limits(first, live_files)]
     if ignored_subjects:
         not_checked.append(f"changes to {format_names(sorted(ignored_subjects))} that the current release makes too")
     return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked)
@@ -194,15 +194,25 @@ def _describe_coverage(measurement: Measurement) -> Iterator[str]:
         yield format_count(file_count, "file")
 
 
-def _describe_limits(first: Measurement, tables: Mapping[str, Table], live_files: set[FileId]) -> Iterator[str]:
-    """Yield what the comparison has left out."""
-    sampled_labels = []
-    for label, table in tables.items():
+def _describe_sampling(before: Mapping[str, Table], after: Mapping[str, Table]) -> Iterator[str]:
+    """Yield the tables in which the change of a few values could have gone unnoticed."""
+    large_labels = []
+    growing_labels = []
+    for label, table in before.items():
+        if table.is_complete or label not in after:
+            continue
         if any(column.totals is None for column in table.profile.columns):
-            sampled_labels.append(label)
-    if sampled_labels:
-        yield f"most values of {format_names(sampled_labels)} (too large: rows were counted, and values sampled)"
+            large_labels.append(label)
+        elif table.profile.bucket_counts != after[label].profile.bucket_counts:
+            growing_labels.append(label)
+    if large_labels:
+        yield f"most values of {format_names(large_labels)} (too large: rows were counted, and values sampled)"
+    if growing_labels:
+        yield f"most values of {format_names(growing_labels)} (rows came or went, so values were sampled)"
 
+
+def _describe_file_limits(first: Measurement, live_files: set[FileId]) -> Iterator[str]:
+    """Yield the files whose contents were not compared."""
     for label, volume in first.volumes.items():
         if volume.file_divisor > 1:
             yield f"most files of {label} (too many: they were counted, and 1 in {volume.file_divisor} compared)"

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.features.rehearsals.core import values
 from swarmlet.features.rehearsals.core.differences import Difference, format_count
+from swarmlet.features.rehearsals.core.profiles import ColumnTotals
 from swarmlet.features.rehearsals.core.rows import (
     NO_VALUES,
     Destination,
@@ -20,7 +21,7 @@ from swarmlet.features.rehearsals.core.rows import (
     subtract_totals,
 )
 from swarmlet.features.rehearsals.core.schemas import compare_schemas, describe_incompatibility
-from swarmlet.features.rehearsals.core.values import ValuePair
+from swarmlet.features.rehearsals.core.values import ValuePair, split_words
 from swarmlet.model.rehearsals import FindingKind
 
 
@@ -156,6 +157,9 @@ def _find_changed_values(match: TableMatch, name: str) -> Iterator[Difference]:
         yield Difference(kind, subject, f"{verb}: {_estimate_values(match, len(changed_pairs))}", len(changed_pairs))
         return
 
+    if count := sum(pair.old != pair.new for pair in present_pairs):
+        yield Difference(FindingKind.NOTE, subject, f"rewritten without loss: {_estimate_values(match, count)}", count)
+
     # With the same rows and as many values, another digest means a change that the sample has missed.
     decrease = subtract_totals(old_column.totals, new_column.totals)
     has_other_values = decrease is not None and decrease.value_count == 0 and decrease.digest != 0
@@ -210,13 +214,29 @@ def _locate_values(
         if destination.label != match.new.label and (column := destination.find_column(lost_values, lost_totals)):
             return f"{destination.label}.{column}"
 
-    # They may have been split into new columns, or merged into one. No total can confirm that beyond the sample.
-    added_columns = match.added_columns
-    for old, new in filled_pairs:
-        if not values.has_all_words(old[name], [new[column] for column in added_columns]):
+    return _locate_words(match, name, filled_pairs, lost_totals)
+
+
+def _locate_words(
+    match: TableMatch, name: str, row_pairs: Sequence[tuple[Row, Row]], lost_totals: ColumnTotals | None
+) -> str:
+    """Name the new columns into which a column's values were split or merged; empty if some are in none."""
+    columns = []
+    for column in match.added_columns:
+        sharing_count = sum(bool(split_words(old[name]) & split_words(new[column])) for old, new in row_pairs)
+        if sharing_count > len(row_pairs) / 2:
+            columns.append(column)
+    for old, new in row_pairs:
+        if not split_words(old[name]) <= split_words(" ".join(new[column] for column in columns)):
             return ""
-    qualifier = "" if match.old.is_complete else " (in the sample)"
-    return ", ".join(added_columns) + qualifier if filled_pairs else ""
+    if match.old.is_complete:
+        return ", ".join(columns)
+
+    # Beyond the sample, only the number of values can be confirmed.
+    for totals in map(match.new.get_totals, columns):
+        if totals is not None and lost_totals is not None and totals.value_count >= lost_totals.value_count:
+            return f"{', '.join(columns)}, judging by a sample"
+    return ""
 
 
 def _estimate_values(match: TableMatch, sample_count: int) -> str:

@@ -50,10 +50,9 @@ def is_irreversible(pairs: Sequence[ValuePair]) -> bool:
     return len({pair.new for pair in pairs}) < len(set(pairs))
 
 
-def has_all_words(text: str, parts: Sequence[str]) -> bool:
-    """Return whether a text's words are all in other texts, as after a split, a merge or a move into a document."""
-    words = set(re.findall(r"\w+", text))
-    return bool(words) and words <= set(re.findall(r"\w+", " ".join(parts)))
+def split_words(text: str) -> set[str]:
+    """Return a text's words and numbers, which survive a split, a merge or a move into a document."""
+    return set(re.findall(r"\w+", text))
 
 
 def _normalize(text: str) -> str:

@@ -1,0 +1,247 @@
+"""The comparison of real SQLite databases and files before and after a migration."""
+
+import sqlite3
+import subprocess
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from swarmlet.features.rehearsals.core.comparison import (
+    DataComparison,
+    Measurement,
+    compare_data,
+    judge_locks,
+    list_new_writes,
+)
+from swarmlet.features.rehearsals.core.profiles import SAMPLE_ROWS_MAX, TableLock, VolumeProfile
+from swarmlet.features.rehearsals.core.values import ValuePair, is_preserved
+from swarmlet.features.rehearsals.disk.messages import ReadVolume, plan_volume
+from swarmlet.features.rehearsals.disk.volume import profile_directory
+from swarmlet.model.rehearsals import FindingKind
+from tests.tiers import scaled
+
+SCHEMA = """
+CREATE TABLE users (id INTEGER PRIMARY KEY, email TEXT, name TEXT, is_admin INT, posts INT DEFAULT 0, bio TEXT);
+WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {row_count})
+INSERT INTO users (id, email, name, is_admin) SELECT i, i || '@secret.example', 'Ada L' || i, i % 7 = 0 FROM n;
+CREATE TABLE revision (hash TEXT PRIMARY KEY);
+INSERT INTO revision VALUES ('f3a');
+CREATE TABLE settings (name TEXT PRIMARY KEY, value TEXT);
+INSERT INTO settings VALUES ('schema', '1.9'), ('key', 'secret'), ('theme', '{{"dark": true}}');
+CREATE TABLE unused (id INT);
+"""
+FILES = r"""
+mkdir uploads cache
+for n in 1 2 3 4; do printf '\0photo %0100d' $n > uploads/$n.jpg; echo page $n > cache/$n; done
+echo 'port = 80' > app.ini
+seq 100 > app.log
+"""
+SIZES = pytest.mark.parametrize("row_count", [100, 2 * SAMPLE_ROWS_MAX], ids=["whole", "sampled"])
+
+
+class Volume:
+    """A directory with a database and files, and its measurements."""
+
+    def __init__(self, root: Path, row_count: int = 100) -> None:
+        self.root = root
+        self.measurements: list[Measurement] = []
+        self.change(SCHEMA.format(row_count=row_count), FILES)
+
+    def change(self, sql: str = "", script: str = "") -> None:
+        with closing(sqlite3.connect(self.root / "app")) as connection:
+            connection.executescript(f"PRAGMA synchronous = OFF; {sql}")
+        if script:
+            subprocess.run(["sh", "-ec", script], cwd=self.root, check=True)
+        earlier = self.measurements[0].volumes["data"] if self.measurements else VolumeProfile("data")
+        profile = profile_directory(self.root, ReadVolume(plan_volume(earlier, {})))
+        assert not profile.errors
+        self.measurements.append(Measurement(len(self.measurements), {"data": profile}))
+
+    def migrate(self, sql: str = "", script: str = "") -> DataComparison:
+        if len(self.measurements) == 1:
+            self.measurements.append(self.measurements[0]._replace(at=1))
+        self.change(sql, script)
+        comparison = compare_data(*self.measurements)
+        assert "secret" not in str(comparison)
+        return comparison
+
+
+def list_risks(comparison: DataComparison) -> list[str]:
+    risks = [finding for finding in comparison.findings if finding.kind is not FindingKind.NOTE]
+    return [f"{finding.kind}: {finding.subject} {finding.change}" for finding in risks]
+
+
+@SIZES
+@pytest.mark.parametrize(
+    ("sql", "risk"),
+    [
+        ("DELETE FROM users WHERE id = 5", "loses-data: users deleted: 1 of"),
+        (
+            "DELETE FROM users WHERE id = 5; INSERT INTO users (name) VALUES ('a'), ('b')",
+            "loses-data: users deleted or",
+        ),
+        ("DROP TABLE users", "loses-data: users dropped: {rows} rows"),
+        ("ALTER TABLE users DROP email", "loses-data: users.email dropped: {rows} values"),
+        ("ALTER TABLE users DROP is_admin; ALTER TABLE users ADD is_staff INT DEFAULT 0", "loses-data: users.is_admin"),
+        ("UPDATE users SET email = '' WHERE id = 5", "loses-data: users.email emptied: 1 value"),
+        ("UPDATE users SET is_admin = 1", "loses-data: users.is_admin overwritten"),
+        ("UPDATE users SET email = substr(email, 1, 9)", "loses-data: users.email truncated"),
+        ("UPDATE users SET email = hex(email)", "changes-data: users.email changed"),
+        ("UPDATE users SET email = 'x' WHERE id = 5", "changes-data: users.email changed"),
+        ("UPDATE settings SET value = 'other' WHERE name = 'key'", "changes-data: settings.value changed"),
+        (
+            "CREATE TABLE archive AS SELECT * FROM users WHERE id < 50; DELETE FROM users WHERE id <= 50",
+            "loses-data: users deleted: 50 of",
+        ),
+        ("ALTER TABLE users RENAME email TO mail", "unsafe-rollback: users.email renamed to mail"),
+        ("ALTER TABLE users RENAME TO people", "unsafe-rollback: users renamed to people"),
+        ("ALTER TABLE users DROP bio", "unsafe-rollback: users.bio dropped: it had no values"),
+        ("DROP TABLE unused; CREATE TABLE unused (id INT, a INT NOT NULL)", "unsafe-rollback: unused.a added as"),
+        (
+            "CREATE TABLE contacts AS SELECT id, email AS address FROM users; ALTER TABLE users DROP email",
+            "unsafe-rollback: users.email dropped: its values are in contacts.address",
+        ),
+        (
+            "ALTER TABLE users ADD given; ALTER TABLE users ADD family;"
+            "UPDATE users SET given = substr(name, 1, 3), family = substr(name, 5); ALTER TABLE users DROP name",
+            "unsafe-rollback: users.name dropped: its values are in given, family",
+        ),
+    ],
+)
+def test_harmful_migration_has_its_one_risk(tmp_path: Path, row_count: int, sql: str, risk: str) -> None:
+    (found,) = list_risks(Volume(tmp_path, row_count).migrate(sql))
+
+    assert found.startswith(risk.format(rows=f"{row_count:,}"))
+
+
+@SIZES
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "VACUUM; CREATE UNIQUE INDEX mail ON users (email); DROP TABLE unused",
+        "ALTER TABLE users ADD slug NOT NULL DEFAULT ''; UPDATE users SET slug = id, bio = 'none', posts = id % 9",
+        "UPDATE revision SET hash = '0c1'; UPDATE settings SET value = '1.10' WHERE name = 'schema'",
+        "UPDATE settings SET value = json_set(value, '$.font', 1) WHERE name = 'theme'",
+        "CREATE TABLE archive AS SELECT * FROM users WHERE id < 50; DELETE FROM users WHERE id < 50",
+        "CREATE TABLE t AS SELECT * FROM users ORDER BY email; DROP TABLE users; ALTER TABLE t RENAME TO users",
+    ],
+)
+def test_everyday_migration_has_no_risk(tmp_path: Path, row_count: int, sql: str) -> None:
+    comparison = Volume(tmp_path, row_count).migrate(sql)
+
+    assert comparison.findings and not list_risks(comparison) and not comparison.incompatibilities
+
+
+@settings(max_examples=scaled(100), deadline=None)
+@given(
+    row_count=st.sampled_from([20, 2 * SAMPLE_ROWS_MAX]),
+    victim=st.integers(1, 20),
+    loss=st.sampled_from(["DELETE FROM users", "UPDATE users SET email = NULL"]),
+    disguises=st.lists(
+        st.sampled_from(
+            [
+                "CREATE TABLE copy AS SELECT * FROM users",
+                "ALTER TABLE users RENAME email TO mail",
+                "ALTER TABLE users RENAME id TO number",
+                "ALTER TABLE users ADD extra DEFAULT 1",
+            ]
+        ),
+        unique=True,
+    ),
+    rename=st.sampled_from(["", "ALTER TABLE users RENAME TO people"]),
+)
+def test_no_rename_or_copy_hides_a_single_loss(
+    row_count: int, victim: int, loss: str, disguises: list[str], rename: str
+) -> None:
+    with tempfile.TemporaryDirectory() as root:
+        sql = ";".join([f"{loss} WHERE id = {victim}", *disguises, rename])
+        comparison = Volume(Path(root), row_count).migrate(sql)
+
+    assert FindingKind.LOSES_DATA in {finding.kind for finding in comparison.findings}
+
+
+@pytest.mark.parametrize(
+    ("script", "risk"),
+    [
+        ("rm uploads/2.jpg", "loses-data: data/uploads/ deleted: uploads/2.jpg"),
+        ("mv uploads/1.jpg photo; mv uploads/2.jpg photo", "loses-data: data/uploads/ deleted: uploads/1.jpg"),
+        (": > uploads/1.jpg", "loses-data: data/uploads/ emptied"),
+        ("for f in uploads/*; do seq 99 > $f; done", "loses-data: data/uploads/ overwritten: 4 files"),
+        ("echo small > uploads/1.jpg", "changes-data: data/uploads/ rewritten"),
+        ("mv uploads media; echo 'tls = on' >> app.ini; touch new", ""),
+    ],
+)
+def test_file_is_lost_unless_its_content_is_elsewhere(tmp_path: Path, script: str, risk: str) -> None:
+    risks = list_risks(Volume(tmp_path).migrate(script=script))
+
+    assert [found[: len(risk)] for found in risks] == ([risk] if risk else [])
+
+
+@pytest.mark.parametrize(
+    ("sql", "script", "subjects"),
+    [
+        ("DELETE FROM users WHERE id < 6", "rm cache/*; echo line >> app.log; mv app.log app.log.1", []),
+        ("DELETE FROM users", "", ["users"]),
+        ("DELETE FROM settings WHERE name = 'key'", "rm uploads/1.jpg", ["settings", "data/uploads/"]),
+    ],
+)
+def test_noise_excuses_only_as_much_in_the_same_place(
+    tmp_path: Path, sql: str, script: str, subjects: list[str]
+) -> None:
+    volume = Volume(tmp_path)
+    noise = "DELETE FROM users WHERE id < 3; INSERT INTO settings VALUES ('visit', 1)"
+    volume.change(noise, "rm cache/1; echo line >> app.log")
+
+    comparison = volume.migrate(sql, script)
+
+    assert [finding.subject for finding in comparison.findings if finding.kind is not FindingKind.NOTE] == subjects
+    assert "that the current release makes too" in comparison.not_checked[-1]
+
+
+def test_report_admits_that_added_rows_leave_only_the_sample(tmp_path: Path) -> None:
+    comparison = Volume(tmp_path, 2 * SAMPLE_ROWS_MAX).migrate("INSERT INTO users (name) VALUES ('a')")
+
+    assert any("users" in item and "sample" in item for item in comparison.not_checked)
+
+
+@pytest.mark.parametrize(("check", "tables"), [("", []), ("INSERT INTO users (name) VALUES ('a')", ["users"])])
+def test_heartbeat_is_no_tested_write(tmp_path: Path, check: str, tables: list[str]) -> None:
+    volume = Volume(tmp_path)
+    heartbeat = "INSERT INTO unused VALUES (1);"
+    for sql in (heartbeat, heartbeat, heartbeat + check):
+        volume.change(sql)
+
+    assert list_new_writes(*volume.measurements) == tables
+
+
+def test_only_a_long_lock_of_an_existing_table_is_a_risk(tmp_path: Path) -> None:
+    (before,) = Volume(tmp_path).measurements
+    durations_s = {"users": 25, "settings": 1, "new": 25, "unused": 25}
+    locks = [TableLock("app", table, duration_s, blocks_reads=False) for table, duration_s in durations_s.items()]
+
+    findings = judge_locks(before, usual_locks=locks[-1:], locks=locks)
+
+    assert [(finding.subject, finding.kind) for finding in findings] == [("users", "long-lock"), ("settings", "note")]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_same"),
+    [
+        ("10.50", "10.5000", True),
+        ("10", "10.00", True),
+        ("10.50", "11", False),
+        ("01234", "1234", False),
+        ("2026-01-02 03:04:05", "2026-01-02 03:04:05+00", True),
+        ("2026-01-02 03:04:05", "2026-01-02 03:04:05+02", False),
+        ("2026-01-02 03:04:05", "2026-01-02", False),
+        ("1", "true", True),
+        ('{"b":1,"a":[2]}', '{"a": [2], "b": 1}', True),
+        ('{"b":1,"a":[2]}', '{"a": [2]}', False),
+    ],
+)
+def test_new_type_may_change_the_notation_but_not_the_value(old: str, new: str, is_same: bool) -> None:
+    assert is_preserved(ValuePair(old, new), has_new_type=True) == is_same
