@@ -403,6 +403,10 @@ class DataPlane:
         """Return the ingress request metrics."""
         return self._ingress.collect_metrics() if self._ingress is not None else []
 
+    def list_sampled_urls(self, stack: str, stack_created: int) -> list[str]:
+        """Return URLs that this process has recently served for a stack."""
+        return self._ingress.list_sampled_urls(stack, stack_created) if self._ingress is not None else []
+
     async def tick(self) -> None:
         """Run periodic housekeeping. Call about once a second."""
         self._budget.memory.tick()

@@ -197,7 +197,15 @@ class DataPlaneProcess:
             self._workers.collect_ports(lambda ports: write_message(agent, ControlKind.PORT_STATS, ports))
         elif kind == ControlKind.CALL_LOG_REQUEST:
             request_number, *query = fields
-            write_message(agent, ControlKind.CALL_LOG, request_number, self._plane.notes.records_since(*query))
+            write_message(agent, ControlKind.QUERY_RESULT, request_number, self._plane.notes.records_since(*query))
+        elif kind == ControlKind.BLOCKED_ATTEMPTS_REQUEST:
+            request_number, stack = fields
+            write_message(agent, ControlKind.QUERY_RESULT, request_number, self._plane.notes.count_blocked(stack))
+        elif kind == ControlKind.SAMPLE_REQUEST:
+            request_number, *query = fields
+            self._workers.collect_samples(
+                partial(write_message, agent, ControlKind.QUERY_RESULT, request_number), *query
+            )
         elif self._plane.apply_message(kind, fields):  # any other message is configuration, which may be rejected
             self._workers.broadcast(kind, fields)
             if kind == ControlKind.AUTHORIZED_PEERS:

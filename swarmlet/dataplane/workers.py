@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -24,6 +25,7 @@ import structlog
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.dataplane.gate_file import reload_authorized_peers
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics, merge_route_metrics
+from swarmlet.dataplane.ingress.samples import merge_samples
 from swarmlet.dataplane.launch import build_command_line, build_environment, launch_process
 from swarmlet.dataplane.plane import DataPlane, DataPlaneHooks, DataPlaneReport
 from swarmlet.dataplane.protocol.lifecycle import DataPlaneLifecycle, LifecycleStage
@@ -37,6 +39,7 @@ from swarmlet.dataplane.protocol.messages import (
     write_message,
 )
 from swarmlet.dataplane.protocol.port_stats import PortStats, decode_port_stats, merge_port_stats
+from swarmlet.dataplane.protocol.queries import PendingQueries
 from swarmlet.dataplane.protocol.table import PublishedAddress
 
 OUTPUT_FILE_NAME = "dataplane-helper.log"
@@ -44,6 +47,7 @@ OUTPUT_FILE_NAME = "dataplane-helper.log"
 RESTART_DELAY_S = 1.0
 TICK_S = 1.0
 REPLY_WAIT_S = 0.2
+SAMPLE_WAIT_S = 2.0
 CLIENTS_PER_BATCH = 64
 PACKED_ADDRESS_BYTES_MAX = 256
 
@@ -74,6 +78,7 @@ class WorkerPool:
         self._ready: list[_Worker] = []
         """The connected workers that have finished starting and can take clients."""
         self._next_index = 0
+        self._queries = PendingQueries()
         self._supervisors: list[asyncio.Task[None]] = []
         self._disconnected: list[subprocess.Popen[bytes]] = []
         """Disconnected workers that may still have connections. They are polled so that they leave no zombies."""
@@ -109,6 +114,23 @@ class WorkerPool:
             reply(merge_port_stats([main_process_stats, *(worker.port_stats for worker in self._ready)]))
 
         asyncio.get_running_loop().call_later(REPLY_WAIT_S, reply_for_all)
+
+    def collect_samples(self, reply: Callable[[list[str]], None], stack: str, stack_created: int) -> None:
+        """Collect the URLs that all processes have sampled for a stack, and pass them to the callback."""
+        samples = [self._plane.list_sampled_urls(stack, stack_created)]
+
+        async def ask(worker: _Worker) -> None:
+            # Clients are distributed round robin, so the others' samples resemble that of a worker that has just died.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SAMPLE_WAIT_S):
+                    urls = await self._queries.ask(worker.control, ControlKind.SAMPLE_REQUEST, stack, stack_created)
+                    samples.append(urls)
+
+        async def ask_all() -> None:
+            await asyncio.gather(*map(ask, self._ready))
+            reply(merge_samples(samples))
+
+        self._scope.spawn(ask_all())
 
     def merge_reports(self, main_process_stats: DataPlaneReport) -> DataPlaneReport:
         """Merge the workers' counters and problems into the main process's report, except for ports."""
@@ -204,6 +226,8 @@ class WorkerPool:
                 worker.route_metrics = [RouteMetrics(*row) for row in fields[0]]  # type: ignore[attr-defined]
             case ControlKind.PORT_STATS:
                 worker.port_stats = decode_port_stats(fields[0])  # type: ignore[arg-type]
+            case ControlKind.QUERY_RESULT:
+                self._queries.on_result(*fields)  # type: ignore[arg-type]
             case ControlKind.SERVICE_USED:
                 self._plane.hooks.on_service_used(*fields)  # type: ignore[arg-type]
             case ControlKind.CANARY_COUNTS:
@@ -271,6 +295,9 @@ async def _receive_messages(reader: asyncio.StreamReader, main_process: asyncio.
     async for kind, fields in read_messages(reader):
         if kind == ControlKind.PORT_STATS_REQUEST:
             write_message(main_process, ControlKind.PORT_STATS, plane.list_ports())
+        elif kind == ControlKind.SAMPLE_REQUEST:
+            request_number, *query = fields
+            write_message(main_process, ControlKind.QUERY_RESULT, request_number, plane.list_sampled_urls(*query))
         else:
             plane.apply_message(kind, fields)
 

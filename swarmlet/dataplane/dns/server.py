@@ -147,6 +147,8 @@ class DiscoveryState:
             self.notes.record_refusal(host, destination.host, destination.port, "no_service")
         elif not self.is_connection_allowed(service, destination.port, host, client):
             self.notes.record_refusal(host, service.id, destination.port, "not_allowed")
+            if client is not None and client.isolated and client.stack != service.stack:
+                self.notes.record_blocked(client.id, str(destination))
         else:
             return destination
         return None
@@ -359,6 +361,11 @@ class DnsServer:
         # A query for a service that is scaled to zero starts that service, if the client may call it.
         service, lists_tasks = find_queried_service(query, client, discovery.directory)
         discovery.notes.record_lookup(task_ip, query, result, service.id if service else "")
+        has_failed = result[3] & 0xF != RCODE.NOERROR  # the low four bits of the header's flags
+        if client.isolated and has_failed:
+            name = str(DNSRecord.parse(query).q.qname).lower().rstrip(".")
+            discovery.notes.record_blocked(client.id, name)
+            return result  # not cached, so that the next attempt counts too
         if (
             service is not None
             and discovery.is_scaled_to_zero(service)

@@ -10,6 +10,7 @@ from swarmlet.dataplane.ingress.patterns import rewrite_path
 from swarmlet.dataplane.ingress.policies import HeaderEdits, RequestPolicies
 from swarmlet.dataplane.ingress.route_metrics import RouteCounters
 from swarmlet.dataplane.ingress.rules import Rule
+from swarmlet.dataplane.ingress.samples import PathSample
 from swarmlet.dataplane.ingress.targets import strip_path_prefix
 from swarmlet.model.ids import TaskId
 
@@ -35,6 +36,7 @@ class ActiveRule:
         self._response_edits = HeaderEdits(rule.response_headers)
         self._prefix = rule.path.rstrip("/").encode() if rule.strips_path else b""
         self.metrics = RouteCounters()
+        self.sample = PathSample(rule.path)
 
     def exceeds_body_limit(self, body_bytes: int) -> bool:
         """Return whether a request body of this size exceeds the rule's limit. A limit of 0 means none."""

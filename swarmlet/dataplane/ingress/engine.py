@@ -6,6 +6,7 @@ there are rules. Backends are entries of the routing table that have no listener
 
 import asyncio
 import ssl
+import time
 from collections.abc import Callable, Iterable
 from ipaddress import ip_network
 from typing import Any
@@ -31,6 +32,7 @@ from swarmlet.dataplane.ingress.port import IngressPort
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse, UnverifiedBackend
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.ingress.rules import AuthService, Backend, RateLimit, Rule, TaskTls
+from swarmlet.dataplane.ingress.samples import RESPONSE_S_MAX, merge_samples
 from swarmlet.dataplane.ingress.targets import decode_path, normalize_path, strip_path_prefix
 from swarmlet.dataplane.protocol.messages import DataPlaneConfig
 from swarmlet.dataplane.protocol.table import (
@@ -112,6 +114,10 @@ class Ingress:
 
         # An unchanged rule keeps its dispatcher, and with it its metrics, rate limits and verified passwords.
         self._dispatchers = {rule: previous_dispatchers.get(rule) or self._build_dispatcher(rule) for rule in rules}
+        # A changed rule keeps its sample.
+        samples = {_identify_route(rule): previous.active.sample for rule, previous in previous_dispatchers.items()}
+        for rule, dispatcher in self._dispatchers.items():
+            dispatcher.active.sample = samples.get(_identify_route(rule), dispatcher.active.sample)
         self._index = RuleIndex(self._dispatchers.values())
         self._passthrough.update(self._dispatchers.values())
         self._proxy.set_ingress_ports(self._port_factories() if rules else {})
@@ -209,13 +215,29 @@ class Ingress:
         )
 
     def _record_request(self, exchange: HttpExchange) -> None:
-        """Record a finished request in the metrics and the access log."""
+        """Record a finished request in the metrics, the sample and the access log."""
         if exchange.rule is not None:
             problem = exchange.reply.reason if isinstance(exchange.reply, UnverifiedBackend) else ""
             exchange.rule.metrics.count(exchange.status, exchange.took_s, problem)
             self.canaries.count(exchange.task, exchange.status, exchange.took_s)
+            request = exchange.request
+            is_successful = 200 <= exchange.status < 300 or exchange.status == 304
+            is_plain_get = request.method == b"GET" and not request.upgrade
+            if is_successful and is_plain_get and request.host and exchange.took_s < RESPONSE_S_MAX:
+                client = exchange.client
+                exchange.rule.sample.record(
+                    request.host, client.port, client.is_secure, exchange.path, exchange.started_at
+                )
         if self.access_log is not None and self.access_log.should_log():
             log_request(exchange)
+
+    def list_sampled_urls(self, stack: str, stack_created: int) -> list[str]:
+        """Return URLs that a stack's routes have recently served."""
+        samples = []
+        for rule, dispatcher in self._dispatchers.items():
+            if rule.stack == stack and rule.stack_created == stack_created:
+                samples.append(dispatcher.active.sample.list_urls(time.monotonic()))
+        return merge_samples(samples)
 
     # Periodic work
 
@@ -254,6 +276,10 @@ class Ingress:
         await self.scope.close()
         for connection in list(self.upstreams):
             connection.reset()
+
+
+def _identify_route(rule: Rule) -> tuple[object, ...]:
+    return rule.stack, rule.stack_created, rule.host, rule.path, rule.is_exact
 
 
 def decode_rule(fields: tuple[Any, ...]) -> Rule:

@@ -111,6 +111,8 @@ class Rule(NamedTuple):
 
     A request must also pass `regex_redirects` and `auth_services` under these names.
     """
+    stack_created: int = 0
+    """The store revision at which the stack was created, which tells it from an earlier stack of the same name."""
 
     @property
     def stack(self) -> str:

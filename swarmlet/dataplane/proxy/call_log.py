@@ -6,15 +6,14 @@
 - A connection counts as refused as soon as it has to wait, because its client may crash before the proxy gives up. The
   count is reverted if a task accepts it after all.
 - Records are keyed by IP address. The agent requests those since the container started, since addresses are reused.
+- The blocked attempts of isolated services are keyed by service instead, so that they outlast a task that crashes.
 """
 
-import asyncio
 import time
-from collections.abc import Callable, Hashable, Iterator
-from itertools import count
+from collections.abc import Hashable, Iterator
 from typing import Any, Literal, TypeVar
 
-from swarmlet.dataplane.protocol.messages import ControlKind, write_message
+from swarmlet.model.ids import stack_of
 
 ADDRESSES_MAX = 512
 RECORDS_PER_ADDRESS_MAX = 32
@@ -39,6 +38,17 @@ class TaskNetworkLog:
         """(time, response, service) by task IP and then by query, without the query's two-byte ID."""
         self._refusals: dict[str, dict[tuple[str, int, Reason], tuple[float, int]]] = {}
         """(time of the last refusal, count) by task IP and then by (destination, port, reason)."""
+        self._blocked: dict[str, dict[str, int]] = {}
+        """The number of attempts by isolated service and then by destination."""
+
+    def record_blocked(self, service: str, destination: str) -> None:
+        """Count an isolated service's failed lookup of a name, or its denied connection to `ADDRESS:PORT`."""
+        attempt_count = self._blocked.get(service, {}).get(destination, 0)
+        _store_record(self._blocked, service, destination, attempt_count + 1)
+
+    def count_blocked(self, stack: str) -> dict[str, dict[str, int]]:
+        """Return the number of blocked attempts of a stack, by service id and destination."""
+        return {service: counts for service, counts in self._blocked.items() if stack_of(service) == stack}
 
     def record_lookup(self, address: str, question: bytes, answer: bytes, service: str = "") -> None:
         """Record a task's DNS query and its response."""
@@ -93,35 +103,6 @@ class TaskNetworkLog:
                 }
             except (DNSError, ValueError, IndexError, RecursionError):
                 continue  # malformed message from a task or an external server
-
-
-class TaskNetworkLogClient:
-    """The agent's client for fetching tasks' DNS lookups and refused connections from the data plane."""
-
-    def __init__(self, process: Callable[[], asyncio.StreamWriter | None]) -> None:
-        self._get_connection = process
-        self._numbers = count()
-        self._waiting: dict[int, asyncio.Future[CallRecords]] = {}
-
-    async def fetch_records(self, address: str, since: float) -> CallRecords | None:
-        """Fetch a task IP's DNS lookups and refused connections; None without a data plane.
-
-        The caller sets the timeout.
-        """
-        if (process := self._get_connection()) is None:
-            return None
-        number = next(self._numbers)
-        self._waiting[number] = asyncio.get_running_loop().create_future()
-        try:
-            write_message(process, ControlKind.CALL_LOG_REQUEST, number, address, since)
-            return await self._waiting[number]
-        finally:
-            del self._waiting[number]
-
-    def on_response(self, number: int, records: CallRecords) -> None:
-        """Complete the pending request with this number."""
-        if (waiting := self._waiting.get(number)) is not None and not waiting.done():
-            waiting.set_result(records)
 
 
 def _store_record(by_address: dict[str, dict[KeyT, ValueT]], address: str, key: KeyT, value: ValueT) -> None:

@@ -32,7 +32,7 @@ from swarmlet.dataplane.host.conntrack import (
     pack_attribute,
     parse_netlink_attributes,
 )
-from swarmlet.dataplane.service_ips.kernel import ACCEPT_MARK, REFUSE_MARK
+from swarmlet.dataplane.service_ips.kernel import ACCEPT_MARK, BLOCKED_PREFIX, REFUSE_MARK
 from swarmlet.model.ids import Address, stack_of
 
 # The keys of the two sockets among the listeners that a successor inherits.
@@ -51,6 +51,7 @@ CONFIG_MODE = 2
 BIND = 1
 COPY_PACKET = 2
 PAYLOAD = 9
+PREFIX = 10
 SO_RCVBUFFORCE = 33
 """The socket option that sets a receive buffer beyond the system's limit (socket(7))."""
 SYN_BYTES_MAX = 120
@@ -129,18 +130,25 @@ class HandshakeGate:
                 length, kind, *_ = MESSAGE_HEAD.unpack_from(messages)
                 if kind == LOG_PACKET:
                     body = messages[MESSAGE_HEAD.size + NETFILTER_HEAD.size : length]
-                    packet = parse_netlink_attributes(body).get(PAYLOAD, b"")
-                    syn = extract_syn(packet)
-                    if syn is not None:
-                        self._hold(syn)
+                    self._on_packet(parse_netlink_attributes(body))
                 messages = messages[length + -length % 4 :]  # messages are padded to multiples of four bytes
 
-    def _hold(self, syn: bytes) -> None:
-        """Keep a SYN until its destination has been checked, and start that check unless it is already running."""
+    def _on_packet(self, attributes: Mapping[int, bytes]) -> None:
+        """Hold a logged SYN, or only count it if an isolated task has sent it to the outside."""
+        syn = extract_syn(attributes.get(PAYLOAD, b""))
+        if syn is None:
+            return
         # `extract_syn` has removed all IP options, so the TCP header starts at byte 20.
         source = socket.inet_ntoa(syn[12:16])
         destination_port = int.from_bytes(syn[22:24])
         destination = Address(socket.inet_ntoa(syn[16:20]), destination_port)
+        if not attributes.get(PREFIX, b"").startswith(BLOCKED_PREFIX.encode()):
+            self._hold(syn, source, destination)
+        elif (client := self._discovery.directory.service_of_task_ip(source)) is not None and client.isolated:
+            self._discovery.notes.record_blocked(client.id, str(destination))
+
+    def _hold(self, syn: bytes, source: str, destination: Address) -> None:
+        """Keep a SYN until its destination has been checked, and start that check unless it is already running."""
         if (source, destination) not in self._pending_syns:
             client = self._discovery.directory.service_of_task_ip(source)
             stack = UNKNOWN_STACK if client is None else stack_of(client.id)

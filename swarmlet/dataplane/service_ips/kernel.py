@@ -23,6 +23,7 @@ from swarmlet.dataplane.host.conntrack import (
     RESPONSE_BYTES_MAX,
     parse_netlink_attributes,
 )
+from swarmlet.dataplane.policy.isolation import ISOLATED_MACS
 from swarmlet.dataplane.service_ips.firewalls import IPTABLES, find_blocking_chain
 from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX, TASK_IPV6_RANGE, task_ipv6
 
@@ -33,6 +34,8 @@ TASK_INTERFACES = ("lo", f"{TASK_BRIDGE_PREFIX}*", "podman*", "cni-podman*")
 # The packet marks with which `handshakes` releases a held SYN.
 ACCEPT_MARK = 0x537A
 REFUSE_MARK = 0x537B
+BLOCKED_PREFIX = "blocked"
+"""The log prefix of an isolated task's SYN to the outside, which is only counted."""
 ACCEPTED_MS = 1_500
 """How long a client that was accepted may reach the same port without another check.
 
@@ -128,6 +131,10 @@ def render_handshake_rules(
   chain hold {{
     tcp flags & (syn | ack) == syn {connection} != @accepted log group {port} queue-threshold 1 drop
   }}"""
+    # The isolation rules drop these SYNs later. They log nothing themselves, so that they work on a kernel that cannot.
+    report_blocked = (
+        f'limit rate 50/second burst 50 packets log prefix "{BLOCKED_PREFIX}" group {port} queue-threshold 1'
+    )
     # `arriving` picks what to hold: the local tasks' packets to static IPs, service IPs and other nodes' containers.
     # The priority -116 puts it, like `released` below, before the redirects to the data plane (-110).
     select_syns = f"""
@@ -139,6 +146,7 @@ def render_handshake_rules(
     fib daddr type local return
     ip daddr {service_ip_range} goto hold
     ip daddr {container_range} goto hold
+    ether saddr {ISOLATED_MACS} tcp flags & (syn | ack) == syn {report_blocked}
   }}"""
     # `released` resets a refused SYN. It remembers an accepted one, and sends it to the data plane's port.
     release_syn = f"""

@@ -17,7 +17,7 @@ from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.cluster.transport import DuplexRpc, TrustLevel
 from swarmlet.cluster.transport.errors import describe_os_error
 from swarmlet.cluster.transport.sockets import tune_peer_socket
-from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.ids import NodeId
 from swarmlet.node.exec.authorized import AuthorizedSessionRequest
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
 from swarmlet.node.loop import NodeReconciler
@@ -34,6 +34,10 @@ STACK_SESSIONS_MAX = 40
 """The limit for a single stack, so that one stack cannot use up all of a node's sessions."""
 CONNECT_TIMEOUT_S = 2.0
 LOOPBACK_BY_FAMILY = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
+
+
+class TooManySessions(SessionFailed):
+    """A node or a stack has reached its limit of concurrent sessions."""
 
 
 class NodeSessions:
@@ -76,7 +80,7 @@ class NodeSessions:
         stack = status.service.partition(".")[0] if status else ""
         if self._open_count_by_stack.total() >= SESSIONS_MAX or self._open_count_by_stack[stack] >= STACK_SESSIONS_MAX:
             limits = f"{STACK_SESSIONS_MAX} sessions and forwarded connections on a node, and all stacks {SESSIONS_MAX}"
-            raise SessionFailed(f"a stack may have {limits}: close some")
+            raise TooManySessions(f"a stack may have {limits}: close some")
 
         self._open_count_by_stack[stack] += 1
         try:
@@ -99,7 +103,7 @@ class NodeSessions:
             raise SessionFailed(f"task {request.task} has no container now: see 'swarmlet diagnose {request.task}'")
         if request.forward:
             try:
-                with await self._connect(request.task, container, request.forward.port) as task_socket:
+                with await self._connect(request, container, request.forward.port) as task_socket:
                     await _relay(task_socket, channel)
             except OSError as error:
                 raise SessionFailed(
@@ -110,13 +114,14 @@ class NodeSessions:
             raise SessionFailed(f"task {request.task} is a plain process, which has no container: log in to its host")
         return await self._podman_sessions().serve(container, request, channel)
 
-    async def _connect(self, task: TaskId, container: ContainerId, port: int) -> socket.socket:
+    async def _connect(self, request: AuthorizedSessionRequest, container: ContainerId, port: int) -> socket.socket:
         """Open a TCP connection to a task's port. Raises `OSError` or `SessionFailed`."""
+        task = request.task
         status = self._node_loop.statuses().get(task)
         # The task has its own IP address. Its loopback addresses are tried first, from a socket in the container's
         # network namespace, because a program may listen only on localhost.
         if status is not None and status.address:
-            if self._podman_sessions:
+            if self._podman_sessions and not request.skips_loopback:
                 for family, host in LOOPBACK_BY_FAMILY.items():
                     with suppress(OSError):  # on failure, try the next loopback address, and last the task's own IP
                         container_socket = await self._podman_sessions().open_socket_in_container(container, family)

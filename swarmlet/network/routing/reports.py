@@ -14,8 +14,8 @@ from swarmlet.dataplane.protocol.messages import (
     log_forwarded_event,
     write_message,
 )
+from swarmlet.dataplane.protocol.queries import PendingQueries
 from swarmlet.dataplane.protocol.table import PortProblem, PublishedAddress
-from swarmlet.dataplane.proxy.call_log import TaskNetworkLogClient
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId
 from swarmlet.network.routing.recent_requests import RecentRequests
@@ -55,8 +55,8 @@ class DataPlaneReports:
         self.recent_requests = RecentRequests()
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
-        self.notes = TaskNetworkLogClient(writer)
-        """Queries the data plane's log of the tasks' network calls, for diagnosis."""
+        self._get_writer = writer
+        self._queries = PendingQueries()
         self.rules_repaired = ChangeSignal()
         """Signalled when the data plane has restored firewall rules that another program had removed."""
         self._on_use = on_use
@@ -73,6 +73,11 @@ class DataPlaneReports:
                 return await response
         except TimeoutError:
             raise DataPlaneUnavailable("the data plane is not responding") from None
+
+    async def query(self, kind: ControlKind, *fields: object) -> Any:
+        """Return the process's result for a query, or None without a process. The caller sets the timeout."""
+        writer = self._get_writer()
+        return None if writer is None else await self._queries.ask(writer, kind, *fields)
 
     def receive(self, kind: str, fields: tuple[Any, ...]) -> None:
         """Store a message from the data plane, or pass it to its subscriber."""
@@ -94,8 +99,8 @@ class DataPlaneReports:
                 self._on_canary_counts(*fields)
             case ControlKind.PORT_STATS:
                 self._on_ports(fields[0])
-            case ControlKind.CALL_LOG:
-                self.notes.on_response(*fields)
+            case ControlKind.QUERY_RESULT:
+                self._queries.on_result(*fields)
             case ControlKind.LOG:
                 self._on_log(*fields)
 

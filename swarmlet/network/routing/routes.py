@@ -196,8 +196,10 @@ class RouteTableBuilder:
             routes = _build_service_routes(service, state, observed, self._local)
             spec = state.services[service].value.spec
             rules = build_ingress_rules(service, spec)
+            if stack := state.stacks.get(state.services[service].value.stack):
+                rules = tuple(rule._replace(stack_created=stack.created) for rule in rules)
             self._routing_by_service[service] = _ServiceRouting(
-                state.services[service].created, routes, _build_service_record(service, state), rules, spec.middlewares
+                state.services[service].created, routes, build_service_record(service, state), rules, spec.middlewares
             )
         except Exception as error:  # noqa: BLE001 - one service's error must not affect the others
             self._faults[service] = RouteDerivationFailure(service, f"{type(error).__name__}: {error}")
@@ -558,7 +560,7 @@ def _task_ip(task: Task, status: TaskStatus, state: ClusterState, observed: Obse
     return status.address if status.address.startswith(subnet.removesuffix("0")) else ""
 
 
-def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEntry | None:
+def build_service_record(service: ServiceId, state: ClusterState) -> ServiceEntry | None:
     """Build the service discovery record of a service, or return None while it has no service IP."""
     address = state.service_ip_of(service)
     if address is None:

@@ -24,3 +24,5 @@ class AuthorizedSessionRequest(FrozenModel):
     download: DownloadRequest | None = None
     upload: UploadRequest | None = None
     forward: ForwardRequest | None = None
+    skips_loopback: bool = False
+    """Forward only to the task's own address, as the ingress does, and not to its loopback addresses."""

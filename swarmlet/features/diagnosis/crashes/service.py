@@ -11,6 +11,7 @@ from pathlib import Path
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork, Rpc, TrustLevel
+from swarmlet.dataplane.protocol.messages import ControlKind
 from swarmlet.dataplane.protocol.port_stats import PortStats
 from swarmlet.dataplane.protocol.table import TCP
 from swarmlet.dataplane.proxy.call_log import CallRecords
@@ -102,7 +103,8 @@ class CrashReportService:
         return {id_: tuple(outcomes) for id_, outcomes in by_service.items() if outcomes}
 
     async def _fetch_calls(self, address: str, since: float) -> CallRecords | None:
-        return await self._reports.notes.fetch_records(address, since)
+        records: CallRecords | None = await self._reports.query(ControlKind.CALL_LOG_REQUEST, address, since)
+        return records
 
     def _dependencies(self, task: Task) -> tuple[DependencyState, ...]:
         """Return the current state of each service in a task's `depends_on`."""
