@@ -399,3 +399,14 @@ async def test_one_stack_or_unknown_clients_cannot_take_all_pending_queries(
         bench.elsewhere.is_silent = False
 
         assert (await bench.ask("example.org")).rr
+
+
+async def test_each_refused_lookup_of_an_isolated_service_is_counted_and_outlasts_its_task(tmp_path: Path) -> None:
+    services = WEB._replace(isolated=True), DB
+    async with a_bench(tmp_path, ServiceDirectory(services, {HOME: WEB.id})) as bench:
+        for name in ("db", "example.org", "example.org"):
+            await bench.ask(name)
+        bench.known.set_directory(ServiceDirectory(services))
+
+        assert bench.known.notes.count_blocked("shop") == {WEB.id: {"example.org": 2}}
+        assert bench.known.notes.count_blocked("blog") == {}

@@ -9,7 +9,7 @@ from swarmlet.dataplane.ingress.rules import Backend, RateLimit, Rule
 from swarmlet.dataplane.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend_route_key
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import Address, ServiceId, TaskId
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import Service, Stack
 from swarmlet.model.observed import Health
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.ingress import (
@@ -191,3 +191,14 @@ def test_undefined_middleware_denies_and_is_reported() -> None:
     (conflict,) = map(str, table.conflicts)
     assert conflict.startswith("the ingress of shop.web at ")
     assert "denies all requests (the middleware sso is not defined)" in conflict
+
+
+def test_rules_tell_a_stack_from_an_earlier_one_of_the_same_name() -> None:
+    web = a_service("web", TEMPLATE)
+    web = web.model_copy(update={"spec": web.spec.model_copy(update={"ingress": (SHOP,)})})
+    stack: Any = Stack(name=web.stack, services=("web",), deployed_at=0)
+
+    (earlier,) = RouteTable.from_state(a_state(stack, web), observed_nodes({}), ALICE).rules
+    (later,) = RouteTable.from_state(a_state(web, stack), observed_nodes({}), ALICE).rules
+
+    assert earlier.stack_created < later.stack_created
