@@ -197,7 +197,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
     rehearsal_overrides = {}
     for service_name in specs:
         if rehearsal := parsed_services[service_name].fields.extension.rehearsal:
-            rehearsal_overrides[service_name] = rehearsal.to_overrides()
+            rehearsal_overrides[service_name] = rehearsal
     return ParsedStack(
         name,
         specs,

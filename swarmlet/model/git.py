@@ -13,6 +13,7 @@ from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicName
 GIT_SOURCES = "git-sources/"
 GIT_KEYS = "git-keys/"
 GIT_ATTEMPTS = "git-attempts/"
+PREVIEW_HOST_VARIABLE = "SWARMLET_PREVIEW_HOST"
 GIT_PRINCIPAL_PREFIX = "git:"
 COMMIT_PATTERN = r"^([0-9a-f]{40}|[0-9a-f]{64})$"
 Text = Annotated[EncryptedText, Field(max_length=1000, pattern=r"^[^\x00-\x1f]*$")]

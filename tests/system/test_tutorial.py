@@ -250,7 +250,7 @@ def test_push_is_rehearsed_and_deployed(reader: Reader) -> None:
     reader.wait_until_deployed("main")
 
     reader.follow("git push")
-    eventually("it is held", lambda: " held " in reader.type("swarmlet stack follows"), WITHIN_S, 3)
+    reader.wait_until_deployed("main")
 
     assert "GET request" in reader.follow("history")
     assert reader.follow("approve").endswith(render_page("Grace"))

@@ -494,7 +494,7 @@ def _read_rehearsal_environment(node: Node) -> dict[str, str]:
     return environment
 
 
-class RehearsalFields(ComposeMapping):
+class RehearsalFields(ConvertibleMapping[RehearsalOverrides]):
     """The keys of a service's `x-swarmlet.rehearsal`."""
 
     outbound = key(read.boolean, False)
@@ -502,7 +502,7 @@ class RehearsalFields(ComposeMapping):
     environment = key(_read_rehearsal_environment, EMPTY, normalize=assignments_to_mapping)
     """Environment variables to add or replace, such as the URL of a managed database's branch."""
 
-    def to_overrides(self) -> RehearsalOverrides:
+    def to_value(self) -> RehearsalOverrides:
         """Return the declared differences."""
         return RehearsalOverrides(self.outbound, dict(self.environment))
 

@@ -1,7 +1,7 @@
 """The leader's access to one waiting deployment while it plans or rehearses it."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.authorization import withhold_unsanitized_clones
@@ -61,10 +61,12 @@ class Background:
 
         await commit_change(self.agent, build_guarded, on_submit=lambda _: None)
 
-    async def load_planner(self) -> Planner:
+    async def load_planner(self, unset_variables: Collection[str] = ()) -> Planner:
         """Parse the deployment's stored request. Raises `AdmissionError`."""
         state = self._term.state.copy()
         inputs = await asyncio.to_thread(load_inputs, state, self.agent.vault, self.deployment, self._term.now())
+        for name in unset_variables:
+            inputs.request.variables.pop(name, None)
         variables = decrypt_variables(state, self.agent.vault, self.deployment.stack) | inputs.request.variables
         self._redactor = Redactor(label_variables(variables.items()))
         principal = withhold_unsanitized_clones(self.agent, inputs.principal)

@@ -35,6 +35,7 @@ from swarmlet.features.rehearsals.outbound import count_blocked_attempts
 from swarmlet.features.rehearsals.profiler import Profiler
 from swarmlet.features.rehearsals.replay import collect_requests, replay
 from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.git import PREVIEW_HOST_VARIABLE
 from swarmlet.model.ids import service_id
 from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RollbackVerdict
 from swarmlet.model.spec import ServiceSpec
@@ -64,7 +65,8 @@ class _Baseline(NamedTuple):
 async def rehearse(background: Background, network: PeerNetwork) -> None:
     """Rehearse a deployment, and record the report. Raises `AdmissionError` if its request is no longer valid."""
     agent = background.agent
-    planner = await background.load_planner()
+    # A pull request is rehearsed as if it were merged, since it gets the requests for production's hosts.
+    planner = await background.load_planner(unset_variables=[PREVIEW_HOST_VARIABLE])
     clone = RehearsalClone(background, planner, await ensure_state_key(agent.consensus, agent.vault))
     rehearsal = _Rehearsal(background, network, planner, clone)
     try:
@@ -286,7 +288,8 @@ class _Rehearsal:
         return await replay(self._agent, self._network, self._clone.name, specs, requests)
 
     async def _list_blocked_attempts(self) -> BlockedAttempts:
-        return await count_blocked_attempts(self._agent, self._network, self._clone.name)
+        attempts = await count_blocked_attempts(self._agent, self._network, self._clone.name, self._new_specs)
+        return {service: destinations for service, destinations in attempts.items() if destinations}
 
     async def _log(self, line: str) -> None:
         await self._background.log(LineKind.PROGRESS, line)

@@ -35,7 +35,7 @@ from swarmlet.features.git.slots import SandboxSlots
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.git import GIT_SOURCES, GitAttempt, GitSource
+from swarmlet.model.git import GIT_SOURCES, PREVIEW_HOST_VARIABLE, GitAttempt, GitSource
 from swarmlet.model.host_names import format_stack_label
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
@@ -176,7 +176,7 @@ class Execution:
         domain = self._agent.config.current.ingress.domain
         variables = {"SWARMLET_COMMIT": attempt.commit.hash}
         if attempt.pull_request:
-            variables["SWARMLET_PREVIEW_HOST"] = f"{format_stack_label(attempt.stack)}.{domain}"
+            variables[PREVIEW_HOST_VARIABLE] = f"{format_stack_label(attempt.stack)}.{domain}"
         return RunRequest(
             options=self._source.options,
             stack=attempt.stack,

@@ -15,4 +15,16 @@ def _load() -> "AgentParts":
     return AgentParts(components=[RehearsalsComponent])
 
 
-REHEARSALS = Feature(_load)
+REHEARSALS = Feature(
+    _load,
+    public=(
+        "core.comparison",
+        "core.differences",
+        "core.profiles",
+        "core.responses",
+        "core.verdicts",
+        "outbound",
+        "profiler",
+        "replay",
+    ),
+)

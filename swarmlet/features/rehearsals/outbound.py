@@ -22,18 +22,17 @@ _LOCAL_SUFFIXES = (f".{DOMAIN}", ".arpa", ".localhost", ".localdomain", ".invali
 
 
 async def count_blocked_attempts(
-    agent: AgentContext, network: PeerNetwork, clone: StackName, specs: Mapping[str, ServiceSpec] | None = None
+    agent: AgentContext, network: PeerNetwork, clone: StackName, specs: Mapping[str, ServiceSpec]
 ) -> dict[str, Counter[str]]:
     """Return how often each service of a clone has been denied each name or `ADDRESS:PORT` so far.
 
-    `specs` are those of the original stack in the release under test, by default the deployed ones. Their networks
+    `specs` are those of the original stack in the release under test. Their networks
     decide what production could reach. Raises `SwarmletError` if a node of the clone cannot be reached.
     """
     state = agent.consensus.replica.state
     if clone not in state.clones:
         raise CloneUnreachable("the clone has been removed")
     parent = state.clones[clone].value.parent
-    originals = collect_specs(state, parent) if specs is None else specs
     copies = collect_specs(state, clone)
     records = [build_service_record(service, state) for service in state.services]
     directory = ServiceDirectory(filter(None, records))
@@ -45,7 +44,7 @@ async def count_blocked_attempts(
 
     attempts = {name: Counter[str]() for name in copies}
     for name, copy in copies.items():
-        original = originals.get(name)
+        original = specs.get(name)
         networks = original.networks if original and original.networks else {default_network_name(parent): ()}
         client = ServiceEntry(service_id(parent, name), "", networks, isolated=bool(original and original.isolated))
         for report in reports:
