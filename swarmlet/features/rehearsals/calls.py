@@ -1,6 +1,5 @@
 """The RPCs with which a voter measures the volumes of a clone on one node."""
 
-
 from msgspec import Struct
 
 from swarmlet.cluster.transport import StreamRpc, TrustLevel
