@@ -74,10 +74,11 @@ AREAS = {
     "alerts": "alerts",
     "backups": "backup_matrix backup_protection image_backups recovery saved_deployments sealed_backups "
     "stack_backups volume_backups volume_recovery",
-    "clones": "clones rehearsal tutorial",
+    "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
     "deployments": "clones dashboard_deployments deploy_snapshots deployments interrupted_restores rehearsal risks "
     "undo",
+    "rehearsals": "rehearsal rehearsal_outcomes",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "
