@@ -201,7 +201,7 @@ def _describe_sampling(before: Mapping[str, Table], after: Mapping[str, Table]) 
     for label, table in before.items():
         if table.is_complete or label not in after:
             continue
-        if any(column.totals is None for column in table.profile.columns):
+        if all(column.totals is None for column in table.profile.columns):
             large_labels.append(label)
         elif table.profile.bucket_counts != after[label].profile.bucket_counts:
             growing_labels.append(label)

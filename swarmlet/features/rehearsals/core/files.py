@@ -43,6 +43,10 @@ def compare_files(
         new = new_files.get(id_)
         if not old.size_bytes or _has_same_content(old, new):
             continue
+        # A volume's sample is chosen by content, so an edited file may leave it. It also thins as the volume grows.
+        divisor = after[id_.volume].file_divisor if id_.volume in after else 1
+        if int.from_bytes(old.digest) % divisor:
+            continue
         is_live = id_ in live_files
         # A log that is rotated has usually grown since it was measured.
         is_rotated = is_live and added_sizes_by_head.get(old.head_digest, 0) >= old.size_bytes
@@ -51,7 +55,7 @@ def compare_files(
         if is_rotated or (old.digest in arrived_digests and is_vacated):
             fate = _Fate(FindingKind.NOTE, "moved")
         elif new is None:
-            fate = _Fate(FindingKind.LOSES_DATA, "deleted")
+            fate = _Fate(FindingKind.LOSES_DATA, "deleted" if divisor == 1 else "deleted or changed")
         else:
             fate = _judge_rewrite(old, new, is_live=is_live, is_duplicate=arrived_digests[new.digest] > 1)
         directory, separator, _ = id_.path.partition("/")
