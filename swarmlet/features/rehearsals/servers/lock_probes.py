@@ -38,10 +38,12 @@ MYSQL_BUSY_TABLES = f"SHOW OPEN TABLES WHERE In_use > 0 AND `Database` NOT IN {m
 MYSQL_SLOW_STATEMENTS = f"""
 SELECT COALESCE(db, ''), LEFT(info, {STATEMENT_CHARACTERS_MAX}) FROM information_schema.processlist
 WHERE info IS NOT NULL AND (time >= 2 /*M! OR time_ms > 500 */) LIMIT {PROBED_TABLES_MAX};
-"""
+"""  # nosec # B608: only constants are inserted.
 # MySQL's shortest lock timeout is a second, so the time of the whole statement is limited instead.
 MYSQL_READ = "SELECT /*+ MAX_EXECUTION_TIME(20) */ 1 FROM {database}.{table} WHERE 0"
-MYSQL_TIMEOUT_CODES = (1205, 3024)
+MYSQL_TIMEOUT_CODES = ("1205", "3024")
+MYSQL_RACE_CODES = ("1049", "1146", "1213", "1412")
+"""The table was dropped or rebuilt during a probe, or the probe gave way to the migration."""
 
 Name = Annotated[str, Meta(max_length=512)]
 
@@ -134,10 +136,15 @@ class MysqlProbe:
                 locks.append(HeldLock(database, table, await self._is_blocked(read)))
             elif [database.lower(), table.lower()] in written_tables:
                 locks.append(HeldLock(database, table, blocks_reads=False))
+
+        # The client carries on after errors, so a failed query would look like an absence of locks.
+        code = self._session.error_code
+        if code and code not in MYSQL_TIMEOUT_CODES + MYSQL_RACE_CODES:
+            raise ProfileFailed(f"A query for locks failed with the database's error {code}. See the database's log.")
         return locks
 
     async def _is_blocked(self, select: str) -> bool:
-        errors = await self._session.query(f"{select}; SHOW ERRORS;", tuple[str, int, str], ROWS_MAX)
+        errors = await self._session.query(f"{select}; SHOW ERRORS;", tuple[str, str, str], ROWS_MAX)
         return any(code in MYSQL_TIMEOUT_CODES for _, code, _ in errors)
 
 

@@ -41,7 +41,7 @@ SELECT MIN(name), COALESCE(SUM(size), 0) FROM (
   UNION ALL SELECT table_schema, data_length + index_length FROM information_schema.tables
   WHERE table_schema NOT IN {SYSTEM_DATABASES}
 ) AS sizes GROUP BY HEX(name);
-"""
+"""  # nosec # B608: only constants are inserted.
 TABLES = """
 SELECT table_name, CONCAT('`', REPLACE(table_schema, '`', '``'), '`.`', REPLACE(table_name, '`', '``'), '`'),
   COALESCE(data_length, 0)
@@ -116,7 +116,7 @@ def build_value(column: ColumnRow) -> ValueSql:
         text = f"LOWER(HEX(LEFT({name}, {SAMPLE_VALUE_CHARACTERS_MAX})))"
     elif column.storage == "other":
         value = text
-    presence = name if column.storage == "scalar" else f"NULLIF(LENGTH({name}) > 0, 0)"
+    presence = name if column.storage == "scalar" else f"IF(LENGTH({name}), 1, NULL)"
     return ValueSql(text, f"(CRC32(CRC32({value})) ^ {EMPTY_HASH})", presence)
 
 

@@ -80,7 +80,7 @@ async def connect(session: Session, database: str) -> None:
 
 async def list_databases(session: Session) -> list[DatabaseRow]:
     """Return the databases that may hold an application's data."""
-    select = f"SELECT datname, pg_database_size(oid) FROM pg_database WHERE {IS_USER_DATABASE}"
+    select = f"SELECT datname, pg_database_size(oid) FROM pg_database WHERE {IS_USER_DATABASE}"  # nosec # constants
     return await session.query(build_statement(select), DatabaseRow)
 
 

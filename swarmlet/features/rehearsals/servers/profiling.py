@@ -2,6 +2,7 @@
 
 Each table is read three times in one snapshot: for its buckets, its totals and its sample. The buckets come first,
 because the plans need exact row counts, and a server's estimates can be far off after a recovery or a migration.
+Names enter the queries only in quoted form, which is the reason for each `nosec`.
 """
 
 import asyncio
@@ -124,7 +125,7 @@ class ServerProfiler:
 
     async def _count_buckets(self, table: Table, key: tuple[str, ...]) -> tuple[int, ...]:
         key_hash = self._build_key_hash(table, key)
-        select = f"SELECT {key_hash} & {KEY_BUCKET_COUNT - 1}, COUNT(*) FROM {table.source} GROUP BY 1"
+        select = f"SELECT {key_hash} & {KEY_BUCKET_COUNT - 1}, COUNT(*) FROM {table.source} GROUP BY 1"  # nosec
         counts = dict(await self._session.query(self._dialect.build_statement(select), tuple[Bucket, Count]))
         return tuple(counts.get(bucket, 0) for bucket in range(KEY_BUCKET_COUNT))
 
@@ -135,7 +136,7 @@ class ServerProfiler:
             batch = columns[start : start + TOTALS_COLUMNS_MAX]
             values = map(self._dialect.build_value, batch)
             fields = ", ".join(f"COUNT({value.presence}), COALESCE(SUM({value.hash}), 0)" for value in values)
-            select = f"SELECT {fields} FROM {table.source}"
+            select = f"SELECT {fields} FROM {table.source}"  # nosec
             rows = await self._session.query(self._dialect.build_statement(select), list[Total])
             if len(rows) != 1 or len(rows[0]) != 2 * len(batch):
                 raise ProfileFailed(MALFORMED)
@@ -154,7 +155,7 @@ class ServerProfiler:
                 f"ELSE CONCAT('=', LEFT({value.text}, {SAMPLE_VALUE_CHARACTERS_MAX}), '#', {value.hash}) END"
             )
         is_sampled = f"({self._build_key_hash(table, plan.key)} & {plan.sample_divisor - 1}) = 0"
-        select = f"SELECT {', '.join(fields)} FROM {table.source} WHERE {is_sampled} LIMIT {SAMPLE_ROWS_MAX + 1}"
+        select = f"SELECT {', '.join(fields)} FROM {table.source} WHERE {is_sampled} LIMIT {SAMPLE_ROWS_MAX + 1}"  # nosec
         statement = self._dialect.build_statement(select)
         answer = await self._session.request(statement, SAMPLE_BYTES_MAX - self._sample_bytes)
         self._sample_bytes += len(answer.output)
