@@ -106,10 +106,10 @@ class TestShop:
 
         assert (report["outcome"], report["rollback"], report["downtime_s"]) == ("passed", "safe", 0)
 
-    def test_check_finds_a_constraint_that_refuses_writes(self, shop: Stack) -> None:
+    def test_check_finds_a_constraint_that_refuses_the_writes_of_the_old_code(self, shop: Stack) -> None:
         report = rehearse(shop, describe_shop("constraint"), *WRITE)
 
-        assert report["outcome"] == "failed"
+        assert (report["outcome"], report["rollback"]) == ("needs approval", "unsafe")
         assert report["findings"][0]["change"] == "new check constraint on email"
 
     def test_required_column_is_unsafe_and_the_old_code_stops_before_the_migration(self, shop: Stack) -> None:
@@ -120,8 +120,7 @@ class TestShop:
 
         shop.cli("approve", shop.name, number, "--accept-risk", f"unsafe-rollback:{shop.name}")
 
-        logs = shop.cli("logs", shop.name, "--since", "1h").stdout
-        assert logs.rindex("Shutting down: Master") < logs.rindex("migrating") < logs.rindex("Starting gunicorn")
+        assert "the old code is stopped" in shop.cli("logs", f"{shop.name}.migrate").stdout
         shop.cli("rollback", shop.name, "--yes")
         insert = shop.cli("exec", f"{shop.name}.web", "python3", "shop.py", "add", check=False)
         assert "violates not-null constraint" in output(insert)

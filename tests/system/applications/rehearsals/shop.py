@@ -1,6 +1,7 @@
 """A Django shop with production's settings. `RELEASE` chooses its model, its pages and its migration."""
 
 import os
+import subprocess
 import sys
 
 import django
@@ -45,7 +46,9 @@ class Customer(models.Model):
 
 
 def migrate():
-    sys.stdout.write("migrating\n")
+    if RELEASE == "required-column":
+        is_served = subprocess.run(["curl", "-so/dev/null", "--max-time", "2", "web:8000"], check=False).returncode == 0
+        sys.stdout.write(f"the old code is {'serving' if is_served else 'stopped'}\n")
     with connection.schema_editor() as editor:
         if "customers" not in connection.introspection.table_names():
             editor.create_model(Customer)
@@ -57,11 +60,11 @@ def migrate():
         if RELEASE == "lock":
             editor.execute("LOCK customers; SELECT pg_sleep(8)")
         if RELEASE == "constraint":
-            editor.execute("ALTER TABLE customers ADD CHECK (email LIKE '%%.test')")
+            editor.execute("ALTER TABLE customers ADD CHECK (email LIKE '%%.test') NOT VALID")
 
 
 def add():
-    Customer.objects.create(email="new@shop.example")
+    Customer.objects.create(email="new@shop.test" if RELEASE == "constraint" else "new@shop.example")
 
 
 def count_customers(request):
