@@ -236,6 +236,8 @@ class _Rehearsal:
             not_checked.append("data outside the stack, such as a managed database")
         if names := [name for name, spec in self._new_specs.items() if spec.job and spec.job.schedule]:
             not_checked.append(f"scheduled jobs: {format_names(names)}")
+        if baseline.first.has_data:
+            not_checked.append("migrations that go on after the tasks are healthy")
         not_checked += self._clone.record.warnings
         if not self._check:
             not_checked.append("writes, and anything behind a login")

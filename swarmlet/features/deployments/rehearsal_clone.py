@@ -163,7 +163,9 @@ class RehearsalClone:
         """Deploy the new release, and return its failure and its downtime."""
         running_ids = {service.id for service in self._list_running_services()}
         await self._background.commit(lambda _, stored: self._build_release(stored.value))
-        meter = DowntimeMeter(running_ids & self._state.services.keys(), time.monotonic())
+        # A service that the release removes or scales to zero is not down.
+        running_ids &= {service.id for service in self._list_running_services()}
+        meter = DowntimeMeter(running_ids, time.monotonic())
         failure = await run_with_background(self._wait_for_outcome(), self._measure_downtime(meter))
         return failure, meter
 

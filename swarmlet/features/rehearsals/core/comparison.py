@@ -21,6 +21,8 @@ from swarmlet.model.rehearsals import Finding, FindingKind
 
 NOISE_MARGIN = 2.0
 """How many times faster than under the current release a change may be, and still count as noise."""
+REMOVAL_FACTOR_MAX = 20.0
+"""How many times more than the current release the new one may remove. Otherwise a slow migration could remove all."""
 LONG_LOCK_S = 5.0
 """Requests that wait for longer begin to time out, and to exhaust the application's connections."""
 NOTED_LOCK_S = 0.5
@@ -72,14 +74,15 @@ class DataComparison(NamedTuple):
 
 def compare_data(first: Measurement, second: Measurement, after: Measurement) -> DataComparison:
     """Return the changes by `after` that exceed those between two measurements of the current release."""
+    first = _settle_servers(first, second)
     first_tables, second_tables, after_tables = _index_tables(first, second, after)
     live_files = list_written_files(first.volumes, second.volumes)
 
     def compare(tables: Mapping[str, Table], measurement: Measurement) -> list[Difference]:
         return [*compare_tables(first_tables, tables), *compare_files(first.volumes, measurement.volumes, live_files)]
 
-    noise = compare(second_tables, second)
-    noise_amounts = Counter[tuple[str, bool]]()
+    noise = set(compare(second_tables, second))
+    noise_amounts = Counter[tuple[str, bool, bool]]()
     for difference in noise:
         noise_amounts[_identify_noise(difference)] += difference.amount
     noise_factor = NOISE_MARGIN * (after.at - first.at) / (second.at - first.at)
@@ -88,7 +91,7 @@ def compare_data(first: Measurement, second: Measurement, after: Measurement) ->
     incompatibilities = []
     ignored_subjects = set()
     for difference in compare(after_tables, after):
-        tolerated_amount = noise_amounts[_identify_noise(difference)] * noise_factor
+        tolerated_amount = noise_amounts[_identify_noise(difference)] * _limit_factor(difference, noise_factor)
         if difference in noise or 0 < difference.amount <= tolerated_amount:
             if difference.kind is not FindingKind.NOTE:
                 ignored_subjects.add(difference.subject)
@@ -145,9 +148,28 @@ def format_names(names: Sequence[str]) -> str:
     return f"{shown} and {len(names) - NAMES_SHOWN_MAX:,} more" if len(names) > NAMES_SHOWN_MAX else shown
 
 
-def _identify_noise(difference: Difference) -> tuple[str, bool]:
+def _settle_servers(first: Measurement, second: Measurement) -> Measurement:
+    """Return the first measurement, but with the second profile of each volume whose server has started or ended.
+
+    All tables of such a volume would otherwise seem to come or go under the current release, and count as noise.
+    """
+    volumes = dict(first.volumes)
+    for label, volume in second.volumes.items():
+        if label in volumes and volume.idle_databases != volumes[label].idle_databases:
+            volumes[label] = volume
+    return first._replace(volumes=volumes)
+
+
+def _limit_factor(difference: Difference, factor: float) -> float:
+    """Return how many times larger than the noise in its place a difference may be."""
+    if difference.is_total:
+        return 1.0
+    return min(factor, REMOVAL_FACTOR_MAX) if difference.is_removal else factor
+
+
+def _identify_noise(difference: Difference) -> tuple[str, bool, bool]:
     """Return the key under which noise is summed. Harmless changes must not excuse harmful ones in the same place."""
-    return difference.subject, difference.kind is FindingKind.NOTE
+    return difference.subject, difference.kind is FindingKind.NOTE, difference.is_removal
 
 
 def _get_directory(file: FileId) -> FileId:
@@ -203,12 +225,21 @@ def _describe_sampling(before: Mapping[str, Table], after: Mapping[str, Table]) 
             continue
         if all(column.totals is None for column in table.profile.columns):
             large_labels.append(label)
-        elif table.profile.bucket_counts != after[label].profile.bucket_counts:
+        elif table.profile.bucket_counts != after[label].profile.bucket_counts or _is_backfilled(table, after[label]):
             growing_labels.append(label)
     if large_labels:
         yield f"most values of {format_names(large_labels)} (too large: rows were counted, and values sampled)"
     if growing_labels:
-        yield f"most values of {format_names(growing_labels)} (rows came or went, so values were sampled)"
+        yield f"most values of {format_names(growing_labels)} (some came or went, so the others were sampled)"
+
+
+def _is_backfilled(old: Table, new: Table) -> bool:
+    """Return whether a column has gained values, so that its totals no longer vouch for those that it had."""
+    for name, column in old.columns.items():
+        new_totals = new.get_totals(name)
+        if column.totals and new_totals and 0 < column.totals.value_count < new_totals.value_count:
+            return True
+    return False
 
 
 def _describe_file_limits(first: Measurement, live_files: set[FileId]) -> Iterator[str]:

@@ -12,9 +12,13 @@ class Difference(Struct, frozen=True):
     subject: str
     change: str
     amount: int = 0
-    """How many rows, values or files have changed. 0 for a change of the schema, which is never noise."""
+    """How many rows, values or files have changed. 0 for a change of the schema, which has no rate."""
     breaks_old_code: bool = False
     """Whether a statement that worked before can now be refused for the table's definition alone."""
+    is_removal: bool = False
+    """Whether rows, values or files are gone, as opposed to having another content."""
+    is_total: bool = False
+    """Whether a table has none of its rows left."""
 
 
 def format_count(count: int, noun: str) -> str:

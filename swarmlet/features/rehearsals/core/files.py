@@ -9,6 +9,8 @@ from swarmlet.features.rehearsals.core.profiles import FILE_HEAD_BYTES, FileProf
 from swarmlet.model.quantities import format_size
 from swarmlet.model.rehearsals import FindingKind
 
+VERSION_FILE_BYTES_MAX = 16
+
 
 class FileId(NamedTuple):
     """A file's volume, by its name in the report, and its path."""
@@ -66,7 +68,8 @@ def compare_files(
         size = format_size(sum(file.size_bytes for file in files))
         example = min(file.path for file in files)
         amount = example if len(files) == 1 else f"{format_count(len(files), 'file')}, such as {example}"
-        yield Difference(fate.kind, subject, f"{fate.verb}: {amount} ({size})", len(files))
+        is_removal = fate.kind is FindingKind.LOSES_DATA
+        yield Difference(fate.kind, subject, f"{fate.verb}: {amount} ({size})", len(files), is_removal=is_removal)
     yield from _compare_counts(before, after)
 
 
@@ -103,7 +106,9 @@ def _judge_rewrite(old: FileProfile, new: FileProfile, *, is_live: bool, is_dupl
     is_appended = new.size_bytes > old.size_bytes and new.head_digest == old.head_digest
     # Releases add settings to configuration files, and replace the numbers in version files.
     is_edited_text = old.is_text and new.is_text and new.size_bytes >= old.size_bytes
-    if is_appended or is_edited_text:
+    # A text that begins differently is another text, such as a new key. Appending changes the head of a short one.
+    may_keep_head = new.head_digest == old.head_digest or old.size_bytes < min(FILE_HEAD_BYTES, new.size_bytes)
+    if is_appended or (is_edited_text and (may_keep_head or old.size_bytes <= VERSION_FILE_BYTES_MAX)):
         return _Fate(FindingKind.NOTE, "changed")
     return _Fate(FindingKind.CHANGES_DATA, "rewritten")
 
@@ -114,4 +119,4 @@ def _compare_counts(before: Mapping[str, VolumeProfile], after: Mapping[str, Vol
         lost_count = old.file_count - (after[label].file_count if label in after else 0)
         if old.file_divisor > 1 and lost_count > 0:
             change = f"deleted: at least {lost_count:,} of {format_count(old.file_count, 'file')}"
-            yield Difference(FindingKind.LOSES_DATA, label, change, lost_count)
+            yield Difference(FindingKind.LOSES_DATA, label, change, lost_count, is_removal=True)

@@ -31,6 +31,14 @@ class Table:
             rows.append({name: value or "" for name, value in zip(self.columns, values, strict=True)})
         return rows
 
+    @cached_property
+    def contents(self) -> set[ColumnTotals | str | None]:
+        """The known totals and the sampled values of all columns."""
+        contents = set[ColumnTotals | str | None](map(self.get_totals, self.columns))
+        contents.update(*self.profile.sample)
+        contents.discard(None)
+        return contents
+
     def collect_values(self, column: str) -> Counter[str]:
         """Return a column's values in the sample. A column that the table lacks has none."""
         if column not in self._values:
@@ -121,6 +129,7 @@ class Destination:
 
     def __init__(self, old: Table | None, new: Table) -> None:
         self.label = new.label
+        self._new = new
         self._gained_values: dict[str, Counter[str]] = {}
         self._gained_totals: dict[str, ColumnTotals | None] = {}
         for name in new.columns:
@@ -137,25 +146,52 @@ class Destination:
             totals: Their totals, or None if those are unknown.
         """
         for name, gained_values in self._gained_values.items():
-            if values and values <= gained_values:
+            if values and len(values) <= len(gained_values) and values <= gained_values:
                 return name
             if totals is not None and totals.value_count > 0 and totals == self._gained_totals[name]:
                 return name
         return ""
 
+    def has_gained_totals(self, totals: Sequence[ColumnTotals | None]) -> bool:
+        """Return whether each of some totals is exactly what a column of its own has gained."""
+        return None not in totals and Counter(totals) <= Counter(self._gained_totals.values())
+
+    def has_rows(self, rows: Iterable[Row]) -> bool:
+        """Return whether the values of each row are together in one row of the sample, in any columns."""
+        rows_by_value = defaultdict[str, list[Counter[str]]](list)
+        for row in self._new.rows:
+            values = Counter(row.values())
+            for value in values:
+                rows_by_value[value].append(values)
+        for row in rows:
+            values = Counter(filter(None, row.values()))
+            candidates = min((rows_by_value[value] for value in values), key=len, default=[])
+            if not any(values <= candidate for candidate in candidates):
+                return False
+        return True
+
 
 def find_moved_rows(match: TableMatch, destinations: Sequence[Destination]) -> Destination | None:
     """Return the other table that has gained every value of a table's lost rows, such as an archive."""
     candidates = [destination for destination in destinations if destination.label != match.new.label]
-    has_values = False
+    lost_totals = []
     for name in match.old.columns:
         values = count_values(match.unmatched_rows, name) if match.old.is_complete else None
         totals = subtract_totals(match.old.get_totals(name), match.new.get_totals(match.new_names.get(name, name)))
         is_empty = totals == NO_VALUES if values is None else not values
         if not is_empty:
-            has_values = True
+            lost_totals.append(totals)
             candidates = [destination for destination in candidates if destination.find_column(values, totals)]
-    return candidates[0] if candidates and has_values else None
+    if not lost_totals:
+        return None
+
+    # Any new column of ids has all the numbers in a join table, so finding each column's values is not enough.
+    for candidate in candidates:
+        if candidate.has_gained_totals(lost_totals):
+            return candidate
+        if match.old.is_complete and candidate.has_rows(match.unmatched_rows):
+            return candidate
+    return None
 
 
 def count_values(rows: Iterable[Row], column: str) -> Counter[str]:

@@ -3,6 +3,7 @@
 Whatever has gone counts as lost, unless its values are found elsewhere. No name decides that.
 """
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -23,6 +24,8 @@ from swarmlet.features.rehearsals.core.rows import (
 from swarmlet.features.rehearsals.core.schemas import compare_schemas, describe_incompatibility
 from swarmlet.features.rehearsals.core.values import ValuePair, split_words
 from swarmlet.model.rehearsals import FindingKind
+
+_VERSION_NAME = re.compile("version|revision|migrat|schema|upgrade", re.IGNORECASE)
 
 
 def compare_tables(before: Mapping[str, Table], after: Mapping[str, Table]) -> Iterator[Difference]:
@@ -60,7 +63,12 @@ def list_changed_tables(before: Mapping[str, Table], after: Mapping[str, Table])
 def _find_renamed_table(old: Table, added_tables: Sequence[Table]) -> Table | None:
     """Return the new table that has the values of most of an old table's columns."""
     filled_names = [name for name in old.columns if old.collect_values(name)]
+    marks = [(old.get_totals(name), min(old.collect_values(name))) for name in filled_names]
     for candidate in added_tables:
+        # Comparing each pair of columns is too slow for hundreds of tables, so most are ruled out first.
+        possible_count = sum(not candidate.contents.isdisjoint(mark) for mark in marks)
+        if possible_count <= len(filled_names) / 2:
+            continue
         shared_count = 0
         for name in filled_names:
             shared_count += any(candidate.has_values_of(column, old, name) for column in candidate.columns)
@@ -97,14 +105,18 @@ def _judge_lost_rows(match: TableMatch, destinations: Sequence[Destination]) -> 
     lost_count = match.lost_row_count
     old_count = match.old.profile.row_count
     rows = f"{lost_count:,} of {format_count(old_count, 'row')}"
+    is_total = lost_count == old_count
     if destination := find_moved_rows(match, destinations):
-        return Difference(FindingKind.NOTE, match.old.label, f"moved to {destination.label}: {rows}", lost_count)
+        # A rebuild that has not copied the rows back leaves them all in a table that the application does not read.
+        kind = FindingKind.CHANGES_DATA if is_total else FindingKind.NOTE
+        return Difference(kind, match.old.label, f"moved to {destination.label}: {rows}", lost_count)
 
     # A row whose key has changed looks like a deleted row and a new one.
     added_count = match.new.profile.row_count - (old_count - lost_count)
     verb = "deleted or replaced" if added_count >= lost_count else "deleted"
     qualifier = "at least " if added_count and not match.old.is_complete else ""
-    return Difference(FindingKind.LOSES_DATA, match.old.label, f"{verb}: {qualifier}{rows}", lost_count)
+    change = f"{verb}: {qualifier}{rows}"
+    return Difference(FindingKind.LOSES_DATA, match.old.label, change, lost_count, is_removal=True, is_total=is_total)
 
 
 def _judge_dropped_column(match: TableMatch, name: str, destinations: Sequence[Destination]) -> Difference:
@@ -135,9 +147,9 @@ def _find_emptied_values(match: TableMatch, name: str, destinations: Sequence[De
     subject = f"{match.old.label}.{name}"
     amount = format_count(count, "value") if count == counted else _estimate_values(match, count)
     if place := _locate_values(match, name, emptied_rows, destinations):
-        yield Difference(FindingKind.CHANGES_DATA, subject, f"moved to {place}: {amount}", count)
+        yield Difference(FindingKind.CHANGES_DATA, subject, f"moved to {place}: {amount}", count, is_removal=True)
     else:
-        yield Difference(FindingKind.LOSES_DATA, subject, f"emptied: {amount}", count)
+        yield Difference(FindingKind.LOSES_DATA, subject, f"emptied: {amount}", count, is_removal=True)
 
 
 def _find_changed_values(match: TableMatch, name: str) -> Iterator[Difference]:
@@ -183,11 +195,16 @@ def _classify_changes(pairs: Sequence[ValuePair], changed_pairs: Sequence[ValueP
 def _is_version_update(match: TableMatch) -> bool:
     """Return whether a table's only change is that of a schema version, which every migration makes."""
     changed_rows = []
+    names = [match.old.profile.name]
     for old_row, new_row in match.row_pairs:
-        pairs = [ValuePair(old_row[old_name], new_row[new_name]) for old_name, new_name in match.new_names.items()]
-        if changed_pairs := [pair for pair in pairs if pair.old and pair.old != pair.new]:
-            changed_rows.append(changed_pairs)
+        pairs = {name: ValuePair(old_row[name], new_row[new_name]) for name, new_name in match.new_names.items()}
+        if changed_pairs := {name: pair for name, pair in pairs.items() if pair.old and pair.old != pair.new}:
+            changed_rows.append(changed_pairs.values())
+            names += [*changed_pairs, *old_row.values()]
     if len(changed_rows) != 1 or not match.old.is_complete:
+        return False
+    # A price or a role can rise too. So the table, the column or the setting must also be named like a version.
+    if not any(map(_VERSION_NAME.search, names)):
         return False
     # A version that is a hash, as Alembic's, has a table to itself.
     is_single_value = match.old.profile.row_count == 1 and len(match.old.columns) == 1

@@ -46,10 +46,10 @@ SIZES = pytest.mark.parametrize("row_count", [100, 2 * SAMPLE_ROWS_MAX], ids=["w
 class Volume:
     """A directory with a database and files, and its measurements."""
 
-    def __init__(self, root: Path, row_count: int = 100) -> None:
+    def __init__(self, root: Path, row_count: int = 100, sql: str = "") -> None:
         self.root = root
         self.measurements: list[Measurement] = []
-        self.change(SCHEMA.format(row_count=row_count), FILES)
+        self.change(SCHEMA.format(row_count=row_count) + sql, FILES)
 
     def change(self, sql: str = "", script: str = "") -> None:
         with closing(sqlite3.connect(self.root / "app")) as connection:
@@ -97,6 +97,8 @@ def list_risks(comparison: DataComparison) -> list[str]:
             "CREATE TABLE archive AS SELECT * FROM users WHERE id < 50; DELETE FROM users WHERE id <= 50",
             "loses-data: users deleted: 50 of",
         ),
+        ("UPDATE users SET posts = 9 WHERE id = 5", "changes-data: users.posts changed"),
+        ("CREATE TABLE old AS SELECT * FROM users; DELETE FROM users", "changes-data: users moved to old"),
         ("ALTER TABLE users RENAME email TO mail", "unsafe-rollback: users.email renamed to mail"),
         ("ALTER TABLE users RENAME TO people", "unsafe-rollback: users renamed to people"),
         ("ALTER TABLE users DROP bio", "unsafe-rollback: users.bio dropped: it had no values"),
@@ -172,6 +174,7 @@ def test_no_rename_or_copy_hides_a_single_loss(
         (": > uploads/1.jpg", "loses-data: data/uploads/ emptied"),
         ("for f in uploads/*; do seq 99 > $f; done", "loses-data: data/uploads/ overwritten: 4 files"),
         ("echo small > uploads/1.jpg", "changes-data: data/uploads/ rewritten"),
+        ("seq 500 900 > app.log", "changes-data: data/ rewritten"),
         ("mv uploads media; echo 'tls = on' >> app.ini; touch new", ""),
     ],
 )
@@ -202,8 +205,51 @@ def test_noise_excuses_only_as_much_in_the_same_place(
     assert "that the current release makes too" in comparison.not_checked[-1]
 
 
-def test_report_admits_that_added_rows_leave_only_the_sample(tmp_path: Path) -> None:
-    comparison = Volume(tmp_path, 2 * SAMPLE_ROWS_MAX).migrate("INSERT INTO users (name) VALUES ('a')")
+@pytest.mark.parametrize(
+    ("noise", "sql", "ended_at"),
+    [
+        ("DELETE FROM users WHERE id <= 30", "DELETE FROM users", 2),
+        ("DELETE FROM users WHERE id = 1", "DELETE FROM users WHERE id < 90", 100),
+        ("UPDATE users SET name = hex(name)", "UPDATE users SET name = NULL", 2),
+    ],
+    ids=["all rows", "slow migration", "changed, then emptied"],
+)
+def test_noise_does_not_excuse_a_wipe(tmp_path: Path, noise: str, sql: str, ended_at: float) -> None:
+    volume = Volume(tmp_path)
+    volume.change(noise)
+    volume.change(sql)
+    first, second, after = volume.measurements
+
+    (risk,) = list_risks(compare_data(first, second, after._replace(at=ended_at)))
+
+    assert risk.startswith("loses-data: users")
+
+
+@pytest.mark.parametrize(
+    ("rows", "sql"),
+    [
+        ("SELECT 'secret' AS salt", "UPDATE t SET salt = 'other'"),
+        ("SELECT 1 AS id, 50 AS balance", "DELETE FROM t; INSERT INTO t VALUES (2, 100)"),
+        ("VALUES (1, 2), (3, 4)", "DELETE FROM t WHERE column1 = 3; CREATE TABLE n AS SELECT id, id + 5 FROM users"),
+        ("VALUES (1, 1), (3, 4)", "DELETE FROM t WHERE column1 = 1; INSERT INTO unused VALUES (1)"),
+    ],
+)
+def test_small_loss_is_no_version_update_and_no_move(tmp_path: Path, rows: str, sql: str) -> None:
+    assert list_risks(Volume(tmp_path, sql=f"CREATE TABLE t AS {rows}").migrate(sql))
+
+
+def test_database_whose_server_starts_late_is_compared(tmp_path: Path) -> None:
+    volume = Volume(tmp_path)
+    volume.migrate("DELETE FROM users")
+    _, second, after = volume.measurements
+    first = Measurement(0, {"data": VolumeProfile("data", idle_databases=(".",))})
+
+    assert list_risks(compare_data(first, second, after)) == ["loses-data: users deleted: 100 of 100 rows"]
+
+
+@pytest.mark.parametrize("sql", ["INSERT INTO users (name) VALUES ('a')", "UPDATE users SET bio = ifnull(bio, 'b')"])
+def test_report_admits_that_added_values_leave_only_the_sample(tmp_path: Path, sql: str) -> None:
+    comparison = Volume(tmp_path, 2 * SAMPLE_ROWS_MAX, "UPDATE users SET bio = 'a' WHERE id = 5").migrate(sql)
 
     assert any("users" in item and "sample" in item for item in comparison.not_checked)
 
