@@ -85,6 +85,7 @@ REVIEWED = {
     "node.session": (DuplexRpc, VOTER),
     "raft": (Notification, CERTIFIED),
     "raft.positions": (Rpc, MEMBER),
+    "rehearsals.cpu-use": (Rpc, VOTER),
     "rehearsals.profile": (StreamRpc, VOTER),
     "rehearsals.watch-locks": (StreamRpc, VOTER),
     "secrets.command": (Rpc, MEMBER),

@@ -121,7 +121,7 @@ class TestShop:
         shop.cli("approve", shop.name, number, "--accept-risk", f"unsafe-rollback:{shop.name}")
 
         assert "the old code is stopped" in shop.cli("logs", f"{shop.name}.migrate").stdout
-        shop.cli("rollback", shop.name, "--yes")
+        assert "old code FAILS" in output(shop.cli("rollback", shop.name))
         insert = shop.cli("exec", f"{shop.name}.web", "python3", "shop.py", "add", check=False)
         assert "violates not-null constraint" in output(insert)
 
@@ -193,9 +193,20 @@ def test_release_that_fills_its_disk_cannot_be_rehearsed(stack: Stack) -> None:
     web = {"image": "python:3", "init": True, "command": "sleep infinity", "volumes": ["data:/data"]}
     stack.cli(*write_deploy(stack, {"web": web}))
 
-    report = rehearse(stack, {"web": {**web, "command": "dd if=/dev/zero of=/data/rewrite bs=1M count=8000"}})
+    report = rehearse(stack, {"web": {**web, "command": "fallocate --length 1T /data/rewrite"}})
 
     assert report["outcome"] == "could not be rehearsed" and "disk" in report["summary"]
+
+
+def test_loss_is_found_although_the_task_was_healthy_long_before(stack: Stack) -> None:
+    web = {"image": "python:3", "init": True, "command": "sleep infinity", "volumes": ["data:/data"]}
+    stack.cli(*write_deploy(stack, {"web": web}))
+    stack.shell("web", "echo photo >/data/upload")
+    migration = "timeout 20 md5sum /dev/zero; rm /data/upload; exec sleep infinity"
+
+    report = rehearse(stack, {"web": {**web, "command": ["sh", "-c", migration]}})
+
+    assert report["risks"] == ["loses-data"]
 
 
 def test_lost_node_is_not_blamed_on_the_release(stack: Stack) -> None:

@@ -25,6 +25,7 @@ from swarmlet.features.deployments.core.obstacles import BlockedAttempts, Obstac
 from swarmlet.features.deployments.core.rollbacks import changes_services, list_kept_services
 from swarmlet.features.deployments.planning import Planner
 from swarmlet.features.deployments.rehearsal_clone import RehearsalClone
+from swarmlet.features.rehearsals.activity import ActivityMeter
 from swarmlet.features.rehearsals.core import comparison, verdicts
 from swarmlet.features.rehearsals.core.comparison import Measurement, format_names
 from swarmlet.features.rehearsals.core.differences import format_count
@@ -32,11 +33,12 @@ from swarmlet.features.rehearsals.core.profiles import TableLock
 from swarmlet.features.rehearsals.core.responses import RequestSet, Responses, compare_responses
 from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult
 from swarmlet.features.rehearsals.outbound import count_blocked_attempts
-from swarmlet.features.rehearsals.profiler import Profiler
+from swarmlet.features.rehearsals.profiler import LockWatch, Profiler
 from swarmlet.features.rehearsals.replay import collect_requests, replay
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
 from swarmlet.model.ids import service_id
+from swarmlet.model.quantities import format_duration
 from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RollbackVerdict
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -47,6 +49,16 @@ from swarmlet.workloads.encryption.templates import ensure_state_key
 TIMEOUT_S = 6 * 3600.0
 REPORT_DELAY_S = 3.0
 """How long a node may take to report the limit that has caused a failure."""
+BUSY_CORES = 0.05
+BUSY_LOCK_S = 0.5
+"""A new release is still working while it exceeds twice the current one's activity by one of these."""
+
+
+class _Activity(NamedTuple):
+    """What a clone has done in a moment without requests."""
+
+    cores: float
+    locked_s: float
 
 
 class _Baseline(NamedTuple):
@@ -56,6 +68,7 @@ class _Baseline(NamedTuple):
     first: Measurement
     second: Measurement
     locks: Sequence[TableLock]
+    activity: _Activity
     requests: RequestSet
     responses: Sequence[Responses]
     blocked_attempts: BlockedAttempts
@@ -128,6 +141,10 @@ class _Rehearsal:
         await self._log("deploying the new release on the clone")
         async with self._profiler.watch_locks(self._clone.name, list(baseline.second.volumes.values())) as watch:
             failure, downtime = await self._clone.deploy_new_release()
+            if not failure:
+                # The requests wait until the services listen, and some programs migrate only at their first request.
+                responses = await self._replay(self._new_specs, baseline.requests)
+                failure = await self._wait_until_settled(watch, baseline.activity)
         if failure:
             await self._explain_failure(f"The release did not become healthy. {failure}", baseline)
             return
@@ -138,10 +155,14 @@ class _Rehearsal:
 
         # The check comes last, so that its own writes are not taken for the release's.
         await self._log("comparing the requests and the data")
-        failure = await self._compare_requests(baseline)
+        failure = await self._compare_requests(baseline, responses)
         incompatibilities = await self._compare_data(baseline)
         if self._check and not failure:
             failure = await self._clone.run_check(self._check)
+            if failure and not baseline.passes_check:
+                evidence.diagnosis.append(
+                    "The check fails under the current release too, so it may be at fault itself."
+                )
             evidence.checked.append(f"the command in {self._check[0]}")
         if failure:
             await self._explain_failure(failure, baseline)
@@ -175,13 +196,14 @@ class _Rehearsal:
             if first.volumes and (failure := await clone.restart_changing_services(kept_ids=first.servers)):
                 await self._reject_baseline(failure)
             second_responses = await self._replay(specs, requests)
+            activity = await self._measure_activity(watch)
         second = await self._measure(first)
 
         responses = [first_responses, second_responses]
         if compare_responses(responses, second_responses).is_baseline_broken:
             await self._reject_baseline("It answers its requests with server errors.")
         attempts = await self._list_blocked_attempts()
-        return _Baseline(specs, first, second, watch.locks, requests, responses, attempts, passes_check)
+        return _Baseline(specs, first, second, watch.locks, activity, requests, responses, attempts, passes_check)
 
     async def _reject_baseline(self, failure: str) -> NoReturn:
         """Raise the `Obstacle` for a current release that does not work in the clone."""
@@ -204,9 +226,33 @@ class _Rehearsal:
         missing_network = obstacles.find_missing_network(await self._list_blocked_attempts(), tolerated)
         return missing_network or self._clone.find_shortage()
 
-    async def _compare_requests(self, baseline: _Baseline) -> str:
-        """Replay the requests against the new release, and return its failure if it is broken as a whole."""
-        result = compare_responses(baseline.responses, await self._replay(self._new_specs, baseline.requests))
+    async def _wait_until_settled(self, watch: LockWatch, usual: _Activity) -> str:
+        """Wait for work that goes on after the tasks are healthy, and return the failure if they do not stay so."""
+        deadline_s = max(spec.rollout.deadline_s for spec in self._new_specs.values())
+        began_at = time.monotonic()
+        is_announced = False
+        while time.monotonic() - began_at < deadline_s:
+            activity = await self._measure_activity(watch)
+            if activity.cores < 2 * usual.cores + BUSY_CORES and activity.locked_s < 2 * usual.locked_s + BUSY_LOCK_S:
+                return await self._clone.wait_until_healthy()
+            if not is_announced:
+                await self._log("waiting while the new release is busy")
+                is_announced = True
+        cause = f"The release was still busy {format_duration(deadline_s)} after it had become healthy."
+        self.evidence.obstacles.append(f"{cause} If it migrates that long, raise its 'x-swarmlet: rollout: deadline'.")
+        return ""
+
+    async def _measure_activity(self, watch: LockWatch) -> _Activity:
+        locked_s = watch.sum_durations_s()
+        cores = await self._agent.get(ActivityMeter).measure_cores(self._clone.name)
+        return _Activity(cores, watch.sum_durations_s() - locked_s)
+
+    async def _compare_requests(self, baseline: _Baseline, first_responses: Responses) -> str:
+        """Compare the responses of the new release, and return its failure if it is broken as a whole."""
+        result = compare_responses(baseline.responses, first_responses)
+        # The first requests may have met a migration that has ended since.
+        if result.findings:
+            result = compare_responses(baseline.responses, await self._replay(self._new_specs, baseline.requests))
         self.evidence.findings += result.findings
         self.evidence.not_checked += result.not_checked
         if result.compared_count:
@@ -237,7 +283,7 @@ class _Rehearsal:
         if names := [name for name, spec in self._new_specs.items() if spec.job and spec.job.schedule]:
             not_checked.append(f"scheduled jobs: {format_names(names)}")
         if baseline.first.has_data:
-            not_checked.append("migrations that go on after the tasks are healthy")
+            not_checked.append("migrations that begin later, such as background jobs")
         not_checked += self._clone.record.warnings
         if not self._check:
             not_checked.append("writes, and anything behind a login")
@@ -266,11 +312,21 @@ class _Rehearsal:
         if service_id(self._clone.name, self._check[0]) in baseline.first.servers and len(baseline.specs) > 1:
             return RollbackResult(reason="The check runs in the database's service. Run it in the application's.")
         before = await self._measure(baseline.first)
+        # Some programs reset a database whose version they do not know, and then work well on it.
+        if losses := await self._find_new_losses(baseline, before):
+            return await self._blame_old_code(f"At its start: {losses[0].subject} {losses[0].change}.")
         if failure := await self._clone.run_check(self._check):
             return await self._blame_old_code(failure)
         after = await self._measure(before)
         written = await asyncio.to_thread(comparison.list_new_writes, baseline.first, baseline.second, before, after)
         return verdicts.judge_writes(written)
+
+    async def _find_new_losses(self, baseline: _Baseline, measurement: Measurement) -> list[Finding]:
+        """Return the losses of production's data in places that the new release had left alone."""
+        result = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, measurement)
+        known_subjects = {known.subject for known in self.evidence.findings if known.kind is FindingKind.LOSES_DATA}
+        losses = [finding for finding in result.findings if finding.kind is FindingKind.LOSES_DATA]
+        return [loss for loss in losses if loss.subject not in known_subjects]
 
     async def _blame_old_code(self, failure: str) -> RollbackResult:
         await asyncio.sleep(REPORT_DELAY_S)  # `RehearsalClone.supervise` ends the rehearsal if a limit was the cause
@@ -279,11 +335,14 @@ class _Rehearsal:
     async def _measure(self, earlier: Measurement | None = None) -> Measurement:
         """Profile the clone's volumes. Raises `Obstacle` unless all were read, since a missing table looks dropped."""
         prefix = f"{self._clone.name}_"
+        began_at = time.monotonic()
         profiles = await self._profiler.profile(self._clone.name, list(earlier.volumes.values()) if earlier else ())
         for profile in profiles:
             if profile.errors:
                 await asyncio.sleep(REPORT_DELAY_S)  # a limit or a lost node is the better explanation
                 raise Obstacle(profile.errors[0].replace(prefix, ""))
+        if profiles:
+            await self._log(f"read the data in {time.monotonic() - began_at:.1f} s")
         return Measurement(time.monotonic(), {profile.volume.removeprefix(prefix): profile for profile in profiles})
 
     async def _replay(self, specs: Mapping[str, ServiceSpec], requests: RequestSet) -> Responses:

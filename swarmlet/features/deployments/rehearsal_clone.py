@@ -137,7 +137,7 @@ class RehearsalClone:
             raise Obstacle(f"The stack could not be cloned, since {self.record.error}.")
         # A first deployment fails soon on failing health checks, but a copied database may need long for its recovery.
         began_at = time.monotonic()
-        failure = await self._wait_for_outcome() and await self._wait_until_healthy()
+        failure = await self._wait_for_outcome() and await self.wait_until_healthy()
         self._start_s = time.monotonic() - began_at
         return failure
 
@@ -157,7 +157,7 @@ class RehearsalClone:
             return build_action(state, snapshot.observed, self.name, StackAction.RESTART, names, snapshot.now)
 
         await self._background.commit(build)
-        return await self._wait_until_healthy()
+        return await self.wait_until_healthy()
 
     async def deploy_new_release(self) -> tuple[str, DowntimeMeter]:
         """Deploy the new release, and return its failure and its downtime."""
@@ -179,7 +179,7 @@ class RehearsalClone:
         clocks = self._agent.clocks
         await self._background.commit(lambda state, _: build_rollback(state, self.plan_rollback(), clocks.now()))
         # A rollback fails soon on failing health checks too, although the old code may just be slow to start.
-        return await self._wait_for_outcome() and await self._wait_until_healthy(patience_s=2 * self._start_s)
+        return await self._wait_for_outcome() and await self.wait_until_healthy(patience_s=2 * self._start_s)
 
     def find_shortage(self) -> str:
         """Return the obstacle if a service has failed for lack of a node or of time."""
@@ -310,7 +310,7 @@ class RehearsalClone:
         deployment = self._get_deployment()
         return "" if deployment.status is DeploymentStatus.HEALTHY else f"{deployment.reason or deployment.status}."
 
-    async def _wait_until_healthy(self, patience_s: float = inf) -> str:
+    async def wait_until_healthy(self, patience_s: float = inf) -> str:
         """Wait for all services, for as long as none has crashed or missed the deadline of its rollouts."""
         began_at = time.monotonic()
         while True:

@@ -4,12 +4,14 @@ from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.features.images.services import ImageServices
+from swarmlet.features.rehearsals.activity import ActivityMeter
 from swarmlet.features.rehearsals.node.access import VolumeAccess
 from swarmlet.features.rehearsals.node.server import MeasurementServer
 from swarmlet.features.rehearsals.profiler import Profiler
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.node.local_tasks import LocalTaskTable
+from swarmlet.node.runtime.interface import Runtime
 
 
 class RehearsalsComponent(AgentComponent):
@@ -20,3 +22,4 @@ class RehearsalsComponent(AgentComponent):
         access = VolumeAccess(agent.get(VolumesComponent).store, agent.get(LocalTaskTable), agent.get(NodeSessions))
         MeasurementServer(cluster.consensus, cluster.network, access)  # registers its RPC handlers
         agent.provide(Profiler(cluster.consensus, cluster.network, agent.vault, agent.get(ImageServices).bundles))
+        agent.provide(ActivityMeter(cluster.consensus, cluster.network, agent.get(Runtime)))

@@ -18,6 +18,7 @@ def _load() -> "AgentParts":
 REHEARSALS = Feature(
     _load,
     public=(
+        "activity",
         "core.comparison",
         "core.differences",
         "core.profiles",

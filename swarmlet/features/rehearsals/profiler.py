@@ -41,6 +41,14 @@ class LockWatch:
     locks: list[TableLock] = field(default_factory=list)
     """The longest first."""
     errors: list[str] = field(default_factory=list)
+    watches: Sequence["_RemoteWatch"] = ()
+
+    def sum_durations_s(self) -> float:
+        """Return the sum of each table's longest lock so far, which grows while a long lock is held."""
+        total_s = 0.0
+        for watch in self.watches:
+            total_s += sum(lock.duration_s for lock in watch.report.locks)
+        return total_s
 
 
 class Profiler:
@@ -80,7 +88,7 @@ class Profiler:
                 request = WatchRequest(state.revision, profile.volume, paths, has_servers, profile.idle_databases)
                 watches.append(_RemoteWatch(self._network, nodes.get(profile.volume), request))
 
-        result = LockWatch()
+        result = LockWatch(watches=watches)
         scope = TaskScope("lock watch")
         try:
             for watch in watches:

@@ -115,8 +115,13 @@ def list_recorded_events(deployment: Deployment) -> Iterator[LogEvent]:
     later_changes = [change for change in deployment.timeline if change.status is not DeploymentStatus.BUILDING]
     planned_at = later_changes[0].at if later_changes else deployment.created_at
     findings = [f"warning: {warning}" for warning in (*deployment.warnings, *deployment.notes)]
-    findings += [f"risk {risk.id}: {risk.text}" for risk in deployment.risks]
     finding_events = [LogEvent(LineKind.WARNING, text, planned_at) for text in findings]
+    # A rehearsal adds its risks when it has ended.
+    decisions = [change for change in later_changes if change.status is not DeploymentStatus.REHEARSING]
+    judged_at = decisions[0].at if decisions else planned_at
+    finding_events += [
+        LogEvent(LineKind.WARNING, f"risk {risk.id}: {risk.text}", judged_at) for risk in deployment.risks
+    ]
 
     yield from sorted([*finding_events, *events], key=lambda event: event.at)
     if deployment.reason and deployment.timeline:

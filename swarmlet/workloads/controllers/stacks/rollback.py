@@ -160,6 +160,8 @@ def plan_rollback(
         data_changes = _assess_data_changes(state, observed, target, later_deployments)
         if data_changes.writers and _may_have_data(state, target.stack):
             notes.append(describe_changed_data(later_deployments[0], data_changes.writers))
+        if data_changes.writers and any(later.avoids_overlap for later in later_deployments):
+            notes.append("a rehearsal has found that the old code FAILS on the migrated data")
         if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
 
