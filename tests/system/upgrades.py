@@ -21,6 +21,7 @@ from typing import Any
 
 from lab import conda_tools
 from lab.cluster import ApiFailure, Cluster, eventually
+from lab.debian_programs import unpack_from_suite
 from lab.workspace import run
 from tests.system.databases import WITHIN_S, host_of
 
@@ -129,7 +130,7 @@ class Application(ABC):
 
     def build_image(self, tag: str, files: Sequence[Path], instructions: str) -> None:
         """Add files to the stand-in for Python's image, unless the host already has the result."""
-        podman = host_of(self.cluster.agents[2]).local_podman()
+        podman = host_of(self.cluster.agents[-1]).local_podman()
         if run(*podman, "images", "--quiet", tag, check=False).strip():
             return
         with tempfile.TemporaryDirectory(dir=self.cluster.workspace.path) as context:
@@ -174,7 +175,8 @@ class Gitea(Application):
             ENV RELEASE={version}
             CMD ["start-gitea"]
         """
-        files = [conda_tools.install("gitea"), Path(git), FILES / "gitea/start-gitea"]
+        program = "gitea1.25.4" if version == "1.25.4" else "gitea"
+        files = [conda_tools.install(program), Path(git), FILES / "gitea/start-gitea"]
         self.build_image(f"localhost/gitea:{version}", files, instructions)
 
     def install(self) -> None:
@@ -228,6 +230,34 @@ class Ntfy(Application):
 
     def poison(self) -> None:
         self.request("PUT", "/poison", "crash")
+
+
+class Miniflux(Application):
+    """Miniflux from two Debian releases. It has no files, so each write adds a category named after the number."""
+
+    old_version = "trixie"
+    new_version = "sid"
+
+    def build(self, version: str) -> None:
+        program = unpack_from_suite("miniflux", version) / "usr/bin/miniflux"
+        instructions = """
+            COPY miniflux /usr/bin/
+            ENV LISTEN_ADDR=0.0.0.0:8080
+            USER nobody
+            CMD ["miniflux"]
+        """
+        self.build_image(f"localhost/miniflux:{version}", [program], instructions)
+
+    def store(self, number: int) -> None:
+        self._call("POST", json.dumps({"title": str(number)}))
+
+    def fetch_files(self) -> Mapping[int, str | None]:
+        titles = [category["title"] for category in json.loads(self._call("GET"))]
+        return {int(title): title for title in titles if title.isdigit()}
+
+    def _call(self, method: str, body: str | None = None) -> str:
+        credentials = b64encode(b"ada:sesame-789").decode()
+        return self.request(method, "/v1/categories", body, {"Authorization": f"Basic {credentials}"})
 
 
 def parse_customers(text: str) -> dict[int, str | None]:

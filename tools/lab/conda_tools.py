@@ -18,6 +18,7 @@ VERSIONS = {
     "crane": "0.21.6",
     "docker-compose": "5.5.1",
     "gitea": "1.25.5",
+    "gitea1.25.4": "1.25.4",
     "go-sops": "3.13.1",
     "grype": "0.110.0",
     "kubernetes-client": "1.34.3",
@@ -36,12 +37,19 @@ PROGRAMS = {
     "kubernetes-client": "kubectl",
     "kubernetes-node": "kubelet",
     "kubernetes-server": "kube-apiserver",
+    "gitea1.25.4": "gitea",
     "go-sops": "sops",
     "ntfy2.17": "ntfy",
     "ntfy2.21": "ntfy",
 }
 """The main programs of the packages that are not named after theirs."""
-PACKAGES = {"ntfy2.17": "ntfy", "ntfy2.21": "ntfy", "python3.12": "python", "python3.14": "python"}
+PACKAGES = {
+    "gitea1.25.4": "gitea",
+    "ntfy2.17": "ntfy",
+    "ntfy2.21": "ntfy",
+    "python3.12": "python",
+    "python3.14": "python",
+}
 """The packages of the programs that are installed in several versions."""
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet-lab"
 INSTALL_TIMEOUT_S = 900.0

@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 from lab.conda_tools import CACHE, INSTALL_TIMEOUT_S
+from lab.distribution import find_mirror
 from lab.workspace import run
 
 
@@ -24,3 +25,25 @@ def unpack_programs(folder: str, *names: str) -> Path:
                     run("dpkg-deb", "--extract", str(next(Path(directory).glob(f"{name}_*.deb"))), str(unpacked))
             unpacked.rename(root)
     return root / folder
+
+
+def unpack_from_suite(name: str, suite: str) -> Path:
+    """Return the files of a package from another Debian suite, without changing this machine's package lists."""
+    root = CACHE / f"{name}-{suite}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / f"{name}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=CACHE) as directory:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not root.exists():
+            sources = Path(directory, "sources.list")
+            keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
+            sources.write_text(f"deb [signed-by={keyring}] {find_mirror()} {suite} main\n")
+            Path(directory, "lists/partial").mkdir(parents=True)
+            apt = ["env", "-C", directory, "apt-get", "-qq"]
+            apt += ["-o", f"Dir::Etc::SourceList={sources}", "-o", "Dir::Etc::SourceParts=-"]
+            apt += ["-o", f"Dir::State::Lists={directory}/lists", "-o", f"Dir::Cache={directory}"]
+            run(*apt, "update", timeout_s=INSTALL_TIMEOUT_S)
+            run(*apt, "download", name, timeout_s=INSTALL_TIMEOUT_S)
+            unpacked = Path(directory, "root")
+            run("dpkg-deb", "--extract", str(next(Path(directory).glob("*.deb"))), str(unpacked))
+            unpacked.rename(root)
+    return root

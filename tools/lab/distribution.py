@@ -137,7 +137,7 @@ def _bare(cache: Path, release: str) -> Path:
             suite, _, architecture = release.partition("-")
             options = ["--quiet", "--variant=minbase", f"--include={','.join(BARE_PACKAGES)}"]
             options += [f"--architectures={architecture}", "--skip=check/qemu"] if architecture else []
-            _run("mmdebstrap", *options, suite, str(new), _mirror())
+            _run("mmdebstrap", *options, suite, str(new), find_mirror())
     return root
 
 
@@ -182,7 +182,7 @@ def _copy_checkout(root: Path) -> None:
     shutil.copytree(CHECKOUT, inside, symlinks=True, dirs_exist_ok=True, ignore=NOT_COPIED)
 
 
-def _mirror() -> str:
+def find_mirror() -> str:
     """Return the Debian mirror in this machine's apt sources. An Ubuntu machine lists none."""
     sources = [Path("/etc/apt/sources.list"), *Path("/etc/apt/sources.list.d").glob("*")]
     written = "\n".join(source.read_text() for source in sources if source.is_file())
