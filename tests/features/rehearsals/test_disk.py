@@ -23,6 +23,7 @@ from tests.features.volumes.storage.conftest import open_store
 from tests.features.volumes.storage.support import FIRST, create
 
 READ = ReadVolume(VolumePlan("data"))
+DAMAGED = b"SQLite format 3\0" + b"x" * 5000
 USERS = """
 CREATE TABLE users (id INTEGER PRIMARY KEY, email TEXT);
 WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000)
@@ -74,7 +75,7 @@ async def profile_in_jail(store: VolumeStore) -> VolumeProfile:
 
 
 async def test_hostile_files_are_listed_without_being_followed(store: VolumeStore) -> None:
-    root = await create(store, sparse=b"", secret=b"SQLite format 3\0" + b"x" * 5000)
+    root = await create(store, sparse=b"", secret=DAMAGED)
     os.truncate(root / "sparse", 1 << 40)
     os.mkfifo(root / "fifo")
     (root / "link").symlink_to("/")
@@ -82,10 +83,32 @@ async def test_hostile_files_are_listed_without_being_followed(store: VolumeStor
 
     profile = await profile_in_jail(store)
 
-    assert list_paths(profile) == {"sparse", "link", r"\xff", r"\x5cxff"}
+    assert list_paths(profile) == {"sparse", "secret", "link", r"\xff", r"\x5cxff"}
     assert profile.are_files_sampled
-    (error,) = profile.errors
-    assert "SQLITE_NOTADB" in error and "secret" not in error
+    assert not profile.errors
+
+
+@pytest.mark.parametrize("written_path", ["secret", "secret-wal"])
+def test_an_unreadable_database_is_a_plain_file_until_it_is_written(tmp_path: Path, written_path: str) -> None:
+    (tmp_path / "secret").write_bytes(DAMAGED)
+    first = join_parts("data", [profile_directory(tmp_path, READ)])
+    request = ReadVolume(plan_volume(first, {}))
+    assert (list_paths(first), first.errors) == ({"secret"}, ())
+    assert profile_directory(tmp_path, request) == first
+
+    (tmp_path / written_path).write_bytes(DAMAGED * 2)
+
+    (error,) = profile_directory(tmp_path, request).errors
+    assert "could not be read" in error and "secret" not in error
+
+
+def test_a_database_that_becomes_unreadable_is_an_error(tmp_path: Path) -> None:
+    with connect(tmp_path, "CREATE TABLE t (a)"):
+        first = profile_directory(tmp_path, READ)
+    (tmp_path / "app").write_bytes(DAMAGED)
+
+    (error,) = profile_directory(tmp_path, ReadVolume(plan_volume(first, {}))).errors
+    assert "SQLITE_NOTADB" in error
 
 
 @pytest.mark.parametrize("journal", ["DELETE", "WAL"])

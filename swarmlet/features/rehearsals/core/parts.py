@@ -36,6 +36,7 @@ def join_parts(volume: str, parts: Iterable[VolumeProfile]) -> VolumeProfile:
             profile,
             servers=profile.servers + part.servers,
             idle_databases=profile.idle_databases + part.idle_databases,
+            unreadable_databases=profile.unreadable_databases | part.unreadable_databases,
             file_count=profile.file_count + part.file_count,
             file_divisor=max(profile.file_divisor, part.file_divisor),
             are_files_sampled=profile.are_files_sampled or part.are_files_sampled,

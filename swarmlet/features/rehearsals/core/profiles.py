@@ -132,6 +132,8 @@ class VolumeProfile(Struct, frozen=True):
     """The ids of the services that run a database server on this volume."""
     idle_databases: tuple[str, ...] = ()
     """The data directories on which no task runs a server, with `.` for the root. They are profiled as plain files."""
+    unreadable_databases: dict[str, str] = {}
+    """The SQLite files that are profiled as plain files, by path, each with a text that any write changes."""
     files: tuple[FileProfile, ...] = ()
     """Without the files that are exactly as a deploy has delivered them, since those are part of the release."""
     file_count: int = 0

@@ -15,6 +15,8 @@ class DataDirectory(Struct, frozen=True):
     engine: Engine
     path: str
     """Relative to its volume, whose root is `.`."""
+    is_in_use: bool
+    """Whether a server has started on it and has not shut down, as in a snapshot of a running server."""
 
 
 class VolumePlan(Struct, frozen=True):
@@ -25,6 +27,9 @@ class VolumePlan(Struct, frozen=True):
     file_divisor: int = 1
     delivered: dict[str, str] = {}
     """The `Entry.signature` of each file and link that a deploy has delivered, by path."""
+    had_servers: bool = False
+    idle_databases: tuple[str, ...] = ()
+    unreadable_databases: dict[str, str] = {}
 
 
 class FindServers(Struct, frozen=True, tag=True):
@@ -60,4 +65,12 @@ def plan_volume(earlier: VolumeProfile, delivered: Mapping[str, str]) -> VolumeP
     # A listed file would look lost if it were left out once a deploy has delivered it too.
     listed_paths = {file.path for file in earlier.files}
     unlisted = {path: signature for path, signature in delivered.items() if path not in listed_paths}
-    return VolumePlan(earlier.volume, tuple(tables), earlier.file_divisor, unlisted)
+    return VolumePlan(
+        earlier.volume,
+        tuple(tables),
+        earlier.file_divisor,
+        unlisted,
+        had_servers=bool(earlier.servers),
+        idle_databases=earlier.idle_databases,
+        unreadable_databases=earlier.unreadable_databases,
+    )

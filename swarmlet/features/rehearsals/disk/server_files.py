@@ -6,9 +6,10 @@ from pathlib import Path
 
 from swarmlet.features.rehearsals.core.profiles import Engine
 from swarmlet.features.rehearsals.disk.messages import DataDirectory
-from swarmlet.features.rehearsals.disk.tree import Directory, escape_path, walk
+from swarmlet.features.rehearsals.disk.tree import Directory, escape_path, is_locked, walk
 
 _MYSQL_MARKERS = {"ibdata1", "mysql.ibd", "aria_log_control", "auto.cnf"}
+_REMOVED_AT_SHUTDOWN = {"postmaster.pid", "ibtmp1"}
 _MYSQL_FILE = re.compile(
     r".+\.(ibd|ibu|dblwr|MYD|MYI|MAD|MAI)|(ibdata|ibtmp|ib_logfile|undo_?|aria_log\.)\d+|#ib_redo\d+(_tmp)?"
 )
@@ -21,7 +22,8 @@ def find_data_directories(root: Path) -> list[DataDirectory]:
     data_directories = []
     for directory in walk(root):
         if engine := identify_engine(directory):
-            data_directories.append(DataDirectory(engine, escape_path(directory.path.relative_to(root))))
+            path = escape_path(directory.path.relative_to(root))
+            data_directories.append(DataDirectory(engine, path, _is_in_use(directory)))
     return data_directories
 
 
@@ -48,3 +50,10 @@ def identify_engine(directory: Directory) -> Engine | None:
     if "mysql" in directory.subdirectories and directory.files & _MYSQL_MARKERS:
         return Engine.MYSQL
     return None
+
+
+def _is_in_use(directory: Directory) -> bool:
+    if directory.files & _REMOVED_AT_SHUTDOWN:
+        return True
+    # MySQL may keep its temporary tablespace elsewhere, but it locks its other files.
+    return any(is_locked(directory.path / name, 0) for name in _MYSQL_MARKERS & directory.files)

@@ -3,17 +3,13 @@
 See https://sqlite.org/lockingv3.html and https://sqlite.org/walformat.html#locks.
 """
 
-import fcntl
-import os
-import struct
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.features.rehearsals.core.locks import HeldLock, LockTracker
 from swarmlet.features.rehearsals.core.profiles import TableLock
-from swarmlet.features.rehearsals.disk.tree import VANISHED, open_file, read_head, unescape_path
+from swarmlet.features.rehearsals.disk.tree import is_locked, read_head, unescape_path
 
 INTERVAL_S = 0.02
 OBSERVATIONS_PER_REPORT = 10
@@ -22,7 +18,6 @@ RESERVED_BYTE = PENDING_BYTE + 1
 SHARED_BYTE = PENDING_BYTE + 2
 WAL_WRITE_BYTE = 120
 JOURNAL_HEADER_BYTES = 28
-_FLOCK = struct.Struct("hhqqi4x")
 
 
 def watch_sqlite(root: Path, databases: Sequence[str]) -> Iterator[list[TableLock]]:
@@ -31,7 +26,7 @@ def watch_sqlite(root: Path, databases: Sequence[str]) -> Iterator[list[TableLoc
     # An application in exclusive mode keeps its lock while it is idle. Only its journal shows when it writes.
     exclusive_databases = set(databases)
     for _ in range(OBSERVATIONS_PER_REPORT):
-        exclusive_databases = {name for name in exclusive_databases if _is_locked(paths[name], SHARED_BYTE)}
+        exclusive_databases = {name for name in exclusive_databases if is_locked(paths[name], SHARED_BYTE)}
         time.sleep(INTERVAL_S)
 
     tracker = LockTracker()
@@ -40,19 +35,10 @@ def watch_sqlite(root: Path, databases: Sequence[str]) -> Iterator[list[TableLoc
         for _ in range(OBSERVATIONS_PER_REPORT):
             locks = []
             for database, path in paths.items():
-                if _is_locked(path, SHARED_BYTE):
+                if is_locked(path, SHARED_BYTE):
                     if database not in exclusive_databases or any(read_head(f"{path}-journal", JOURNAL_HEADER_BYTES)):
                         locks.append(HeldLock(database, "", blocks_reads=True))
-                elif _is_locked(path, RESERVED_BYTE) or _is_locked(f"{path}-shm", WAL_WRITE_BYTE):
+                elif is_locked(path, RESERVED_BYTE) or is_locked(f"{path}-shm", WAL_WRITE_BYTE):
                     locks.append(HeldLock(database, "", blocks_reads=False))
             tracker.observe(time.monotonic(), locks)
             time.sleep(INTERVAL_S)
-
-
-def _is_locked(path: Path | str, offset: int) -> bool:
-    """Return whether another process has a write lock on a byte. The file is opened anew, since it may be replaced."""
-    with suppress(*VANISHED), open_file(path) as descriptor:
-        reply = fcntl.fcntl(descriptor, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, offset, 1, 0))
-        lock_type: int = _FLOCK.unpack(reply)[0]
-        return lock_type != fcntl.F_UNLCK
-    return False

@@ -4,15 +4,18 @@ A race can make these functions follow a link in place of a directory. The jail 
 """
 
 import errno
+import fcntl
 import os
 import re
 import stat
+import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 VANISHED = (FileNotFoundError, NotADirectoryError)
+_FLOCK = struct.Struct("hhqqi4x")
 
 
 class Directory(NamedTuple):
@@ -65,6 +68,15 @@ def read_head(path: Path | str, size_bytes: int) -> bytes:
             return os.read(descriptor, size_bytes)
     except VANISHED:
         return b""
+
+
+def is_locked(path: Path | str, offset: int) -> bool:
+    """Return whether another process has a write lock on a byte. The file is opened anew, since it may be replaced."""
+    with suppress(*VANISHED), open_file(path) as descriptor:
+        reply = fcntl.fcntl(descriptor, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, offset, 1, 0))
+        lock_type: int = _FLOCK.unpack(reply)[0]
+        return lock_type != fcntl.F_UNLCK
+    return False
 
 
 def escape_path(path: Path | str) -> str:

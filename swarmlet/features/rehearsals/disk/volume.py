@@ -9,7 +9,7 @@ from swarmlet.features.rehearsals.disk.files import FileSample, has_signature, r
 from swarmlet.features.rehearsals.disk.messages import ReadVolume
 from swarmlet.features.rehearsals.disk.server_files import identify_engine, is_server_directory, is_server_file
 from swarmlet.features.rehearsals.disk.sqlite import profile_databases
-from swarmlet.features.rehearsals.disk.tree import VANISHED, escape_path, walk
+from swarmlet.features.rehearsals.disk.tree import VANISHED, escape_path, unescape_path, walk
 
 SQLITE_HEADER = b"SQLite format 3\0"
 SQLITE_SUFFIXES = ("wal", "shm", "journal")
@@ -33,15 +33,19 @@ def profile_directory(root: Path, request: ReadVolume) -> VolumeProfile:
             elif signature is None or not has_signature(path, content, signature):
                 sample.add(escape_path(relative_path), content)
 
-    databases, errors = profile_databases(root, sorted(database_paths), plan)
+    databases, failures = profile_databases(root, sorted(database_paths), plan)
+    for name in failures.unreadable_databases:
+        with suppress(*VANISHED):
+            sample.add(name, read_content(f"{root}/{unescape_path(name)}"))
     return VolumeProfile(
         plan.volume,
         databases=tuple(databases),
+        unreadable_databases=failures.unreadable_databases,
         files=tuple(sample.files),
         file_count=sample.count,
         file_divisor=sample.divisor,
         are_files_sampled=sample.has_partial_digests,
-        errors=tuple(errors),
+        errors=tuple(sorted(failures.errors)),
     )
 
 

@@ -1,5 +1,11 @@
-"""One profile of a clone's volumes on this node."""
+"""One profile of a clone's volumes on this node.
 
+A server that does not answer may be recovering, or its image may lack the tools to find it. Its tables would go
+uncompared if it were taken for idle, so only its files and the earlier profile decide that.
+"""
+
+import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
@@ -15,6 +21,9 @@ from swarmlet.features.rehearsals.node.access import VolumeAccess
 from swarmlet.features.rehearsals.servers.measuring import profile_server
 from swarmlet.features.rehearsals.servers.session import ProfileFailed, ServerNotRunning
 from swarmlet.model.volumes import Volume
+
+START_TIMEOUT_S = 300.0
+RETRY_S = 1.0
 
 
 class ProfileRun:
@@ -42,14 +51,54 @@ class ProfileRun:
                     await self._send(VolumeProfile(volume.name, errors=(message,)))
 
     async def _profile_servers(self, volume: Volume, plan: VolumePlan) -> None:
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while True:
+            silent_directories = await self._profile_answering_servers(volume, plan)
+            if not await self._expects_server(volume, plan, silent_directories):
+                paths = tuple(directory.path for directory in silent_directories)
+                await self._send(VolumeProfile(volume.name, idle_databases=paths))
+                return
+            if time.monotonic() >= deadline:
+                error = (
+                    f"A database server on volume {volume.name} did not answer. Check its log, and that its image has "
+                    "sh, grep and sed. If the volume has an old copy of a server's files, move that off the volume."
+                )
+                await self._send(VolumeProfile(volume.name, errors=(error,)))
+                return
+            await asyncio.sleep(RETRY_S)
+
+    async def _profile_answering_servers(self, volume: Volume, plan: VolumePlan) -> list[DataDirectory]:
+        """Profile the servers that have not answered before, and return the directories on which none answers."""
+        served_paths = self._directories_by_volume[volume.name]
+        silent_directories = []
         for directory in await self._access.find_data_directories(volume):
+            if directory.path in served_paths:
+                continue
             profile = await self._profile_server(volume, plan, directory)
-            if not profile.idle_databases:
-                self._directories_by_volume[volume.name].append(directory.path)
+            if profile is None:
+                silent_directories.append(directory)
+                continue
+            if directory.path in plan.idle_databases:
+                error = (
+                    f"The {directory.engine} server on volume {volume.name} started too late for its data to be "
+                    "compared. Give its service a health check that waits for the server."
+                )
+                profile = VolumeProfile(volume.name, errors=(error,))
+            served_paths.append(directory.path)
             for part in split_profile(profile):
                 await self._send(part)
+        return silent_directories
 
-    async def _profile_server(self, volume: Volume, plan: VolumePlan, directory: DataDirectory) -> VolumeProfile:
+    async def _expects_server(self, volume: Volume, plan: VolumePlan, directories: Sequence[DataDirectory]) -> bool:
+        """Return whether a server should answer on any of the directories."""
+        # An upgrade may move the server to another directory. A release may also stop mounting the volume.
+        has_lost_server = plan.had_servers and not self._directories_by_volume[volume.name]
+        for directory in directories:
+            if directory.is_in_use or (has_lost_server and await self._access.list_candidates(volume, directory)):
+                return True
+        return False
+
+    async def _profile_server(self, volume: Volume, plan: VolumePlan, directory: DataDirectory) -> VolumeProfile | None:
         failure = None
         for task, execute, path in await self._access.list_candidates(volume, directory):
             try:
@@ -65,7 +114,7 @@ class ProfileRun:
             return VolumeProfile(volume.name, databases=tuple(databases), servers=(task.service,))
         if failure:
             return VolumeProfile(volume.name, errors=(failure,))
-        return VolumeProfile(volume.name, idle_databases=(directory.path,))
+        return None
 
     async def _profile_files(self, volume: Volume, plan: VolumePlan) -> None:
         directories = tuple(self._directories_by_volume[volume.name])

@@ -76,12 +76,15 @@ give_up denied
 """
 # MySQL hides the tables that a user may not read. A login therefore counts only if it may read everything, or as many
 # whole databases as there are directories with tables. Errors 2002 and 2003 mean that nothing listens.
+# Without `--host`, the client would prefer a host in its settings to a socket, and that host may be production's.
 # The script's other arguments are options for the client.
 _MYSQL = r"""
+has_exited() { [ -z "$(tr -d '\0' <"/proc/$1/cmdline")" ]; }
 pid=
 for file in $(grep -lsxE 'mysqld|mariadbd' /proc/[0-9]*/comm); do
   file=${file#/proc/}
-  works_elsewhere "${file%/comm}" || pid=${file%/comm}
+  file=${file%/comm}
+  works_elsewhere "$file" || has_exited "$file" || pid=$file
 done
 [ -n "$pid" ] && [ -d "$directory" ] || give_up absent
 [ -r "$directory" ] || give_up denied
@@ -99,9 +102,8 @@ question="SELECT CONCAT('directory=', @@datadir) FROM DUAL
     JOIN information_schema.schema_privileges p ON HEX(t.table_schema) = HEX(REPLACE(p.table_schema, CHAR(92), ''))
     WHERE $may_read AND t.table_schema NOT IN ('mysql', 'sys', 'performance_schema'))"
 options="--batch --skip-table --skip-column-names --unbuffered --quick --binary-mode --comments --skip-reconnect
-  --skip-force --default-character-set=utf8mb4 --connect-timeout=20 $*"
+  --skip-force --default-character-set=utf8mb4 --connect-timeout=20 --host=localhost $*"
 outcome=absent
-unset MYSQL_HOST
 try() {
   export MYSQL_PWD="$2"
   answer=$("$client" $options "$address" --user="$1" -e "$question" </dev/null 2>&1)

@@ -29,14 +29,16 @@ SELECT count(set_config(name, value, false)) FROM pg_settings JOIN (VALUES
 # A limit of -2 marks a database whose removal was interrupted.
 IS_USER_DATABASE = "datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
 # `tables` omits an extension's own tables, as pg_dump does. `parts` has each table itself and all of its partitions.
-# A name with a dot is quoted, so that it differs from a qualified name.
+# A name with a dot is quoted, so that it differs from a qualified name. Large objects are data in the catalog.
 WITH_TABLES = """
 WITH RECURSIVE tables AS (
   SELECT c.oid, format('%s %I.%I', CASE relkind WHEN 'r' THEN 'ONLY' END, nspname, relname) AS source,
     CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END
       || CASE WHEN relname ~ '[."]' THEN quote_ident(relname) ELSE relname::text END AS name
   FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-  WHERE relkind IN ('r', 'p') AND NOT relispartition AND nspname !~ '^(pg_|information_schema$)'
+  WHERE relkind IN ('r', 'p') AND NOT relispartition
+    AND (nspname !~ '^(pg_|information_schema$)'
+      OR c.oid = 'pg_largeobject'::regclass AND EXISTS (SELECT FROM pg_largeobject_metadata))
     AND c.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e'
       EXCEPT SELECT unnest(extconfig) FROM pg_extension)
 ), parts AS (

@@ -1,5 +1,8 @@
 """Profiles of real servers."""
 
+import asyncio
+import os
+import subprocess
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +17,7 @@ from swarmlet.features.rehearsals.core.profiles import (
     Engine,
     TableProfile,
 )
-from swarmlet.features.rehearsals.servers import profiling
+from swarmlet.features.rehearsals.servers import logins, profiling
 from swarmlet.features.rehearsals.servers.session import ProfileFailed, ServerNotRunning
 
 pytestmark = pytest.mark.root
@@ -201,3 +204,35 @@ async def test_an_application_user_suffices_only_if_it_sees_everything(mysql: Da
     mysql.run("CREATE TABLE hidden (a int); CREATE TABLE shown (a int); GRANT SELECT ON shown TO shop")
     with pytest.raises(ProfileFailed, match="MYSQL_ROOT_PASSWORD"):
         await limited.profile()
+
+
+async def test_a_host_in_the_clients_settings_is_never_contacted(server: DatabaseServer, tmp_path: Path) -> None:
+    connections = []
+
+    def refuse(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(writer)
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.2") as production:
+        host, port = production.sockets[0].getsockname()
+        (tmp_path / ".my.cnf").write_text(f"[client]\nhost={host}\nport={port}\n")
+        settings = dict.fromkeys(("PGHOST", "PGHOSTADDR", "MYSQL_HOST", "MARIADB_HOST"), host)
+        settings |= {"PGPORT": str(port), "HOME": str(tmp_path)}
+        try:
+            await replace(server, environment=server.environment | settings).profile()
+        finally:
+            assert not connections
+
+
+async def test_large_objects_are_read(postgresql: DatabaseServer) -> None:
+    postgresql.run("SELECT lo_from_bytea(7, 'a')")
+    assert (await read_tables(postgresql))["pg_catalog.pg_largeobject"].sample == (("7", "0", "61"),)
+
+
+def test_a_server_that_has_exited_is_not_running(tmp_path: Path) -> None:
+    (tmp_path / "mysqld").symlink_to("/bin/true")
+    with subprocess.Popen([tmp_path / "mysqld"]) as zombie:
+        os.waitid(os.P_PID, zombie.pid, os.WEXITED | os.WNOWAIT)
+        command = ("sh", "-c", logins.MYSQL, "swarmlet", tmp_path)
+        login = subprocess.run(command, input="", capture_output=True, text=True, timeout=60, check=False)
+    assert login.stdout.startswith(logins.Greeting.ABSENT)
