@@ -74,7 +74,7 @@ AREAS = {
     "alerts": "alerts",
     "backups": "backup_matrix backup_protection image_backups recovery saved_deployments sealed_backups "
     "stack_backups volume_backups volume_recovery",
-    "clones": "clones rehearsal tutorial",
+    "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
     "deployments": "clones dashboard_deployments deploy_snapshots deployments interrupted_restores rehearsal risks "
     "undo",

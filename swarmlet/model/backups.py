@@ -197,6 +197,8 @@ class RestoreTest(FrozenModel):
     error: EncryptedText = Field(default="", max_length=ERROR_CHARACTERS_MAX)
     has_started_services: bool = False
     """Otherwise the data was only restored and compared."""
+    is_inconclusive: bool = False
+    """The test's copy reached a disk or memory limit, so `error` says nothing about the backup."""
 
 
 class Backup(FrozenModel):
@@ -230,7 +232,14 @@ class Backup(FrozenModel):
         """Why restoring this backup may not bring the services back; empty if no problem is known."""
         if self.warning:
             return self.warning
-        return f"its test restore failed: {self.test.error}" if self.test and self.test.error else ""
+        if self.test and self.test.error and not self.test.is_inconclusive:
+            return f"its test restore failed: {self.test.error}"
+        return ""
+
+    @property
+    def has_passed_test(self) -> bool:
+        """Whether a test restore has shown that it is usable."""
+        return self.test is not None and not self.test.error and not self.warning
 
     @property
     def size_bytes(self) -> int:

@@ -144,6 +144,8 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     lacks_database: bool = False
     """One of the parent's databases was not copied, and starts empty in the clone."""
     error: EncryptedText = ""
+    exceeded_limit: EncryptedText = ""
+    """The first disk or memory limit that it has reached, with the remedy."""
 
     @property
     def is_unsanitized(self) -> bool:

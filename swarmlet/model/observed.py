@@ -12,6 +12,7 @@ Only the owner writes a record, and every peer holds a copy of all records. The 
 - `distances`: `NodeDistances`
 - `canary/SERVICE`: `CanaryCounts`
 - `volume/ID`: `CopyReport`
+- `exceeded_limits`: `ExceededLimits`
 - `pool_decisions`: `PoolDecisions`, published by the leader
 """
 
@@ -25,7 +26,7 @@ from pydantic import Field
 from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import Address as Address
-from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId, VolumeId
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, VolumeId
 from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
@@ -42,6 +43,7 @@ VOLUME_KEY_PREFIX = "volume/"
 NODE_PROBLEMS_KEY = "node_problems"
 HOST_PORTS_KEY = "host_ports"
 HOST_PATHS_KEY = "host_paths"
+EXCEEDED_LIMITS_KEY = "exceeded_limits"
 PULLS_KEY = "pulls"
 CONNECTIVITY_KEY = "connectivity"
 DISTANCES_KEY = "distances"
@@ -53,6 +55,7 @@ LEVEL_KEY = "level"
 ZONE_LABEL = "zone"
 VERDICT_CHARS_MAX = 120
 OTHER_ADDRESSES_MAX = 7
+EXCEEDED_LIMITS_MAX = 64
 DISTANT_MS = 5
 """The round-trip time from which another node counts as distant. Data centres within one region stay below it."""
 
@@ -351,6 +354,30 @@ class HostPathReport(FrozenModel):
     has_content: dict[PublicLocation, bool] = Field(default_factory=dict)
 
 
+class LimitKind(StrEnum):
+    """How a node has kept a clone or a test restore from harming production."""
+
+    DISK = "disk"
+    MEMORY = "memory"
+    EVICTED = "evicted"
+
+
+class ExceededLimit(FrozenModel):
+    """A limit that a copy of a stack has reached on a node."""
+
+    copy_id: PublicName
+    kind: LimitKind
+    size_bytes: int = Field(default=0, ge=0, le=2**62)
+    is_in_pool: bool = False
+    """The space was lacking in the loop file for btrfs volumes."""
+
+
+class ExceededLimits(FrozenModel):
+    """The limits that copies have reached on a node, by stack. The record is absent if there are none."""
+
+    items: dict[StackName, ExceededLimit] = Field(default_factory=dict, max_length=EXCEEDED_LIMITS_MAX)
+
+
 class NodeConnectivity(FrozenModel):
     """How a node can be reached, apart from its advertised address."""
 
@@ -478,6 +505,7 @@ class ObservedNode(Struct, frozen=True):
     volumes: Mapping[VolumeId, CopyReport] = field(default_factory=dict)
     host_paths: Mapping[str, bool] = field(default_factory=dict)
     """Whether each of `volume_claims.unassigned_host_paths` has content. A path is absent until it is checked."""
+    exceeded_limits: Mapping[StackName, ExceededLimit] = field(default_factory=dict)
     pool_decisions: tuple[PoolDecision, ...] = ()
     pulls: Mapping[str, PullProgress] = field(default_factory=dict)
     distances_ms: Mapping[NodeId, int] = field(default_factory=dict)

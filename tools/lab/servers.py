@@ -35,7 +35,7 @@ USER, PASSWORD = "deploy", "correct horse"
 BASE_PACKAGES = "systemd systemd-sysv dbus openssh-server sudo"
 MIRRORED_PACKAGES = (
     "podman runc netavark aardvark-dns iptables nftables rsync btrfs-progs restic python3-venv curl catatonit uidmap "
-    "busybox-static git"
+    "busybox-static e2fsprogs git"
 )
 BOOT_DEADLINE_S = 120.0
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -27,6 +27,7 @@ GOSSIPED = {
     observed.FACTS_KEY: observed.NodeFacts,
     observed.NODE_PROBLEMS_KEY: observed.NodeProblems,
     observed.HOST_PORTS_KEY: observed.HostPorts,
+    observed.EXCEEDED_LIMITS_KEY: observed.ExceededLimits,
     observed.HOST_PATHS_KEY: observed.HostPathReport,
     observed.PULLS_KEY: observed.NodePulls,
     observed.CONNECTIVITY_KEY: observed.NodeConnectivity,

@@ -390,6 +390,9 @@ class Memberlist:
         if key == records.HOST_PATHS_KEY:
             report = self._decode_record(records.HostPathReport, value)
             return replace(node, host_paths=report.has_content if report else {})
+        if key == records.EXCEEDED_LIMITS_KEY:
+            limits = self._decode_record(records.ExceededLimits, value)
+            return replace(node, exceeded_limits=limits.items if limits else {})
         if key == records.PULLS_KEY:
             pulls = self._decode_record(records.NodePulls, value)
             return replace(node, pulls=pulls.items if pulls else {})

@@ -232,7 +232,8 @@ def _derive_backups(state: ClusterState) -> Iterator[Activity]:
             events.append(_BackupEvent("backup", newest.created_at, text, newest.warning))
         test = next((backup.test for backup in reversed(record.backups) if backup.test), None)
         if test:
-            text = f"backup {test.backup} of {name} has {'failed' if test.error else 'passed'} its test restore"
+            failure = "not completed" if test.is_inconclusive else "failed"
+            text = f"backup {test.backup} of {name} has {failure if test.error else 'passed'} its test restore"
             events.append(_BackupEvent("test", test.finished_at, text, test.error))
 
         for event in events:

@@ -17,6 +17,7 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.protection.problems import describe_problems
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
@@ -145,6 +146,7 @@ class BackupsComponent(AgentComponent):
             get(NodeSessions),
             get(BundleCache),
             get(HostPathStager),
+            get(CopyContainers),
         )
         return BackupWorker(
             cluster.consensus, cluster.network, self._agent.outbound, self._store, containers, self._refresh

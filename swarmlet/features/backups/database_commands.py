@@ -15,8 +15,9 @@ from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.dumps import Command, Producer, Write
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
+from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.mounts.staging import HostPathStager
-from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId
+from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
@@ -50,6 +51,7 @@ class DatabaseCommands:
         sessions: NodeSessions,
         bundles: BundleCache,
         stager: HostPathStager,
+        copies: CopyContainers,
     ) -> None:
         self._node = node
         self._state = state
@@ -57,6 +59,7 @@ class DatabaseCommands:
         self._sessions = sessions
         self._bundles = bundles
         self._stager = stager
+        self._copies = copies
         # The secrets of temporary load containers get their own directory, cleared of what a crashed agent left.
         directory = secrets_tmpfs_dir(NodeId(f"{node}-restores"), for_processes=False)
         self._files = SecretFiles(directory, for_processes=False)
@@ -110,6 +113,8 @@ class DatabaseCommands:
             # Start the container, and pipe the dump into the load command. The staged host paths are needed only until
             # the container has started.
             async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as container_cleanup:
+                confined = self._copies.confine_temporary(stack_of(database.service), spec)
+                spec = await container_cleanup.enter_async_context(confined)
                 async with self._stager.stage(temporary_task_id, database.service, template.mounts) as staged_paths:
                     temporary = engine.run_temporary(replace(spec, staged_paths=staged_paths))
                     container = await container_cleanup.enter_async_context(temporary)

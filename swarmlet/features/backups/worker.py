@@ -338,7 +338,7 @@ class BackupWorker:
             await self._store.restore_holes(ref.id, operation)
 
     async def _require_space(self, ref: VolumeRef, needed_bytes: int) -> None:
-        await self._store.require_space(require_volume(self._state, ref.name).volume_class, needed_bytes)
+        await self._store.require_space(ref.id, require_volume(self._state, ref.name).volume_class, needed_bytes)
 
 
 class _StreamManifest:

@@ -42,6 +42,8 @@ class CloneView(ApiModel):
     """`copying`, `sanitizing`, `created`, `failed` or `removing`. The stack's state tells whether it is healthy."""
     progress: str = ""
     error: str = ""
+    exceeded_limit: str = ""
+    """The first disk or memory limit that it has reached, with the remedy."""
     created_at: float
     expires_at: float | None = None
     data_at: float

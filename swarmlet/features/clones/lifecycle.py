@@ -5,7 +5,9 @@ Only the stack and the volumes that belong to the clone's name are ever removed.
 
 from collections.abc import Iterator
 
-from swarmlet.features.volumes.core.cluster import live_report, node_name
+from swarmlet.features.clones.limits import find_exceeded_limit
+from swarmlet.features.volumes.core.cluster import node_name
+from swarmlet.features.volumes.core.confinement import find_reported_limits, list_copies_on
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.features.volumes.core.requests import build_volume_removals
@@ -13,11 +15,12 @@ from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.clones import Clone, CloneStep, Sanitizer
 from swarmlet.model.ids import is_rehearsal, service_id
 from swarmlet.model.images import IMAGE_TAGS, ImageTag, owning_stack
+from swarmlet.model.observed import LimitKind
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.service.job import RunState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
-from swarmlet.model.volumes import OperationStep, compute_reserve_bytes
+from swarmlet.model.volumes import OperationStep
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -66,6 +69,10 @@ def _advance(inputs: ReconcileInput, stored: Versioned[Clone]) -> Iterator[Trans
         text = f"the clone {clone.name} was removed: {cause}"
         entry = build_activity(inputs.now, clone.name, text, kind=ActivityKind.ROLLOUT)
         yield merge_all([removal, entry], f"remove the clone {clone.name}: {cause}")
+    elif not clone.exceeded_limit and (limit := find_exceeded_limit(inputs, clone.name)):
+        # The node's report would not survive a restart of its agent.
+        entry = build_activity(inputs.now, clone.name, limit, kind=ActivityKind.ROLLOUT, is_failure=True)
+        yield merge_all([stored.build_update(exceeded_limit=limit), entry], f"clone {clone.name} has reached a limit")
     elif clone.step is CloneStep.COPYING:
         operations = [state.volume_operations[id_].value for id_ in clone.operations if id_ in state.volume_operations]
         if failed := next((operation for operation in operations if operation.step is OperationStep.FAILED), None):
@@ -93,13 +100,10 @@ def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
     if clone.step is CloneStep.FAILED:
         return "it has failed" if inputs.now - clone.step_since >= FAILED_KEPT_S else ""
 
-    # A clone is expendable, so it is removed when a disk that it uses runs full.
-    for volume in inputs.state.volumes_of_stack(clone.name):
-        report = live_report(inputs, volume.node, volume)
-        if report is None or report.free_bytes is None or not report.capacity_bytes:
-            continue
-        if report.free_bytes < compute_reserve_bytes(report.capacity_bytes):
-            return f"production needs the space on {node_name(inputs.state, volume.node)}"
+    for node, limit in find_reported_limits(inputs, clone.name).items():
+        # A node has no say about the clones of other nodes.
+        if limit.kind is LimitKind.EVICTED and limit.copy_id in list_copies_on(inputs.state, node):
+            return f"production needs the space on {node_name(inputs.state, node)}"
     return ""
 
 

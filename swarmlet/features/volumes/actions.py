@@ -42,7 +42,13 @@ class ActionRunner:
     """Runs actions on this node's copies. Every action can be cancelled and repeated."""
 
     def __init__(
-        self, store: VolumeStore, calls: VolumeCalls, writers: Writers, sets: SnapshotSets, restorers: Restorers
+        self,
+        store: VolumeStore,
+        calls: VolumeCalls,
+        writers: Writers,
+        sets: SnapshotSets,
+        restorers: Restorers,
+        guard_transfer: Callable[[Volume, Coroutine[Any, Any, None]], Awaitable[None]],
     ) -> None:
         self._store = store
         self._calls = calls
@@ -54,6 +60,7 @@ class ActionRunner:
         self._origin_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By snapshot name: held while the volumes that a clone copies are snapshotted."""
         self._restorers = restorers
+        self._guard_transfer = guard_transfer
         self.writers = writers
 
     async def run(self, action: Action, assignment: Assignment, progress: Progress) -> None:
@@ -86,7 +93,7 @@ class ActionRunner:
             case _:
                 is_full_copy = _is_full_copy(action, volume, operation)
                 async with self._claim_transfer_slot(volume.stack) if is_full_copy else nullcontext():
-                    await self._transfer(action, assignment, progress)
+                    await self._guard_transfer(volume, self._transfer(action, assignment, progress))
 
     async def fetch_deploy_snapshot(self, volume: Volume, name: str) -> None:
         """Fetch one of the primary's snapshots into this node's replica. Raises `SwarmletError`."""

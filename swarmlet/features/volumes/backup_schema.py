@@ -11,6 +11,8 @@ class RestoreTestView(ApiModel):
     error: str
     has_started_services: bool
     """Otherwise the data was only restored and compared with its manifest."""
+    is_inconclusive: bool = False
+    """The test's copy reached a disk or memory limit, so `error` says nothing about the backup."""
 
 
 class BackupView(ApiModel):

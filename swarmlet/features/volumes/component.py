@@ -3,6 +3,7 @@
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 from typing_extensions import override
 
@@ -14,6 +15,9 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.volumes.actions import ActionRunner
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.calls import VolumeCalls
+from swarmlet.features.volumes.confinement.containers import CopyContainers
+from swarmlet.features.volumes.confinement.reports import LimitReports
+from swarmlet.features.volumes.confinement.space import CopySpace
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
@@ -28,8 +32,9 @@ from swarmlet.features.volumes.snapshot_space import SnapshotSpace
 from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.features.volumes.task_writers import VolumeWriters
-from swarmlet.model.ids import TaskId
-from swarmlet.model.volumes import VolumeRef
+from swarmlet.model.ids import TaskId, VolumeId
+from swarmlet.model.observed import EXCEEDED_LIMITS_KEY
+from swarmlet.model.volumes import VolumeClass, VolumeRef
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
 
@@ -45,6 +50,7 @@ class VolumesComponent(AgentComponent):
             pool_size_bytes=config.volumes.pool_size,
             is_rootless_podman=config.runtime.kind == "podman" and os.geteuid() != 0,
             make_room=self._make_room,
+            stack_copies=self,
         )
         self.calls = agent.provide(VolumeCalls(cluster.consensus, cluster.network))
         self._cluster = cluster
@@ -55,16 +61,29 @@ class VolumesComponent(AgentComponent):
         has_containers = config.runtime.kind == "podman"
         self._stager = agent.provide(HostPathStager(lambda: cluster.state, self.store, has_containers=has_containers))
 
+        reports = LimitReports(partial(cluster.membership.publish, EXCEEDED_LIMITS_KEY))
+        self._copy_space = CopySpace(cluster.consensus, self.store, self._runtime, self._tasks, reports)
+        self._copy_containers = CopyContainers(
+            cluster.consensus,
+            self.store.disk,
+            self._runtime,
+            self._tasks,
+            self._copy_space,
+            reports,
+            self._read_memory_bytes,
+        )
+        agent.provide(self._copy_containers)
+
         writers = VolumeWriters(self._tasks, self._runtime, self.store.freezer)
         sets = SnapshotSets(cluster.consensus, cluster.network, self.store, writers)
         self.restorers = Restorers()
-        runner = ActionRunner(self.store, self.calls, writers, sets, self.restorers)
+        runner = ActionRunner(self.store, self.calls, writers, sets, self.restorers, self._copy_space.guard_transfer)
         self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, runner, self._tasks)
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
         self._points = PointTaker(cluster.consensus, cluster.network, self.copies, sets)
         self._keeper = SnapshotKeeper(cluster.consensus, self.copies, self._points)
-        self._space = SnapshotSpace(cluster.consensus, self.copies)
+        self._space = SnapshotSpace(cluster.consensus, self.copies, self._copy_space)
         VolumeServer(cluster.consensus, cluster.network, self.copies, self._space)  # registers its RPC handlers
 
     def build_mounter(self, value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]]) -> VolumeMounter:
@@ -79,6 +98,7 @@ class VolumesComponent(AgentComponent):
             ProvisioningRpc(cluster.consensus, cluster.network, cluster.clocks),
             SeedMerger(lambda: cluster.state, self.store, self._bundles, value_keys),
             self._stager,
+            self._copy_containers,
         )
 
     @override
@@ -87,19 +107,44 @@ class VolumesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.copies.run, self._keeper.run, self._space.run, self._points.run, self.store.freezer.thaw_leftovers]
+        return [
+            self.copies.run,
+            self._keeper.run,
+            self._space.run,
+            self._points.run,
+            self.store.freezer.thaw_leftovers,
+            partial(self._copy_space.follow_copies, self.copies.is_current),
+            self._copy_space.follow_free_space,
+            self._copy_space.watch_limits,
+            self._copy_containers.watch_exits,
+            self._copy_containers.watch_running,
+            self._copy_containers.remove_task_files,
+        ]
 
     @override
     def problems(self) -> list[str]:
-        return self.copies.problems() + self._keeper.problems() + self._points.problems() + self._space.problems()
+        return self.copies.problems() + self._keeper.problems() + self._points.problems() + self.gossiped_problems()
 
     @override
     def gossiped_problems(self) -> list[str]:
-        return self._space.problems()
+        return self._space.problems() + self._copy_space.problems()
 
     @override
     def counters(self) -> CounterGroups:
         return {"volumes": self.copies.context.counters}
+
+    async def confine_volume(self, ref: VolumeRef) -> str:
+        """Return the id of the limited file system for a volume's plain trees, or an empty string."""
+        stored = self._cluster.state.volumes.get(ref.name)
+        return await self._copy_space.confine(stored.value.stack) if stored else ""
+
+    async def claim_space(self, volume: VolumeId, volume_class: VolumeClass, needed_bytes: int) -> None:
+        """Evict copies of stacks for production's new data, or raise `NotEnoughSpace` for too much of their own."""
+        await self._copy_space.make_room(volume, volume_class, needed_bytes)
+
+    def _read_memory_bytes(self) -> int:
+        host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return self._cluster.config.resources.memory or host_bytes
 
     async def _make_room(self, refs: Sequence[VolumeRef], name: str, forecast: Forecast) -> None:
         await self._space.make_room(refs, name, forecast)

@@ -11,6 +11,7 @@ from swarmlet._util.waiting import wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import SnapshotCost
+from swarmlet.features.volumes.confinement.space import CopySpace
 from swarmlet.features.volumes.core.retention import (
     SnapshotSet,
     is_short_of_space,
@@ -38,9 +39,10 @@ log = structlog.get_logger()
 
 
 class SnapshotSpace:
-    """Deletes automatic snapshots when the services, or a new snapshot, need their space."""
+    """Deletes automatic snapshots when the services, or a new snapshot, need their space. Clones go first."""
 
-    def __init__(self, consensus: Consensus, copies: LocalCopies) -> None:
+    def __init__(self, consensus: Consensus, copies: LocalCopies, stack_copies: CopySpace) -> None:
+        self._stack_copies = stack_copies
         self._consensus = consensus
         self._copies = copies
         self._store = copies.context.store
@@ -82,6 +84,7 @@ class SnapshotSpace:
             sets = await self._list_sets(volume_class)
             frees_at_once = volume_class is not VolumeClass.BTRFS and not await self._store.is_pool_on_same_disk()
             while sets and (frees_at_once or time.monotonic() - self._btrfs_dropped_at >= BTRFS_FREEING_S):
+                await self._stack_copies.relieve(volume_class)
                 free_bytes, capacity_bytes = await self._store.read_space(volume_class)
                 selected = select_for_space(sets, free_bytes, capacity_bytes, frees_at_once=frees_at_once)
                 if not selected:
@@ -97,8 +100,12 @@ class SnapshotSpace:
             return
         async with self._dropping:
             sets = await self._list_sets_for_room(refs, forecast)
-            if await self._read_spare_bytes(VolumeClass.LOCAL) + await self._measure(sets) < forecast.copy_bytes:
+            evictable_bytes = await self._stack_copies.measure_room(refs[0].id, VolumeClass.LOCAL)
+            freeable_bytes = evictable_bytes + await self._measure(sets)
+            if await self._read_spare_bytes(VolumeClass.LOCAL) + freeable_bytes < forecast.copy_bytes:
                 return
+            if self._stack_copies.is_production(refs[0].id):
+                await self._stack_copies.relieve(VolumeClass.LOCAL, forecast.copy_bytes)
             for snapshot_set in sets:
                 if await self._read_spare_bytes(VolumeClass.LOCAL) >= forecast.copy_bytes:
                     return
@@ -120,6 +127,7 @@ class SnapshotSpace:
             room_bytes = await self._read_spare_bytes(VolumeClass.LOCAL)
             # Measuring the older snapshots visits all their files, so it is done only if the answer depends on it.
             if room_bytes < forecast.copy_bytes:
+                room_bytes += await self._stack_copies.measure_room(refs[0].id, VolumeClass.LOCAL)
                 room_bytes += await self._measure(await self._list_sets_for_room(refs, forecast))
             has_room &= room_bytes >= forecast.copy_bytes
         return SnapshotCost(

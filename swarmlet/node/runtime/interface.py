@@ -40,6 +40,7 @@ SERVICE_LABEL = "io.swarmlet.service"
 DEVICES_LABEL = "io.swarmlet.devices"
 HEALTH_LABEL = "io.swarmlet.image-health-check"
 STAGED_PATHS_LABEL = "io.swarmlet.staged-paths"
+LAYER_LABEL = "io.swarmlet.layer-directory"
 NAME_SERVER_LABEL = "io.swarmlet.name-server"
 
 LOOPBACK = "127.0.0.1"
@@ -106,6 +107,16 @@ class StagedPath(NamedTuple):
     """Where the opened file or directory is mounted for the engine. It exists only during `create` and `start`."""
 
 
+class Confinement(NamedTuple):
+    """The limits of a container that belongs to a clone or a test restore. Plain processes ignore them."""
+
+    memory_bytes: int
+    cgroup: str
+    """The limited parent of its cgroup. Empty if the node cannot provide one."""
+    directory: str
+    """The place for its writable layer, in a limited file system. Empty if the node cannot provide one."""
+
+
 class ContainerSpec(Struct, frozen=True):
     """Everything needed to create a task's container. The runtime adds the identity labels."""
 
@@ -136,6 +147,7 @@ class ContainerSpec(Struct, frozen=True):
     """Directory with the task's decrypted secrets and configs (`secret_files`), or empty."""
     replica_host_name: str = ""
     """The stable default host name of a replica that stores data (`model.host_names`). Empty for other tasks."""
+    confinement: Confinement | None = None
 
 
 class Container(Struct, frozen=True):
@@ -441,6 +453,9 @@ class Runtime(Protocol):
         This does not call the engine, so it never delays a restart.
         """
 
+    async def find_cgroup_manager(self) -> str:
+        """Return `systemd` or `cgroupfs`, or an empty string if containers cannot join a cgroup of the host."""
+
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, or None if it has none."""
 
@@ -491,6 +506,7 @@ def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str
         # These labels are set even when empty, so that a service or an image cannot supply forged values.
         DEVICES_LABEL: ",".join(spec.devices),
         HEALTH_LABEL: spec.image_check.model_dump_json(exclude_defaults=True) if spec.image_check else "",
+        LAYER_LABEL: spec.confinement.directory if spec.confinement else "",
         STAGED_PATHS_LABEL: json.dumps(host_paths) if host_paths else "",
     }
 

@@ -32,7 +32,7 @@ async def test_a_deployment_s_snapshot_does_not_wait_for_slow_restores(tmp_path:
     restorers = Restorers()
     restorers.register(RestoreSourceKind.BACKUP, restore_for_ever)
     unused = cast("Any", None)
-    runner = ActionRunner(store, unused, unused, unused, restorers)
+    runner = ActionRunner(store, unused, unused, unused, restorers, lambda _volume, transfer: transfer)
     await create(store)
     restores = []
     try:

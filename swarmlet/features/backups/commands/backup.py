@@ -227,6 +227,8 @@ def _describe_test(test: RestoreTestView | None) -> str:
     if test is None:
         return "never"
     age = format_age(test.finished_at)
+    if test.is_inconclusive:
+        return f"{age}, NOT COMPLETED"
     if test.error:
         return f"{age}, FAILED"
     return age if test.has_started_services else f"{age}, data only"

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.methods import policy_of
+from swarmlet.features.volumes.core.confinement import describe_reported_limit, find_reported_limits
 from swarmlet.features.volumes.core.requests import build_volume_removals
 from swarmlet.features.volumes.protection.records import build_state_outdated, find_set, records_of, tests_of
 from swarmlet.features.volumes.protection.schedules import policy_of_set
@@ -23,7 +24,7 @@ from swarmlet.model.backups import (
 )
 from swarmlet.model.databases import identify_image
 from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName, VolumeId, identify_original
-from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.observed import LimitKind, Phase, TaskStatus
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
@@ -105,12 +106,21 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
     """End a test, and record its result on each tested backup. An empty `error` means that the test passed."""
     state = inputs.state
     test = stored.value
+    limit = describe_reported_limit(inputs, test.name) if error else ""
+    if limit:
+        error = f"the backup could not be tested, and may be intact. {limit.removesuffix('.')}"
     error = escape_unprintable(error)[:ERROR_CHARACTERS_MAX]
     steps = [stored.build_update(step=RestoreTestStep.ENDED, step_since=inputs.now)]
     repositories_with_failure: set[str] = set()
     for name, backup in find_set(state, test.stack, test.set_id).items():
         has_started = bool(test.services) and not error
-        result = RestoreTest(backup=backup.id, finished_at=inputs.now, error=error, has_started_services=has_started)
+        result = RestoreTest(
+            backup=backup.id,
+            finished_at=inputs.now,
+            error=error,
+            has_started_services=has_started,
+            is_inconclusive=bool(limit),
+        )
         record = records_of(state)[name]
         tested_backup = backup.model_copy(update={"test": result})
         backups = tuple(tested_backup if other == backup else other for other in record.value.backups)
@@ -121,11 +131,10 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
         has_test_begun = test.step is not RestoreTestStep.PENDING  # otherwise the dump is not the cause
         if error and is_automatic and backup.method.is_dump and has_test_begun:
             request = BackupRequest(repository=backup.repository, is_tested=True, avoids_dump=True)
-            fields |= {
-                "unusable_dumps_of": record.value.owner_of(backup),  # the volume's id
-                "request": request,
-                "dump_error": f"its test restore failed: {error}",
-            }
+            fields |= {"request": request, "dump_error": f"its test restore failed: {error}"}
+            # An untested dump is not relied on either, but the next backup may try one again.
+            if not limit:
+                fields["unusable_dumps_of"] = record.value.owner_of(backup)  # the volume's id
         steps.append(record.build_update(**fields))
         if error:
             repositories_with_failure.add(backup.repository)
@@ -165,6 +174,10 @@ def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTest
     test = stored.value
     if not all(service in state.services for service in test.services):
         yield build_test_result(inputs, stored, "its copy of the stack was removed")
+        return
+
+    if any(limit.kind is LimitKind.EVICTED for limit in find_reported_limits(inputs, test.name).values()):
+        yield build_test_result(inputs, stored, "its copy of the stack was evicted")
         return
 
     statuses = {}

@@ -49,7 +49,7 @@ def find_suspect_since(record: VolumeBackups) -> float | None:
             continue  # the newest backup has not been tested yet, so it proves nothing
         if since is None:
             break  # no newer backup is suspect, so there is no streak
-        if backup.test:
+        if backup.has_passed_test:
             break  # this backup has passed its test, which ends the streak; an untested one does not
     return since
 
@@ -81,7 +81,7 @@ def select_expired_sets(
             continue
         for owner in owners - present_volumes:
             last_set_by_former_volume[owner] = backup_set.id
-        if backup_set.is_complete and all(backup.test and not backup.doubt for backup in backups.values()):
+        if backup_set.is_complete and all(backup.has_passed_test for backup in backups.values()):
             tested_ids.append(backup_set.id)
         if suspect_since <= backup_set.taken_at <= new.taken_at:
             expirable[backup_set.id] = backup_set

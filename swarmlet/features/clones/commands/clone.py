@@ -93,7 +93,7 @@ def clones() -> None:
         data=lambda view: format_time(view.data_at),
         expires=lambda view: format_time(view.expires_at) if view.expires_at else "never",
         allowed=lambda view: ", ".join(view.allowances),
-        remarks=lambda view: "; ".join(filter(None, (view.progress, view.error, *view.warnings))),
+        remarks=lambda view: "; ".join(filter(None, (view.progress, view.error, view.exceeded_limit, *view.warnings))),
     )
 
 
@@ -119,7 +119,8 @@ def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, pr
         if view is None:
             raise ActionFailed("NotCloned", f"the clone {name} was removed: see 'swarmlet events {name}'")
         if view.step == "failed":
-            raise ActionFailed("NotCloned", f"the clone {name} has failed, and will be removed: {view.error}")
+            cause = ". ".join(filter(None, (view.error, view.exceeded_limit)))
+            raise ActionFailed("NotCloned", f"the clone {name} has failed, and will be removed: {cause}")
         if view.step == "created":
             return view
         if view.progress:

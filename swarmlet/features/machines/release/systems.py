@@ -11,7 +11,7 @@ ARCHITECTURES = {"amd64": "x86_64", "arm64": "aarch64"}
 PACKAGES = (
     *("python3", "ca-certificates", "curl", "podman", "runc", "netavark", "aardvark-dns", "catatonit"),
     *("iproute2", "iptables", "nftables", "rsync", "btrfs-progs", "restic", "libnghttp2-14"),
-    *("git", "openssh-client"),
+    *("e2fsprogs", "git", "openssh-client"),
 )
 """The packages that the installer requires. It also adds `busybox-static` if it can."""
 

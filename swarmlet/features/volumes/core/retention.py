@@ -39,7 +39,7 @@ DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
 SHORT_OF_SPACE_RESERVES = 2
 """Old snapshots are dropped once the free space is less than this multiple of the disk's reserve."""
 FULL_RESERVES = 0.5
-"""The same for undo snapshots. Copies and clones are stopped at the full reserve, so they do not push these out."""
+"""The same for undo snapshots. Transfers are stopped at the full reserve, so they do not push these out."""
 
 
 class SnapshotSet(Struct, frozen=True):

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.errors import SwarmletError
+from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.mounts import decisions
 from swarmlet.features.volumes.mounts.host_paths import HostPathProber, PathState, read_path_state
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
@@ -28,7 +29,7 @@ from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.store import VolumeStore
-from swarmlet.model.ids import VolumeId
+from swarmlet.model.ids import VolumeId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
@@ -70,6 +71,7 @@ class VolumeMounter:
         leader: ProvisioningRpc,
         seeds: SeedMerger,
         stager: HostPathStager,
+        copies: CopyContainers,
     ) -> None:
         self._node_name = node_name
         self._state = state
@@ -81,6 +83,7 @@ class VolumeMounter:
         self._last_merges: dict[VolumeId, tuple[int, Delivery]] = {}
         """By volume: its epoch and the result when this agent last merged a deploy's files into it."""
         self._stager = stager
+        self._copies = copies
         self.host_paths = HostPathProber(read_path_state)
         self._used_volume_names: set[str] = set()
         """The names of the volumes that have been in use since the last removal of disposable ones."""
@@ -101,12 +104,17 @@ class VolumeMounter:
                     if mount.kind is MountKind.VOLUME and mount.source:
                         self._used_volume_names.add(mount.source)
                 template = spec.template.model_copy(update={"mounts": mounts})
-                return replace(spec, template=template, volume_dirs=await self.check(task))
+                spec = replace(spec, template=template, volume_dirs=await self._find_directories(task))
+                return await self._copies.confine(stack_of(task.service), spec, image_volumes)
             await self._provision(task, spec.template, image_volumes, {volume.id for volume in volumes.values()})
         raise VolumeUnavailable(f"the leader has not recorded its volumes on {self._node_name}: see 'swarmlet status'")
 
     async def check(self, task: Task) -> dict[str, str]:
         """Check that a task's container may start now, and return the directories of its managed volumes by target."""
+        await self._copies.enforce(stack_of(task.service))
+        return await self._find_directories(task)
+
+    async def _find_directories(self, task: Task) -> dict[str, str]:
         task, volumes = self._check_state(task)
         directories = {}
         for target, volume in volumes.items():

@@ -7,6 +7,8 @@
     copy.rate                   the measured speed of snapshots, in bytes per second
     btrfs.pool/ID/TREE/data/    a tree of a btrfs volume
     btrfs.img                   the pool's loop file, unless the directory is on btrfs
+    stack.copies/COPY/disk/     the file system of a clone or test restore, with its plain trees in ID/TREE/data/
+    stack.copies/COPY/disk.img  its loop file
 
 Markers are outside the pool, so they can be read and written when the pool is full or not mounted.
 """
@@ -30,7 +32,7 @@ from pydantic import ValidationError
 from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import open_atomic_replacement, sync_directory
 from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError
-from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME
+from swarmlet.features.volumes.storage.helper import CONFINED_MOUNT_NAME, CONFINED_NAME, NAME_PATTERN, POOL_NAME
 from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.space import check_space
@@ -72,7 +74,36 @@ class Disk:
 
     def locate(self, volume: VolumeId, tree: Tree) -> str:
         """Return the name by which the helper knows a tree."""
+        if tree.confined_to:
+            return f"{CONFINED_NAME}/{tree.confined_to}/{CONFINED_MOUNT_NAME}/{volume}/{tree.directory}"
         return f"{POOL_NAME}/{volume}/{tree.directory}" if tree.is_btrfs else f"{volume}/{tree.directory}"
+
+    def confined_path(self, copy: str) -> Path:
+        """Return the mount point of the file system of a stack's copy."""
+        return self.directory / CONFINED_NAME / copy / CONFINED_MOUNT_NAME
+
+    async def list_confined(self) -> list[str]:
+        """List the ids of the stacks' copies that have a directory."""
+        return await self.call(_list_names, self.directory / CONFINED_NAME, NAME_PATTERN)
+
+    async def list_confined_volumes(self, copy: str) -> list[VolumeId]:
+        """List the volumes that may have a tree in the file system of a stack's copy."""
+        volumes = []
+        for volume in await self.list_ids():
+            try:
+                has_tree = any(tree.confined_to == copy for tree in (await self.read(volume)).trees)
+            except CopyMissing:  # its marker is damaged
+                await self.mount_confined(copy)
+                has_tree = await self.call(strict_paths.exists, self.confined_path(copy) / volume)
+            if has_tree:
+                volumes.append(volume)
+        return volumes
+
+    async def mount_confined(self, copy: str, *, may_create: bool = False) -> bool:
+        """Mount the file system of a stack's copy unless that has been done, and return whether it has one."""
+        if await self.call(strict_paths.is_mount, self.confined_path(copy)):
+            return True
+        return await self.helper.run("mount-confined", copy=copy, may_create=may_create) == "mounted"
 
     async def list_ids(self) -> list[VolumeId]:
         """List the volumes that have a directory."""
@@ -90,6 +121,8 @@ class Disk:
         """Return the path of a tree after checking that it exists. Raises `CopyMissing`."""
         if tree.is_btrfs:
             await self.mount_pool()
+        elif tree.confined_to:
+            await self.mount_confined(tree.confined_to)
         path = self.path_of(volume, tree)
         if not await self.call(strict_paths.is_dir, path):
             raise CopyMissing(f"the volume's directory {path} is missing: mount its disk, or restore a backup")
@@ -100,8 +133,12 @@ class Disk:
         if tree.is_btrfs:
             await self.mount_pool(may_create=True)
             await self.helper.run("create-subvolume", tree=self.locate(volume, tree))
-        else:
-            await self.call(_create_directory, self.path_of(volume, tree))
+            return
+        if tree.confined_to:
+            if not await self.mount_confined(tree.confined_to):
+                raise CopyMissing(f"the file system {self.confined_path(tree.confined_to)} was deleted")
+            await self.call(lambda: (self.confined_path(tree.confined_to) / volume).mkdir(exist_ok=True))
+        await self.call(_create_directory, self.path_of(volume, tree))
 
     async def clone(
         self, volume: VolumeId, source: Tree, tree: Tree, *, is_writable: bool = False, origin: VolumeId | None = None
@@ -135,6 +172,8 @@ class Disk:
         """Delete the files of a tree."""
         if tree.is_btrfs:
             await self.mount_pool()
+        elif tree.confined_to:
+            await self.mount_confined(tree.confined_to)
         await self.helper.run("remove", timeout_s=JOB_TIMEOUT_S, tree=self.locate(volume, tree))
 
     @contextmanager

@@ -41,6 +41,8 @@ class Tree(FrozenModel):
     directory: str
     kind: TreeKind
     is_btrfs: bool
+    confined_to: str = ""
+    """For a plain tree of a clone or test restore: the id of the limited file system that holds it."""
     name: str = ""
     """The name of a snapshot, or the operation that fills an incoming copy. Sync snapshots match across nodes by it."""
     epoch: int = 0

@@ -84,11 +84,11 @@ class Mirrors:
             raise
 
     async def sync(self, volumes: Sequence[MirrorTrees]) -> None:
-        """Write snapshots to disk. They are on one file system, so one call covers them all."""
-        if not volumes:
-            return
+        """Write snapshots to disk. One call covers all that are on the same file system."""
+        by_file_system = {trees.live.confined_to: trees for trees in volumes}
         try:
-            await self._disk.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._locate(volumes[0])["snapshot"])
+            for trees in by_file_system.values():
+                await self._disk.helper.run("sync", timeout_s=JOB_TIMEOUT_S, tree=self._locate(trees)["snapshot"])
         except StorageError:
             await self._discard(volumes)
             raise

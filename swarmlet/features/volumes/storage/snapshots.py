@@ -15,6 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet._util.channel import run_all, run_with_background
+from swarmlet.features.volumes.core.retention import SHORT_OF_SPACE_RESERVES
 from swarmlet.features.volumes.storage.barrier import Barrier, Stage
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
 from swarmlet.features.volumes.storage.errors import NotEnoughSpace, StorageError, TransferFailed
@@ -24,8 +25,8 @@ from swarmlet.features.volumes.storage.jobs import JOB_TIMEOUT_S
 from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees
 from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
-from swarmlet.features.volumes.storage.space import watch_space
-from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
+from swarmlet.features.volumes.storage.space import check_space, watch_space
+from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX, VolumeRef
 
 # Data is first copied in passes while its writers run, and then once more while they are frozen. The freeze may last
 # `FREEZE_LIMIT_FACTOR` times as long as the last unfrozen pass, within these bounds.
@@ -153,7 +154,12 @@ class Snapshotter:
         """
         data = (await self._disk.read(ref.id)).require_data(ref, may_be_sealed=True)
         new_snapshot = new_tree(
-            TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, is_mirror=not data.is_btrfs, name=request.name, epoch=ref.epoch
+            TreeKind.SNAPSHOT,
+            is_btrfs=data.is_btrfs,
+            confined_to=data.confined_to,
+            is_mirror=not data.is_btrfs,
+            name=request.name,
+            epoch=ref.epoch,
         )
 
         def record_snapshot(marker: Marker) -> Marker:
@@ -187,6 +193,9 @@ class Snapshotter:
             return Cost()
 
         cost = await self._mirrors.estimate(plain_directories)
+        if request.name.startswith(CLONE_SNAPSHOT_PREFIX):
+            # It is outside the clone's limit, and must not bring the disk to where production's snapshots are dropped.
+            await self._disk.call(check_space, self._disk.directory, cost.copy_bytes, SHORT_OF_SPACE_RESERVES)
         try:
             await self._disk.require_space(cost.copy_bytes, is_btrfs=False)
         except NotEnoughSpace:

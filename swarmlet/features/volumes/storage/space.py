@@ -12,11 +12,11 @@ from swarmlet.model.volumes import compute_reserve_bytes
 WATCH_INTERVAL_S = 0.05
 
 
-def check_space(directory: Path, needed_bytes: int = 0) -> None:
+def check_space(directory: Path, needed_bytes: int = 0, reserve_count: int = 1) -> None:
     """Raise `NotEnoughSpace` unless a directory's file system has the needed bytes beyond its reserve. Blocks."""
     nearest_existing = next(path for path in (directory, *directory.parents) if strict_paths.exists(path))
     space = shutil.disk_usage(nearest_existing)
-    reserve_bytes = compute_reserve_bytes(space.total)
+    reserve_bytes = reserve_count * compute_reserve_bytes(space.total)
     if space.free - needed_bytes < reserve_bytes:
         need = f"{format_size(needed_bytes)} are needed, but " if needed_bytes > 0 else ""
         raise NotEnoughSpace(

@@ -24,7 +24,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
@@ -59,6 +59,16 @@ class Usage:
     capacity_bytes: int
 
 
+class StackCopies(Protocol):
+    """The decisions about the space of clones and test restores, which need the cluster's state."""
+
+    async def confine_volume(self, ref: VolumeRef) -> str:
+        """Return the id of the limited file system for a volume's plain trees, or an empty string."""
+
+    async def claim_space(self, volume: VolumeId, volume_class: VolumeClass, needed_bytes: int) -> None:
+        """Evict copies of stacks for production's new data, or raise `NotEnoughSpace` for too much of their own."""
+
+
 class VolumeStore:
     """The copies of volumes in one directory. Use one instance per directory; it does nothing until it is called."""
 
@@ -70,16 +80,23 @@ class VolumeStore:
         is_rootless_podman: bool = False,
         stall_timeout_s: float = STALL_TIMEOUT_S,
         make_room: MakeRoom | None = None,  # Optional: without it, a snapshot that does not fit is refused.
+        stack_copies: StackCopies | None = None,  # Optional: without it, all volumes are treated alike.
     ) -> None:
         self.directory = directory
         # Files of rootless containers belong to subordinate user ids, which only Podman's user namespace can access.
         self.helper = HelperClient(directory, ("podman", "unshare") if is_rootless_podman else ())
         self._disk = Disk(directory, self.helper, pool_size_bytes)
+        self._stack_copies = stack_copies
         self._replicator = Replicator(self._disk)
         self._snapshotter = Snapshotter(self._disk, make_room)
         self.freezer = Freezer(directory, self.helper)
         self._stall_timeout_s = stall_timeout_s
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()
+
+    @property
+    def disk(self) -> Disk:
+        """The volumes directory, for the limits of stacks' copies."""
+        return self._disk
 
     async def close(self) -> None:
         """Stop the helper if the store started it. The pool stays mounted, because tasks outlive the agent."""
@@ -142,8 +159,10 @@ class VolumeStore:
         async with self._open_for_reading(ref, None) as tree:
             await self.helper.run("limit-size", tree=self._disk.locate(ref.id, tree), size_bytes=size_bytes)
 
-    async def require_space(self, volume_class: VolumeClass, needed_bytes: int) -> None:
+    async def require_space(self, volume: VolumeId, volume_class: VolumeClass, needed_bytes: int) -> None:
         """Raise `NotEnoughSpace` unless a new copy of that class and size leaves the reserve free."""
+        if self._stack_copies:
+            await self._stack_copies.claim_space(volume, volume_class, needed_bytes)
         await self._disk.require_space(needed_bytes, is_btrfs=volume_class is VolumeClass.BTRFS)
 
     async def watch_space(self, volume_class: VolumeClass) -> None:
@@ -238,6 +257,7 @@ class VolumeStore:
     async def begin_incoming(self, ref: VolumeRef, volume_class: VolumeClass, operation: str) -> None:
         """Create the empty copy that an operation will fill, unless it exists. `ref` has the future epoch."""
         is_btrfs = volume_class is VolumeClass.BTRFS
+        file_system = await self._stack_copies.confine_volume(ref) if self._stack_copies else ""
 
         def begin(marker: Marker) -> Marker:
             if ref.epoch <= marker.epoch:
@@ -253,7 +273,7 @@ class VolumeStore:
             else:
                 marker = marker.without(earlier)
             tree = new_tree(TreeKind.INCOMING, is_btrfs=is_btrfs, name=operation, epoch=ref.epoch)
-            return marker.changed(name=ref.name).with_tree(tree)
+            return marker.changed(name=ref.name).with_tree(tree, confined_to="" if is_btrfs else file_system)
 
         await self._disk.update(ref.id, begin)
         await self._disk.tidy(ref.id)
@@ -570,7 +590,7 @@ class VolumeStore:
         """Raise `NotEnoughSpace` unless a partly filled tree can grow to a size."""
         if tree:
             needed_bytes = total_bytes - await self._disk.measure(volume, tree)
-            await self._disk.require_space(needed_bytes, is_btrfs=tree.is_btrfs)
+            await self.require_space(volume, VolumeClass.BTRFS if tree.is_btrfs else VolumeClass.LOCAL, needed_bytes)
 
     @asynccontextmanager
     async def _open_for_reading(self, ref: VolumeRef, snapshot: str | None) -> AsyncIterator[Tree]:

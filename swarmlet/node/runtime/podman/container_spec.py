@@ -80,6 +80,8 @@ def container_payload(
         **(bridge_settings(network, spec) if is_bridged else _non_bridge_settings(template)),
         **_host_name_settings(spec),
     }
+    if spec.confinement and spec.confinement.cgroup:
+        payload["cgroup_parent"] = spec.confinement.cgroup
     if template.entrypoint is not None:
         payload["entrypoint"] = list(template.entrypoint)
     if template.command is not None:

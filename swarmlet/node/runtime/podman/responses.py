@@ -148,6 +148,8 @@ class ContainerInspection(PodmanResponse):
     args: Sequence[str] = ()
     environment: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Env"), repr=False)
     static_dir: str = ""
+    upper_dir: str = Field("", validation_alias=AliasPath("GraphDriver", "Data", "UpperDir"))
+    work_dir: str = Field("", validation_alias=AliasPath("GraphDriver", "Data", "WorkDir"))
     conmon_pid_file: str = ""
     """Holds the pid of the last run's monitor, also after that run has ended."""
     log_path: str = Field("", validation_alias=AliasPath("HostConfig", "LogConfig", "Path"))

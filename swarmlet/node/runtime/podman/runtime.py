@@ -53,6 +53,7 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
 from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
+from swarmlet.node.runtime.podman.confinement import lower_limits, move_writable_layer
 from swarmlet.node.runtime.podman.container_spec import (
     add_to_pod,
     bridge_settings,
@@ -138,6 +139,7 @@ class PodmanRuntime:
         self._port_forwards: dict[int, tuple[ContainerId, int]] = {}
         """The container and target port last seen behind each forwarded host port (`rootless`)."""
 
+        self._cgroup_manager: str | None = None
         self._cgroups = CgroupReader()
         self._exit_reasons = ExitReasonTracker(self._engine, self._cgroups)
         self._dns_redirect = DockerDnsRedirect()
@@ -231,6 +233,7 @@ class PodmanRuntime:
             user = spec.template.user or image_details.user or "0"
             template_with_user = spec.template.model_copy(update={"user": user})
             spec = replace(spec, template=apply_container_defaults(template_with_user, host.limits))
+            spec = lower_limits(spec, host.limits)
 
             # Build the request. A pod's member gets its network sysctls from the pod instead.
             network = await self._networks.ensure_network(spec.network.subnet)
@@ -342,7 +345,8 @@ class PodmanRuntime:
 
         try:
             if observation.started_at is None:
-                await check_created_container(self._engine, container_id)
+                inspected = await check_created_container(self._engine, container_id)
+                await move_writable_layer(inspected)
             self._exit_reasons.record_start_request(container_id)
             if self._ipv6.is_available():
                 await self._prepare_ipv6(container_id)
@@ -508,6 +512,13 @@ class PodmanRuntime:
         if owner == container_id and (observation := self._observer.state_cache.last_observation(container_id)):
             return await asyncio.to_thread(rootless.is_listening_in_namespace, observation.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
+
+    async def find_cgroup_manager(self) -> str:
+        """Return `systemd` or `cgroupfs`, or an empty string for rootless Podman."""
+        if self._cgroup_manager is None:
+            info = await self._engine.info()
+            self._cgroup_manager = "" if info.is_rootless else info.manager
+        return self._cgroup_manager
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, without calling the engine."""

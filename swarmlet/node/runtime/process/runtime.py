@@ -124,6 +124,10 @@ class ProcessRuntime:
     async def chown_to_user(self, directory: str, template: TaskTemplate) -> None:
         """Do nothing, since processes have no mounts."""
 
+    async def find_cgroup_manager(self) -> str:
+        """Return an empty string, since processes have no cgroups."""
+        return ""
+
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return None, since processes have no volumes to freeze them for."""
         return None

@@ -12,6 +12,9 @@ import pytest
 from swarmlet._util.backoff import Backoff
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.errors import SwarmletError
+from swarmlet.features.volumes.confinement.containers import CopyContainers
+from swarmlet.features.volumes.confinement.reports import LimitReports
+from swarmlet.features.volumes.confinement.space import CopySpace
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
@@ -112,7 +115,10 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
         seeds = cast("SeedMerger", None)  # tests/features/stacks/routes/test_project_paths.py sends files
         stager = HostPathStager(lambda: replica.state, store, has_containers=False)
         table = LocalTaskTable()
-        mounter = VolumeMounter("alpha", lambda: replica.state, table, store, runtime, rpc, seeds, stager)
+        reports = LimitReports(lambda _limits: None)
+        space = CopySpace(node.consensus, store, runtime, table, reports)
+        copies = CopyContainers(node.consensus, store.disk, runtime, table, space, reports, lambda: 1 << 30)
+        mounter = VolumeMounter("alpha", lambda: replica.state, table, store, runtime, rpc, seeds, stager, copies)
         loop = a_reconciler(node.id, "alpha", runtime, lambda *_: None, settings=SETTINGS, table=table, volumes=mounter)
 
         async def follow_assignments() -> None:

@@ -1,10 +1,12 @@
 """System calls that Python lacks, and starting processes."""
 
 import ctypes
+import fcntl
 import os
 import shutil
 import signal
 import subprocess
+import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NoReturn
@@ -21,12 +23,19 @@ MS_REC = 1 << 14
 MS_PRIVATE = 1 << 18
 PR_SET_PDEATHSIG = 1
 BTRFS_MAGIC = 0x9123683E
+BTRFS_IOC_FS_INFO = 0x8400941F
 EXT4_MAGIC = 0xEF53
 XFS_MAGIC = 0x58465342
 TMPFS_MAGIC = 0x01021994
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ENVIRONMENT = {"PATH": PATH, "LC_ALL": "C"}
-PACKAGES = {"btrfs": "btrfs-progs", "mkfs.btrfs": "btrfs-progs", "losetup": "mount", "ssh-keyscan": "openssh-client"}
+PACKAGES = {
+    "btrfs": "btrfs-progs",
+    "mkfs.btrfs": "btrfs-progs",
+    "mkfs.ext4": "e2fsprogs",
+    "losetup": "mount",
+    "ssh-keyscan": "openssh-client",
+}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -61,9 +70,25 @@ def sync_file_system(path: str | Path) -> None:
         os.close(descriptor)
 
 
+def is_host_root() -> bool:
+    """Return whether this is the host's real root user, who alone may mount a disk."""
+    # Only the host's user namespace maps all 2**32 - 1 user ids.
+    return os.geteuid() == 0 and Path("/proc/self/uid_map").read_text().split()[2] == str(2**32 - 1)
+
+
 def is_btrfs(path: Path) -> bool:
     """Return whether a path is on a btrfs file system."""
     return read_file_system_type(path) == BTRFS_MAGIC
+
+
+def read_btrfs_uuid(path: Path) -> str:
+    """Return the id of the btrfs file system that holds a directory, without opening its device."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        info = fcntl.ioctl(descriptor, BTRFS_IOC_FS_INFO, bytes(1024))
+    finally:
+        os.close(descriptor)
+    return str(uuid.UUID(bytes=info[16:32]))  # `fsid` in struct btrfs_ioctl_fs_info_args
 
 
 def read_file_system_type(path: Path) -> int:

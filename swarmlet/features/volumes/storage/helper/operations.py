@@ -18,7 +18,15 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet._util import strict_paths
-from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME, PROGRESS_STEP_BYTES, Refused
+from swarmlet.features.volumes.storage.helper import (
+    CONFINED_MOUNT_NAME,
+    CONFINED_NAME,
+    NAME_PATTERN,
+    POOL_NAME,
+    PROGRESS_STEP_BYTES,
+    Refused,
+)
+from swarmlet.features.volumes.storage.helper.confinement import limit_cgroup, mount_disk, remove_disk
 from swarmlet.features.volumes.storage.helper.digest import TIMESTAMP_RESOLUTION_NS, compute_digest, walk_tree
 from swarmlet.features.volumes.storage.helper.freezer import hold_frozen, thaw
 from swarmlet.features.volumes.storage.helper.jail import (
@@ -39,6 +47,7 @@ from swarmlet.features.volumes.storage.helper.linux import (
     find_program,
     fork,
     is_btrfs,
+    read_btrfs_uuid,
     read_file_system_type,
     run,
     sync_file_system,
@@ -76,11 +85,12 @@ TAR_OPTIONS = (
 
 def _resolve(directory: Path, tree: str, *, must_be_btrfs: bool = False) -> Path:
     """Return the directory of a tree, which holds its files in `data`."""
-    # A tree is named `VOLUME/DIRECTORY`, with the pool's name in front if it is on btrfs.
-    pool_prefix = f"({re.escape(POOL_NAME)}/)"
+    # A tree is named `VOLUME/DIRECTORY`, with the pool's name in front if it is on btrfs, or else the mount point
+    # of its file system if it belongs to a copy of a stack.
+    prefix = f"{re.escape(POOL_NAME)}/"
     if not must_be_btrfs:
-        pool_prefix += "?"
-    if not re.fullmatch(f"{pool_prefix}{NAME_PATTERN}/{NAME_PATTERN}", tree):
+        prefix = f"({prefix}|{re.escape(CONFINED_NAME)}/{NAME_PATTERN}/{CONFINED_MOUNT_NAME}/)?"
+    if not re.fullmatch(f"{prefix}{NAME_PATTERN}/{NAME_PATTERN}", tree):
         raise Refused(f"{tree!r} is not the name of a tree")
     path = directory / tree
     if path.resolve() != path:
@@ -371,6 +381,32 @@ def _limit_size(directory: Path, tree: str, size_bytes: int) -> None:
         run("btrfs", "qgroup", "clear-stale", data)
 
 
+def _count_blocks(directory: Path, tree: str) -> str:
+    """Turn on quotas, wait until their numbers are right, and return the sysfs directory of a tree's quota group."""
+    data = _resolve_data(directory, tree, must_be_btrfs=True)
+    groups = Path("/sys/fs/btrfs", read_btrfs_uuid(data), "qgroups")
+    if not strict_paths.exists(groups):
+        run("btrfs", "quota", "enable", data)
+    flag = groups / "inconsistent"
+    if not strict_paths.exists(flag) or flag.read_text().strip() == "1":
+        run("btrfs", "quota", "rescan", "-w", data)
+    return str(groups / f"0_{run('btrfs', 'inspect-internal', 'rootid', data)}")
+
+
+def _limit_unshared(directory: Path, tree: str, size_bytes: int) -> None:
+    """Limit the bytes that a tree shares with no other. This leaves the quota of `_limit_size` in force."""
+    data = _resolve_data(directory, tree, must_be_btrfs=True)
+    run("btrfs", "qgroup", "limit", "-e", str(max(1, int(size_bytes))), data)
+
+
+def _free_deleted(directory: Path) -> None:
+    """Wait until the pool has the space of its deleted subvolumes back."""
+    pool = directory / POOL_NAME
+    run("btrfs", "filesystem", "sync", pool)  # also wakes the kernel's cleaner
+    run("btrfs", "subvolume", "sync", pool)
+    run("btrfs", "filesystem", "sync", pool)
+
+
 def _send_snapshot(directory: Path, tree: str, parent: str | None) -> None:
     """Write a snapshot to standard output with `btrfs send`, as the difference from `parent` if one is given."""
     options = ("-p", _resolve_data(directory, parent, must_be_btrfs=True)) if parent else ()
@@ -419,10 +455,16 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "restic-restore": _restore,
     "sandbox": run_in_sandbox,
     "stage": hold_staged,
+    "mount-confined": mount_disk,
+    "remove-confined": remove_disk,
+    "limit-cgroup": limit_cgroup,
     "mount-pool": mount_pool,
     "create-subvolume": _create_subvolume,
     "snapshot": _take_snapshot,
     "limit-size": _limit_size,
+    "count-blocks": _count_blocks,
+    "limit-unshared": _limit_unshared,
+    "free-deleted": _free_deleted,
     "btrfs-send": _send_snapshot,
     "btrfs-receive": _receive_snapshot,
     "check-received": _check_received,

@@ -13,7 +13,15 @@ from pathlib import Path
 
 from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import IMAGE_NAME, POOL_NAME, Refused
-from swarmlet.features.volumes.storage.helper.linux import MS_NODEV, MS_NOSUID, bind, is_btrfs, run, sync_file_system
+from swarmlet.features.volumes.storage.helper.linux import (
+    MS_NODEV,
+    MS_NOSUID,
+    bind,
+    is_btrfs,
+    is_host_root,
+    run,
+    sync_file_system,
+)
 
 HOST_RESERVE_BYTES = 64 << 20
 
@@ -27,8 +35,7 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
     image = directory / IMAGE_NAME
     if strict_paths.is_symlink(pool) or strict_paths.is_symlink(image):
         raise Refused(f"{pool} and {image} must not be symbolic links")
-    # Mounting btrfs needs the host's real root user. Only the host's user namespace maps all 2**32 - 1 user ids.
-    if os.geteuid() != 0 or Path("/proc/self/uid_map").read_text().split()[2] != str(2**32 - 1):
+    if not is_host_root():
         if not may_create:
             return "absent"
         raise Refused("btrfs volumes need an agent that runs as root: remove 'replicas', 'btrfs' and 'size'")

@@ -9,8 +9,16 @@ from contextlib import asynccontextmanager, suppress
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
-from swarmlet.node.runtime.interface import CLUSTER_LABEL, NODE_LABEL, ContainerId, ContainerRuntimeError, ContainerSpec
+from swarmlet.node.runtime.interface import (
+    CLUSTER_LABEL,
+    LAYER_LABEL,
+    NODE_LABEL,
+    ContainerId,
+    ContainerRuntimeError,
+    ContainerSpec,
+)
 from swarmlet.node.runtime.podman import short_names
+from swarmlet.node.runtime.podman.confinement import lower_limits, move_writable_layer
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
 from swarmlet.node.runtime.podman.engine import PodmanEngine
@@ -32,7 +40,7 @@ async def run_temporary_container(
     session = SessionRecord(tag, f"swarmlet-restore-{tag}")
     image = await short_names.resolve_image_name(engine, spec.template.image)
     template = apply_container_defaults(spec.template.model_copy(update={"image": image}), limits)
-    spec = replace(spec, name=session.container, template=template)
+    spec = lower_limits(replace(spec, name=session.container, template=template), limits)
 
     for mount in template.mounts:
         if mount.target in spec.volume_dirs:
@@ -40,12 +48,16 @@ async def run_temporary_container(
 
     # Blank the identity labels, or labels in the image could make this container look like a task's.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
+    labels[LAYER_LABEL] = spec.confinement.directory if spec.confinement else ""
     # The container belongs to no cluster or node and joins no network, so those names are empty.
     payload = container_payload(spec, "", NodeId(""), "", file_mounts(spec)) | {"labels": labels}
+    if spec.confinement:
+        payload["image_volume_mode"] = "ignore"  # the engine's volumes would be outside the disk limit
     async with cleaner.track_session(session):
         container = await session.run_shielded(engine.create_container(payload))
         try:
             inspected = await check_created_container(engine, container)
+            await move_writable_layer(inspected)
             await session.run_shielded(engine.start_container(container))
             yield container
 
