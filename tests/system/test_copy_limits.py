@@ -194,6 +194,21 @@ def test_snapshot_before_a_deploy_takes_the_space_of_a_copy(shop: Stack) -> None
     assert not find_container(copy)
 
 
+@BOTH_CLASSES
+def test_volume_that_production_mounts_is_not_evicted_and_outlives_its_limit(shop: Stack, volume: object) -> None:
+    shop.deploy({"app": a_service(shop)}, data=volume)
+    copy, heir = clone(shop), Stack(shop.cluster, "heir", shop.directory)
+    execute(copy, "echo kept >/data/note")
+    heir.deploy({"app": a_service(shop)}, data={"external": True, "name": "copy_data"})
+
+    execute(shop, f"busybox fallocate -l {count_spare_mib(shop.cluster, volume) + 10}M /data/growth")
+    eventually("it has no room left", lambda: read_limit(copy), WITHIN_S)
+    copy.remove()
+
+    write = "busybox dd if=/dev/zero of=/data/big bs=1M count=10 conv=fsync 2>/dev/null && cat /data/note; true"
+    eventually("production can write to it", lambda: execute(heir, write) == "kept", WITHIN_S, 1)
+
+
 def test_copy_that_does_not_fit_costs_no_snapshot(shop: Stack) -> None:
     with unharmed_production(shop, {}):
         size_mib = count_spare_mib(shop.cluster) * 55 // 100

@@ -45,8 +45,8 @@ class SnapshotKeeper:
         self._store = copies.context.store
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
-        self._limits: dict[VolumeId, tuple[VolumeRef, int, float]] = {}
-        """The last quota set on each volume: the volume and its epoch, the size in bytes, and the monotonic time."""
+        self._limits: dict[VolumeId, tuple[VolumeRef, int, bool, float]] = {}
+        """Each volume's last quota: its epoch, the size in bytes, whether it was a clone's, and the monotonic time."""
 
     async def run(self) -> None:
         """Maintain all copies in rounds, until cancelled.
@@ -133,9 +133,10 @@ class SnapshotKeeper:
 
     async def _limit_size(self, volume: Volume) -> None:
         """Set a volume's btrfs quota if its size or epoch has changed, and renew a quota periodically."""
-        ref, size_bytes, set_at = self._limits.get(volume.id, (None, 0, -inf))
+        ref, size_bytes, was_confined, set_at = self._limits.get(volume.id, (None, 0, False, -inf))
+        is_confined = self._consensus.replica.state.is_copy(volume.stack)
         needs_renewal = size_bytes and time.monotonic() - set_at > LIMIT_RENEWAL_S
         # A new epoch needs its limit set again, because a restored or cloned subvolume has that of its origin.
-        if (ref, size_bytes) != (volume.ref, volume.options.size_bytes) or needs_renewal:
-            await self._store.limit_size(volume.ref, volume.options.size_bytes)
-            self._limits[volume.id] = volume.ref, volume.options.size_bytes, time.monotonic()
+        if (ref, size_bytes, was_confined) != (volume.ref, volume.options.size_bytes, is_confined) or needs_renewal:
+            await self._store.limit_size(volume.ref, volume.options.size_bytes, is_confined=is_confined)
+            self._limits[volume.id] = volume.ref, volume.options.size_bytes, is_confined, time.monotonic()

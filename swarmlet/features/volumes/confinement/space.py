@@ -243,6 +243,8 @@ class CopySpace:
 
     async def _set_limits(self) -> None:
         """Divide each disk's spare space among its quotas."""
+        # A removed clone's volume may pass to production. `SnapshotKeeper` then lifts its limit.
+        self._quotas = {key: quota for key, quota in self._quotas.items() if not self.is_production(VolumeId(key))}
         for volume_class in await self._list_disks():
             classes = await self._list_classes_on(volume_class)
             usages = await self._read_quotas()
@@ -333,7 +335,8 @@ class CopySpace:
         # The data must go even if the engine fails. The next round tries the containers again.
         await asyncio.gather(*removals, return_exceptions=True)
 
-        await self._remove_disk(copy)
+        self._forget_quotas(copy)
+        await self._disk.helper.run("remove-confined", copy=copy)
         for volume_id, operation in operations.items():
             await self._store.delete(volume_id)
             if operation and (source := operation.restore_from):
@@ -347,18 +350,22 @@ class CopySpace:
             stack = self._copies.get(copy, StackName(""))
             has_tasks = any(stack_of(task.service) == stack for task in self._tasks.local_tasks())
             has_successor = stack in self._state.stacks and identify_copy(self._state, stack) != copy
-            if (has_tasks and not has_successor) or await self._disk.list_confined_volumes(copy):
+            if has_tasks and not has_successor:
                 return
+            stored_volumes = await self._disk.list_confined_volumes(copy)
             if self._state.unreadable or copy in list_copies_on(self._state, self._consensus.node_id):
                 return
             self._copies.pop(copy, None)
-            await self._remove_disk(copy)
-            await self._disk.call(shutil.rmtree, self._directory / copy)
-            self._evicted.discard(copy)
+            self._forget_quotas(copy)
+            if not stored_volumes:
+                await self._disk.helper.run("remove-confined", copy=copy)
+                await self._disk.call(shutil.rmtree, self._directory / copy)
+                self._evicted.discard(copy)
+            elif any(map(self.is_production, stored_volumes)):  # it has passed to a stack that mounts it
+                await self._disk.call(FileSystemQuota(copy, self._disk.confined_path(copy)).lift)
 
-    async def _remove_disk(self, copy: str) -> None:
+    def _forget_quotas(self, copy: str) -> None:
         self._quotas = {key: quota for key, quota in self._quotas.items() if quota.copy != copy}
-        await self._disk.helper.run("remove-confined", copy=copy)
 
     async def _report(
         self, copy: str, stack: StackName, kind: LimitKind, volume_class: VolumeClass, size_bytes: int = 0

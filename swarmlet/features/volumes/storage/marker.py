@@ -85,7 +85,9 @@ class Marker(FrozenModel):
     def mirror_base(self) -> Tree | None:
         """The newest snapshot with which a new snapshot of plain data can share files."""
         mirrors = [tree for tree in self.trees if tree.kind is TreeKind.SNAPSHOT and tree.is_mirror]
-        complete = [tree for tree in mirrors if tree.is_complete]
+        data = self.find(TreeKind.DATA)
+        file_system = data.confined_to if data else ""
+        complete = [tree for tree in mirrors if tree.is_complete and tree.confined_to == file_system]
         return max(complete, key=lambda tree: tree.created_at, default=None)
 
     def find(self, kind: TreeKind, name: str | None = None) -> Tree | None:

@@ -39,6 +39,10 @@ class FileSystemQuota:
         """Change the limit."""
         await disk.call(self._resize_ballast, limit_bytes)
 
+    def lift(self) -> None:
+        """Remove the limit. Blocks."""
+        (self.mount_point / BALLAST_NAME).unlink(missing_ok=True)
+
     def _measure_ballast(self) -> int:
         ballast = self.mount_point / BALLAST_NAME
         return ballast.stat().st_size if strict_paths.exists(ballast) else 0

@@ -154,10 +154,12 @@ class VolumeStore:
         """Wait until the disk counts deleted plain snapshots as free, which it does once its journal is written."""
         await self._disk.call(sync_file_system, self.directory)
 
-    async def limit_size(self, ref: VolumeRef, size_bytes: int) -> None:
-        """Set the quota of a btrfs volume's data, or remove it with 0."""
+    async def limit_size(self, ref: VolumeRef, size_bytes: int, *, is_confined: bool) -> None:
+        """Set the quota of a btrfs volume's data, or remove it with 0. Only a stack's copy keeps its other limit."""
         async with self._open_for_reading(ref, None) as tree:
-            await self.helper.run("limit-size", tree=self._disk.locate(ref.id, tree), size_bytes=size_bytes)
+            await self.helper.run(
+                "limit-size", tree=self._disk.locate(ref.id, tree), size_bytes=size_bytes, is_confined=is_confined
+            )
 
     async def require_space(self, volume: VolumeId, volume_class: VolumeClass, needed_bytes: int) -> None:
         """Raise `NotEnoughSpace` unless a new copy of that class and size leaves the reserve free."""

@@ -365,7 +365,7 @@ def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -
         raise Refused(f"{name!r} is a nested btrfs subvolume, which snapshots omit: replace it with a plain directory")
 
 
-def _limit_size(directory: Path, tree: str, size_bytes: int) -> None:
+def _limit_size(directory: Path, tree: str, size_bytes: int, is_confined: bool) -> None:
     """Set the btrfs quota of a tree, or remove the quota if the size is 0."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
     try:
@@ -376,6 +376,8 @@ def _limit_size(directory: Path, tree: str, size_bytes: int) -> None:
             return  # quotas slow down the whole pool, so they stay off until a volume has a size
         run("btrfs", "quota", "enable", data)
     run("btrfs", "qgroup", "limit", str(int(size_bytes) or "none"), data)
+    if not is_confined:  # it may have been a clone's
+        run("btrfs", "qgroup", "limit", "-e", "none", data)
     # Older kernels keep the quota groups of deleted snapshots. Older versions of btrfs-progs lack this command.
     with suppress(Refused):
         run("btrfs", "qgroup", "clear-stale", data)
@@ -396,7 +398,8 @@ def _count_blocks(directory: Path, tree: str) -> str:
 def _limit_unshared(directory: Path, tree: str, size_bytes: int) -> None:
     """Limit the bytes that a tree shares with no other. This leaves the quota of `_limit_size` in force."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
-    run("btrfs", "qgroup", "limit", "-e", str(max(1, int(size_bytes))), data)
+    if strict_paths.exists(data):  # the quota group outlives a deleted subvolume for a while
+        run("btrfs", "qgroup", "limit", "-e", str(max(1, int(size_bytes))), data)
 
 
 def _free_deleted(directory: Path) -> None:
