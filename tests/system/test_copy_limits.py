@@ -221,12 +221,13 @@ def test_test_restore_at_a_limit_does_not_blame_the_backup(shop: Stack) -> None:
     greedy = f"if [ -e /data/note ]; then sleep 1; exec {ALLOCATE}; fi; echo >/data/note >/dev/shm/ready; sleep 3600"
     health = {"test": ["CMD", "cat", "/dev/shm/ready"], "interval": "1s", "retries": 60}
     service = a_service(shop, command=["sh", "-c", greedy], healthcheck=health)
-    shop.deploy({"app": service}, data={"x-swarmlet": {"backup": {}}})
+    shop.cli("backup", "repository", "set", "peers", "nodes")
+    shop.deploy({"app": service}, data={"x-swarmlet": {"backup": {"repository": "peers"}}})
 
-    shop.cli("backup", "run", "shop", check=False)
-    tested = shop.cli("backup", "test", "shop", check=False)
+    tested = shop.cli("backup", "run", "shop", check=False)
 
     assert "could not be tested, and may be intact. The copy reached the memory limit" in output(tested)
+    assert "NOT COMPLETED" in shop.cli("backup", "ls", "shop").stdout
 
 
 @pytest.mark.parametrize("has_leader", [True, False])

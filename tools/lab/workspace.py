@@ -22,6 +22,7 @@ PROCESS_END_DEADLINE_S = 10.0
 RELEASE_DEADLINE_S = 60.0
 """Unmounting writes out dirty pages, which is slow on a busy disk."""
 BLOCK_DEVICES = Path("/sys/block")
+CONTAINER_PARENTS = ("libpod_parent", "libpod_parent/swarmlet_copies_*")
 CGROUPS, CGROUP_END_DEADLINE_S = Path("/sys/fs/cgroup"), 2.0
 
 
@@ -256,9 +257,11 @@ def _remove_cgroups(containers: list[str]) -> None:
     """Remove the unused cgroups of killed containers. An hour of power failures would leave hundreds."""
     deadline = time.monotonic() + CGROUP_END_DEADLINE_S
     for container in containers:
-        with contextlib.suppress(OSError):  # in cgroups v1, a frozen process does not end until it is thawed
-            (CGROUPS / f"freezer/libpod_parent/libpod-{container}/freezer.state").write_text("THAWED")
-        for pattern in ("libpod_parent", "*/libpod_parent"):  # cgroups v2, and v1
+        for parent in CONTAINER_PARENTS:
+            for state in CGROUPS.glob(f"freezer/{parent}/libpod-{container}/freezer.state"):
+                with contextlib.suppress(OSError):  # in cgroups v1, a frozen process does not end until it is thawed
+                    state.write_text("THAWED")
+        for pattern in (*CONTAINER_PARENTS, *(f"*/{parent}" for parent in CONTAINER_PARENTS)):  # cgroups v2, and v1
             for group in CGROUPS.glob(f"{pattern}/libpod-{container}"):
                 while group.exists() and time.monotonic() < deadline:
                     try:

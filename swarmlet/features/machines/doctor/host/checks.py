@@ -48,6 +48,7 @@ VOLUME_PROGRAMS = {
     "rsync": ("rsync", "moves and restores of volumes"),
     "tar": ("tar", "imports and exports of volumes"),
     "btrfs": ("btrfs-progs", "replicated volumes"),
+    "mkfs.ext4": ("e2fsprogs", "clones, rehearsals and test restores"),
     "restic": ("restic", "backups of volumes"),
     "git": ("git", "deploys from Git"),
 }
