@@ -194,6 +194,21 @@ def test_snapshot_before_a_deploy_takes_the_space_of_a_copy(shop: Stack) -> None
     assert not find_container(copy)
 
 
+@BOTH_CLASSES
+def test_volume_that_production_mounts_is_not_evicted_and_outlives_its_limit(shop: Stack, volume: object) -> None:
+    shop.deploy({"app": a_service(shop)}, data=volume)
+    copy, heir = clone(shop), Stack(shop.cluster, "heir", shop.directory)
+    execute(copy, "echo kept >/data/note")
+    heir.deploy({"app": a_service(shop)}, data={"external": True, "name": "copy_data"})
+
+    execute(shop, f"busybox fallocate -l {count_spare_mib(shop.cluster, volume) + 10}M /data/growth")
+    eventually("it has no room left", lambda: read_limit(copy), WITHIN_S)
+    copy.remove()
+
+    write = "busybox dd if=/dev/zero of=/data/big bs=1M count=10 conv=fsync 2>/dev/null && cat /data/note; true"
+    eventually("production can write to it", lambda: execute(heir, write) == "kept", WITHIN_S, 1)
+
+
 def test_copy_that_does_not_fit_costs_no_snapshot(shop: Stack) -> None:
     with unharmed_production(shop, {}):
         size_mib = count_spare_mib(shop.cluster) * 55 // 100
@@ -206,12 +221,13 @@ def test_test_restore_at_a_limit_does_not_blame_the_backup(shop: Stack) -> None:
     greedy = f"if [ -e /data/note ]; then sleep 1; exec {ALLOCATE}; fi; echo >/data/note >/dev/shm/ready; sleep 3600"
     health = {"test": ["CMD", "cat", "/dev/shm/ready"], "interval": "1s", "retries": 60}
     service = a_service(shop, command=["sh", "-c", greedy], healthcheck=health)
-    shop.deploy({"app": service}, data={"x-swarmlet": {"backup": {}}})
+    shop.cli("backup", "repository", "set", "peers", "nodes")
+    shop.deploy({"app": service}, data={"x-swarmlet": {"backup": {"repository": "peers"}}})
 
-    shop.cli("backup", "run", "shop", check=False)
-    tested = shop.cli("backup", "test", "shop", check=False)
+    tested = shop.cli("backup", "run", "shop", check=False)
 
     assert "could not be tested, and may be intact. The copy reached the memory limit" in output(tested)
+    assert "NOT COMPLETED" in shop.cli("backup", "ls", "shop").stdout
 
 
 @pytest.mark.parametrize("has_leader", [True, False])
