@@ -44,8 +44,12 @@ class Measurement(NamedTuple):
         databases = {}
         for label, volume in self.volumes.items():
             for database in volume.databases:
+                # Two servers on one volume may each have a database of this name.
+                name = database.name
+                while (label, name) in databases:
+                    name += "'"
                 if database.tables:
-                    databases[label, database.name] = database
+                    databases[label, name] = database
         return databases
 
     @property
@@ -74,7 +78,6 @@ class DataComparison(NamedTuple):
 
 def compare_data(first: Measurement, second: Measurement, after: Measurement) -> DataComparison:
     """Return the changes by `after` that exceed those between two measurements of the current release."""
-    first = _settle_servers(first, second)
     first_tables, second_tables, after_tables = _index_tables(first, second, after)
     live_files = list_written_files(first.volumes, second.volumes)
 
@@ -148,18 +151,6 @@ def format_names(names: Sequence[str]) -> str:
     return f"{shown} and {len(names) - NAMES_SHOWN_MAX:,} more" if len(names) > NAMES_SHOWN_MAX else shown
 
 
-def _settle_servers(first: Measurement, second: Measurement) -> Measurement:
-    """Return the first measurement, but with the second profile of each volume whose server has started or ended.
-
-    All tables of such a volume would otherwise seem to come or go under the current release, and count as noise.
-    """
-    volumes = dict(first.volumes)
-    for label, volume in second.volumes.items():
-        if label in volumes and volume.idle_databases != volumes[label].idle_databases:
-            volumes[label] = volume
-    return first._replace(volumes=volumes)
-
-
 def _limit_factor(difference: Difference, factor: float) -> float:
     """Return how many times larger than the noise in its place a difference may be."""
     if difference.is_total:
@@ -219,25 +210,25 @@ def _describe_coverage(measurement: Measurement) -> Iterator[str]:
 def _describe_sampling(before: Mapping[str, Table], after: Mapping[str, Table]) -> Iterator[str]:
     """Yield the tables in which the change of a few values could have gone unnoticed."""
     large_labels = []
-    growing_labels = []
+    changed_labels = []
     for label, table in before.items():
         if table.is_complete or label not in after:
             continue
         if all(column.totals is None for column in table.profile.columns):
             large_labels.append(label)
-        elif table.profile.bucket_counts != after[label].profile.bucket_counts or _is_backfilled(table, after[label]):
-            growing_labels.append(label)
+        elif _has_other_totals(table, after[label]):
+            changed_labels.append(label)
     if large_labels:
         yield f"most values of {format_names(large_labels)} (too large: rows were counted, and values sampled)"
-    if growing_labels:
-        yield f"most values of {format_names(growing_labels)} (some came or went, so the others were sampled)"
+    if changed_labels:
+        yield f"most values of {format_names(changed_labels)} (some have changed, so the others were sampled)"
 
 
-def _is_backfilled(old: Table, new: Table) -> bool:
-    """Return whether a column has gained values, so that its totals no longer vouch for those that it had."""
+def _has_other_totals(old: Table, new: Table) -> bool:
+    """Return whether a column's totals have changed, so that they no longer vouch for the values that it had."""
     for name, column in old.columns.items():
-        new_totals = new.get_totals(name)
-        if column.totals and new_totals and 0 < column.totals.value_count < new_totals.value_count:
+        has_values = column.totals is not None and column.totals.value_count > 0
+        if has_values and name in new.columns and new.get_totals(name) != column.totals:
             return True
     return False
 

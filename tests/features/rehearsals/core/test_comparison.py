@@ -238,13 +238,12 @@ def test_small_loss_is_no_version_update_and_no_move(tmp_path: Path, rows: str, 
     assert list_risks(Volume(tmp_path, sql=f"CREATE TABLE t AS {rows}").migrate(sql))
 
 
-def test_database_whose_server_starts_late_is_compared(tmp_path: Path) -> None:
-    volume = Volume(tmp_path)
-    volume.migrate("DELETE FROM users")
-    _, second, after = volume.measurements
-    first = Measurement(0, {"data": VolumeProfile("data", idle_databases=(".",))})
+def test_report_admits_that_a_new_notation_leaves_only_the_sample(tmp_path: Path) -> None:
+    volume = Volume(tmp_path, 2 * SAMPLE_ROWS_MAX, "UPDATE users SET bio = '[1, 2]'")
 
-    assert list_risks(compare_data(first, second, after)) == ["loses-data: users deleted: 100 of 100 rows"]
+    comparison = volume.migrate("UPDATE users SET bio = json(bio)")
+
+    assert any("users" in item and "sample" in item for item in comparison.not_checked)
 
 
 @pytest.mark.parametrize("sql", ["INSERT INTO users (name) VALUES ('a')", "UPDATE users SET bio = ifnull(bio, 'b')"])
