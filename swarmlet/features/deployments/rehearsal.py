@@ -3,6 +3,7 @@
 1. The current release is measured twice, with a restart and the replayed requests in between. That shows the noise.
 2. The new release is deployed while locks and readiness are watched, and is then measured in the same way.
 3. The current release runs again on the new data, unless the schema already shows that it cannot.
+4. If rows or files have changed, a second clone shows whether the current release does the same in that time.
 
 A new leader starts again with a new clone. `core.progress` removes the clone when the rehearsal has ended.
 """
@@ -10,6 +11,7 @@ A new leader starts again with a new clone. `core.progress` removes the clone wh
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import NamedTuple, NoReturn
 
 from msgspec.structs import replace
@@ -39,7 +41,8 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
 from swarmlet.model.ids import service_id
 from swarmlet.model.quantities import format_duration
-from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RollbackVerdict
+from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RollbackVerdict
+from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
@@ -49,6 +52,8 @@ from swarmlet.workloads.encryption.templates import ensure_state_key
 TIMEOUT_S = 6 * 3600.0
 REPORT_DELAY_S = 3.0
 """How long a node may take to report the limit that has caused a failure."""
+CONTROL_S_MAX = 300.0
+CONTROL_PAUSE_S = 5.0
 BUSY_CORES = 0.05
 BUSY_LOCK_S = 0.5
 """A new release is still working while it exceeds twice the current one's activity by one of these."""
@@ -80,11 +85,10 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
     agent = background.agent
     # A pull request is rehearsed as if it were merged, since it gets the requests for production's hosts.
     planner = await background.load_planner(unset_variables=[PREVIEW_HOST_VARIABLE])
-    clone = RehearsalClone(background, planner, await ensure_state_key(agent.consensus, agent.vault))
-    rehearsal = _Rehearsal(background, network, planner, clone)
+    key = await ensure_state_key(agent.consensus, agent.vault)
+    rehearsal = _Rehearsal(background, network, planner, key)
     try:
-        await clone.create()
-        await run_with_background(rehearsal.run(), clone.supervise(), _expire())
+        await run_with_background(rehearsal.run(), _expire())
     except TRANSIENT_ERRORS:
         raise
     except Obstacle as obstacle:
@@ -117,11 +121,12 @@ async def _expire() -> None:
 class _Rehearsal:
     """One attempt to rehearse a deployment. Its `evidence` stays valid if an `Obstacle` ends it early."""
 
-    def __init__(self, background: Background, network: PeerNetwork, planner: Planner, clone: RehearsalClone) -> None:
+    def __init__(self, background: Background, network: PeerNetwork, planner: Planner, key: StateKey) -> None:
         self._background = background
         self._agent = background.agent
         self._network = network
-        self._clone = clone
+        self._new_clone = partial(RehearsalClone, background, planner, key)
+        self._clone = self._new_clone()
         self._profiler = background.agent.get(Profiler)
         self._new_specs = planner.update.parsed.services
         self._check = planner.inputs.request.check
@@ -132,7 +137,30 @@ class _Rehearsal:
         return self._agent.consensus.replica.state
 
     async def run(self) -> None:
-        """Examine the current release, the new one and the rollback."""
+        """Gather the evidence. Raises `SwarmletError`."""
+        await self._clone.create()
+        parent = self._clone.record.parent
+        release = self._state.stacks.get(parent)
+        measured = await run_with_background(self._examine_releases(), self._clone.supervise())
+        if measured is None or not self.evidence.data.may_have_noise:
+            return
+
+        await self._log("checking on another clone whether the current release makes these changes too")
+        self._clone = self._new_clone()
+        try:
+            await self._clone.create(is_attempt=False)
+            if self._state.stacks.get(parent) != release:
+                raise Obstacle(f"{parent} was deployed meanwhile, so it no longer shows what that release does.")
+            await run_with_background(self._watch_control(*measured), self._clone.supervise())
+        except TRANSIENT_ERRORS:
+            raise
+        except SwarmletError as error:
+            # A control can only withdraw findings, so they all stand without one.
+            await self._log(self._background.redact(str(error)))
+            self.evidence.not_checked.append("whether the current release makes the same changes (see the log)")
+
+    async def _examine_releases(self) -> tuple[_Baseline, Measurement] | None:
+        """Examine both releases and the rollback, and return their measurements. None if the new one has failed."""
         evidence = self.evidence
         if uncopied_data := obstacles.find_uncopied_data(self._state, self._clone.record):
             evidence.obstacles.append(uncopied_data)  # the rest of the stack can still show harm
@@ -147,7 +175,7 @@ class _Rehearsal:
                 failure = await self._wait_until_settled(watch, baseline.activity)
         if failure:
             await self._explain_failure(f"The release did not become healthy. {failure}", baseline)
-            return
+            return None
         evidence.obstacles += watch.errors
         evidence.findings += comparison.judge_locks(baseline.second, baseline.locks, watch.locks)
         evidence.migrations_s = self._clone.measure_migrations()
@@ -156,7 +184,8 @@ class _Rehearsal:
         # The check comes last, so that its own writes are not taken for the release's.
         await self._log("comparing the requests and the data")
         failure = await self._compare_requests(baseline, responses)
-        incompatibilities = await self._compare_data(baseline)
+        after = await self._measure(baseline.first)
+        evidence.data = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)
         if self._check and not failure:
             failure = await self._clone.run_check(self._check)
             if failure and not baseline.passes_check:
@@ -166,15 +195,36 @@ class _Rehearsal:
             evidence.checked.append(f"the command in {self._check[0]}")
         if failure:
             await self._explain_failure(failure, baseline)
-            return
+            return None
         await self._note_omissions(baseline)
 
-        if incompatibilities:
-            evidence.rollback = verdicts.judge_incompatibilities(incompatibilities)
+        if evidence.data.incompatibilities:
+            evidence.rollback = verdicts.judge_incompatibilities(evidence.data.incompatibilities)
         else:
-            evidence.rollback = await self._try_rollback(baseline)
+            evidence.rollback = await self._try_rollback(baseline, after)
         if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
             evidence.downtime_s = max(downtime.downtime_s, downtime.replacement_s)
+        return baseline, after
+
+    async def _watch_control(self, baseline: _Baseline, after: Measurement) -> None:
+        """Run the current release until it has explained every change, or for as long as the first clone has run.
+
+        This clone has production's later data, so it also shows what production itself has removed in the meantime.
+        """
+        if failure := await self._clone.start_current_release():
+            raise Obstacle(failure)
+        await self._replay(baseline.specs, baseline.requests)
+        ends_at = time.monotonic() + min(after.at - baseline.first.at, CONTROL_S_MAX)
+        pause_s = CONTROL_PAUSE_S
+        while True:
+            is_last = time.monotonic() >= ends_at
+            control = await self._measure(baseline.first)
+            measurements = (baseline.first, baseline.second, after, control)
+            self.evidence.data = await asyncio.to_thread(comparison.compare_data, *measurements)
+            if is_last or not self.evidence.data.may_have_noise:
+                return
+            await asyncio.sleep(min(pause_s, ends_at - time.monotonic()))
+            pause_s *= 2
 
     async def _measure_current_release(self) -> _Baseline:
         """Start the current release, and learn what it answers and what it changes by itself."""
@@ -259,15 +309,6 @@ class _Rehearsal:
             self.evidence.checked.append(format_count(result.compared_count, "GET request"))
         return "The release fails requests that the current one answers." if result.is_broken else ""
 
-    async def _compare_data(self, baseline: _Baseline) -> Sequence[Finding]:
-        """Compare the data that the new release has left, and return the changes with which the old code fails."""
-        after = await self._measure(baseline.first)
-        result = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)
-        self.evidence.findings += result.findings
-        self.evidence.checked += result.checked
-        self.evidence.not_checked += result.not_checked
-        return result.incompatibilities
-
     async def _note_omissions(self, baseline: _Baseline) -> None:
         """List the parts of the stack that a clone does not have or does not run."""
         not_checked = self.evidence.not_checked
@@ -288,7 +329,7 @@ class _Rehearsal:
         if not self._check:
             not_checked.append("writes, and anything behind a login")
 
-    async def _try_rollback(self, baseline: _Baseline) -> RollbackResult:
+    async def _try_rollback(self, baseline: _Baseline, migrated: Measurement) -> RollbackResult:
         """Start the current release on the data that the new one has left, and judge it."""
         planned = self._clone.plan_rollback()
         # A rollback leaves a database on its new image if that may have converted the files, so it undoes too little.
@@ -313,20 +354,13 @@ class _Rehearsal:
             return RollbackResult(reason="The check runs in the database's service. Run it in the application's.")
         before = await self._measure(baseline.first)
         # Some programs reset a database whose version they do not know, and then work well on it.
-        if losses := await self._find_new_losses(baseline, before):
-            return await self._blame_old_code(f"At its start: {losses[0].subject} {losses[0].change}.")
+        if before.count_records() < migrated.count_records() / 2:
+            return await self._blame_old_code("It has deleted most of that data at its start.")
         if failure := await self._clone.run_check(self._check):
             return await self._blame_old_code(failure)
         after = await self._measure(before)
         written = await asyncio.to_thread(comparison.list_new_writes, baseline.first, baseline.second, before, after)
         return verdicts.judge_writes(written)
-
-    async def _find_new_losses(self, baseline: _Baseline, measurement: Measurement) -> list[Finding]:
-        """Return the losses of production's data in places that the new release had left alone."""
-        result = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, measurement)
-        known_subjects = {known.subject for known in self.evidence.findings if known.kind is FindingKind.LOSES_DATA}
-        losses = [finding for finding in result.findings if finding.kind is FindingKind.LOSES_DATA]
-        return [loss for loss in losses if loss.subject not in known_subjects]
 
     async def _blame_old_code(self, failure: str) -> RollbackResult:
         await asyncio.sleep(REPORT_DELAY_S)  # `RehearsalClone.supervise` ends the rehearsal if a limit was the cause
@@ -334,16 +368,22 @@ class _Rehearsal:
 
     async def _measure(self, earlier: Measurement | None = None) -> Measurement:
         """Profile the clone's volumes. Raises `Obstacle` unless all were read, since a missing table looks dropped."""
-        prefix = f"{self._clone.name}_"
+        labels = self._clone.label_volumes()
+        # The earlier profiles may be of another clone.
+        earlier_profiles = []
+        for name, label in labels.items():
+            if earlier is not None and label in earlier.volumes:
+                earlier_profiles.append(replace(earlier.volumes[label], volume=name))
+
         began_at = time.monotonic()
-        profiles = await self._profiler.profile(self._clone.name, list(earlier.volumes.values()) if earlier else ())
+        profiles = await self._profiler.profile(self._clone.name, earlier_profiles)
         for profile in profiles:
             if profile.errors:
                 await asyncio.sleep(REPORT_DELAY_S)  # a limit or a lost node is the better explanation
-                raise Obstacle(profile.errors[0].replace(prefix, ""))
+                raise Obstacle(profile.errors[0].replace(profile.volume, labels[profile.volume]))
         if profiles:
             await self._log(f"read the data in {time.monotonic() - began_at:.1f} s")
-        return Measurement(time.monotonic(), {profile.volume.removeprefix(prefix): profile for profile in profiles})
+        return Measurement(time.monotonic(), {labels[profile.volume]: profile for profile in profiles})
 
     async def _replay(self, specs: Mapping[str, ServiceSpec], requests: RequestSet) -> Responses:
         return await replay(self._agent, self._network, self._clone.name, specs, requests)

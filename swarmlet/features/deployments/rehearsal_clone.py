@@ -93,17 +93,18 @@ class RehearsalClone:
     def _state(self) -> ClusterState:
         return self._agent.consensus.replica.state
 
-    async def create(self) -> None:
-        """Begin to clone the stack, in place of the clone of an interrupted attempt."""
+    async def create(self, *, is_attempt: bool = True) -> None:
+        """Begin to clone the stack, in place of the deployment's earlier clone. A control is not a new attempt."""
         if len(self.name) > NAME_CHARACTERS_MAX:
             raise Obstacle(f"The name {self._stack} is too long for a clone's name. Use a shorter one.")
 
         async def build(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
             earlier = stored.value.rehearsal
             assert earlier is not None
-            if earlier.attempts >= ATTEMPTS_MAX:
+            attempts = earlier.attempts + 1 if is_attempt else earlier.attempts
+            if attempts > ATTEMPTS_MAX:
                 raise Obstacle(f"It was interrupted {ATTEMPTS_MAX} times. Try again when the cluster keeps its leader.")
-            attempt = earlier.model_copy(update={"clone": self.name, "attempts": earlier.attempts + 1})
+            attempt = earlier.model_copy(update={"clone": self.name, "attempts": attempts})
             transaction = stored.build_update(rehearsal=attempt)
             if earlier.clone in state.stacks:
                 transaction = transaction.merge(build_stack_removal(state, StackName(earlier.clone)))
@@ -180,6 +181,16 @@ class RehearsalClone:
         await self._background.commit(lambda state, _: build_rollback(state, self.plan_rollback(), clocks.now()))
         # A rollback fails soon on failing health checks too, although the old code may just be slow to start.
         return await self._wait_for_outcome() and await self.wait_until_healthy(patience_s=2 * self._start_s)
+
+    def label_volumes(self) -> dict[str, str]:
+        """Return a label for each volume's name that is the same in every clone, such as `data` or `web:/cache`."""
+        labels = {}
+        for volume in self._state.volumes_of_stack(self.name):
+            if volume.service:
+                labels[volume.name] = f"{volume.service.removeprefix(f'{self.name}.')}:{volume.target}"
+            else:
+                labels[volume.name] = volume.name.removeprefix(f"{self.name}_")
+        return labels
 
     def find_shortage(self) -> str:
         """Return the obstacle if a service has failed for lack of a node or of time."""

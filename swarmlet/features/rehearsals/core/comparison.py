@@ -3,8 +3,9 @@
 There are three measurements: two under the current release, and one under the new release. Both later ones are compared
 with the first, since only the data of the first has come from production.
 
-Whatever the current release changes is noise, but only at about its own rate. A table from which it deletes a few
-expired rows is therefore still protected from a release that deletes them all. The idea is that of Twitter's Diffy.
+What the current release does too is noise, as in Twitter's Diffy. A removal is noise only if the current release has
+removed those very rows or files. The second measurement may be too early to show that, so a *control* can be added: a
+later one of another clone, which has never run the new release.
 """
 
 from collections import Counter
@@ -21,8 +22,6 @@ from swarmlet.model.rehearsals import Finding, FindingKind
 
 NOISE_MARGIN = 2.0
 """How many times faster than under the current release a change may be, and still count as noise."""
-REMOVAL_FACTOR_MAX = 20.0
-"""How many times more than the current release the new one may remove. Otherwise a slow migration could remove all."""
 LONG_LOCK_S = 5.0
 """Requests that wait for longer begin to time out, and to exhaust the application's connections."""
 NOTED_LOCK_S = 0.5
@@ -60,6 +59,15 @@ class Measurement(NamedTuple):
             servers.update(volume.servers)
         return servers
 
+    def count_records(self) -> int:
+        """Count all rows, or all files if there is no database."""
+        if not self.databases:
+            return sum(volume.file_count for volume in self.volumes.values())
+        row_count = 0
+        for database in self.databases.values():
+            row_count += sum(table.row_count for table in database.tables)
+        return row_count
+
     @property
     def has_data(self) -> bool:
         """Whether there is any table or file."""
@@ -74,11 +82,15 @@ class DataComparison(NamedTuple):
     """The findings with which statements of the old code fail."""
     checked: Sequence[str] = ()
     not_checked: Sequence[str] = ()
+    may_have_noise: bool = False
+    """Whether a control could still show that one of the risks is noise."""
 
 
-def compare_data(first: Measurement, second: Measurement, after: Measurement) -> DataComparison:
-    """Return the changes by `after` that exceed those between two measurements of the current release."""
-    first_tables, second_tables, after_tables = _index_tables(first, second, after)
+def compare_data(
+    first: Measurement, second: Measurement, after: Measurement, control: Measurement | None = None
+) -> DataComparison:
+    """Return the changes by `after` that the current release has not made by `second` or `control`."""
+    first_tables, second_tables, after_tables, control_tables = _index_tables(first, second, after, control or second)
     live_files = list_written_files(first.volumes, second.volumes)
 
     def compare(tables: Mapping[str, Table], measurement: Measurement) -> list[Difference]:
@@ -89,18 +101,29 @@ def compare_data(first: Measurement, second: Measurement, after: Measurement) ->
     for difference in noise:
         noise_amounts[_identify_noise(difference)] += difference.amount
     noise_factor = NOISE_MARGIN * (after.at - first.at) / (second.at - first.at)
+    # A control that lacks a volume would seem to have deleted all of its files.
+    if control is not None and control.volumes.keys() == first.volumes.keys():
+        noise.update(difference for difference in compare(control_tables, control) if difference.amount)
+
+    def is_noise(difference: Difference) -> bool:
+        if difference in noise or any(map(difference.is_within, noise)):
+            return True
+        # Counters and times of last use change in other rows each time, so only their rate can be compared.
+        tolerated_amount = noise_amounts[_identify_noise(difference)] * noise_factor
+        return not difference.is_removal and 0 < difference.amount <= tolerated_amount
 
     findings = []
     incompatibilities = []
     ignored_subjects = set()
+    may_have_noise = False
     for difference in compare(after_tables, after):
-        tolerated_amount = noise_amounts[_identify_noise(difference)] * _limit_factor(difference, noise_factor)
-        if difference in noise or 0 < difference.amount <= tolerated_amount:
+        if is_noise(difference):
             if difference.kind is not FindingKind.NOTE:
                 ignored_subjects.add(difference.subject)
             continue
         finding = Finding(kind=difference.kind, subject=difference.subject, change=difference.change)
         findings.append(finding)
+        may_have_noise |= difference.amount > 0 and difference.kind is not FindingKind.NOTE
         if difference.breaks_old_code:
             incompatibilities.append(finding)
     findings += _find_growth(second, after)
@@ -108,7 +131,7 @@ def compare_data(first: Measurement, second: Measurement, after: Measurement) ->
     not_checked = [*_describe_sampling(first_tables, after_tables), *_describe_file_limits(first, live_files)]
     if ignored_subjects:
         not_checked.append(f"changes to {format_names(sorted(ignored_subjects))} that the current release makes too")
-    return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked)
+    return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked, may_have_noise)
 
 
 def list_new_writes(first: Measurement, second: Measurement, before: Measurement, after: Measurement) -> list[str]:
@@ -149,13 +172,6 @@ def format_names(names: Sequence[str]) -> str:
     """Join the first few names, and count the others."""
     shown = ", ".join(names[:NAMES_SHOWN_MAX])
     return f"{shown} and {len(names) - NAMES_SHOWN_MAX:,} more" if len(names) > NAMES_SHOWN_MAX else shown
-
-
-def _limit_factor(difference: Difference, factor: float) -> float:
-    """Return how many times larger than the noise in its place a difference may be."""
-    if difference.is_total:
-        return 1.0
-    return min(factor, REMOVAL_FACTOR_MAX) if difference.is_removal else factor
 
 
 def _identify_noise(difference: Difference) -> tuple[str, bool, bool]:

@@ -17,8 +17,14 @@ class Difference(Struct, frozen=True):
     """Whether a statement that worked before can now be refused for the table's definition alone."""
     is_removal: bool = False
     """Whether rows, values or files are gone, as opposed to having another content."""
-    is_total: bool = False
-    """Whether a table has none of its rows left."""
+    items: frozenset[object] = frozenset()
+    """The keys of the sampled rows that it concerns, or the paths of the files."""
+
+    def is_within(self, other: "Difference") -> bool:
+        """Return whether another difference has done at least the same to the same rows or files."""
+        is_alike = (self.subject, self.is_removal) == (other.subject, other.is_removal)
+        is_as_serious = self.kind is FindingKind.NOTE or other.kind is not FindingKind.NOTE
+        return is_alike and is_as_serious and 0 < self.amount <= other.amount and self.items <= other.items
 
 
 def format_count(count: int, noun: str) -> str:

@@ -69,7 +69,9 @@ def compare_files(
         example = min(file.path for file in files)
         amount = example if len(files) == 1 else f"{format_count(len(files), 'file')}, such as {example}"
         is_removal = fate.kind is FindingKind.LOSES_DATA
-        yield Difference(fate.kind, subject, f"{fate.verb}: {amount} ({size})", len(files), is_removal=is_removal)
+        paths = frozenset(file.path for file in files)
+        change = f"{fate.verb}: {amount} ({size})"
+        yield Difference(fate.kind, subject, change, len(files), is_removal=is_removal, items=paths)
     yield from _compare_counts(before, after)
 
 

@@ -39,6 +39,10 @@ class Table:
         contents.discard(None)
         return contents
 
+    def collect_keys(self, rows: Iterable[Row]) -> frozenset[object]:
+        """Return the keys of some of the sample's rows."""
+        return frozenset(tuple(map(row.get, self.profile.key)) for row in rows)
+
     def collect_values(self, column: str) -> Counter[str]:
         """Return a column's values in the sample. A column that the table lacks has none."""
         if column not in self._values:

@@ -105,18 +105,21 @@ def _judge_lost_rows(match: TableMatch, destinations: Sequence[Destination]) -> 
     lost_count = match.lost_row_count
     old_count = match.old.profile.row_count
     rows = f"{lost_count:,} of {format_count(old_count, 'row')}"
+    keys = match.old.collect_keys(match.unmatched_rows)
     is_total = lost_count == old_count
     if destination := find_moved_rows(match, destinations):
         # A rebuild that has not copied the rows back leaves them all in a table that the application does not read.
         kind = FindingKind.CHANGES_DATA if is_total else FindingKind.NOTE
-        return Difference(kind, match.old.label, f"moved to {destination.label}: {rows}", lost_count)
+        return Difference(
+            kind, match.old.label, f"moved to {destination.label}: {rows}", lost_count, is_removal=True, items=keys
+        )
 
     # A row whose key has changed looks like a deleted row and a new one.
     added_count = match.new.profile.row_count - (old_count - lost_count)
     verb = "deleted or replaced" if added_count >= lost_count else "deleted"
     qualifier = "at least " if added_count and not match.old.is_complete else ""
     change = f"{verb}: {qualifier}{rows}"
-    return Difference(FindingKind.LOSES_DATA, match.old.label, change, lost_count, is_removal=True, is_total=is_total)
+    return Difference(FindingKind.LOSES_DATA, match.old.label, change, lost_count, is_removal=True, items=keys)
 
 
 def _judge_dropped_column(match: TableMatch, name: str, destinations: Sequence[Destination]) -> Difference:
@@ -146,10 +149,13 @@ def _find_emptied_values(match: TableMatch, name: str, destinations: Sequence[De
 
     subject = f"{match.old.label}.{name}"
     amount = format_count(count, "value") if count == counted else _estimate_values(match, count)
+    keys = match.old.collect_keys(old for old, _ in emptied_rows)
     if place := _locate_values(match, name, emptied_rows, destinations):
-        yield Difference(FindingKind.CHANGES_DATA, subject, f"moved to {place}: {amount}", count, is_removal=True)
+        yield Difference(
+            FindingKind.CHANGES_DATA, subject, f"moved to {place}: {amount}", count, is_removal=True, items=keys
+        )
     else:
-        yield Difference(FindingKind.LOSES_DATA, subject, f"emptied: {amount}", count, is_removal=True)
+        yield Difference(FindingKind.LOSES_DATA, subject, f"emptied: {amount}", count, is_removal=True, items=keys)
 
 
 def _find_changed_values(match: TableMatch, name: str) -> Iterator[Difference]:
@@ -166,7 +172,9 @@ def _find_changed_values(match: TableMatch, name: str) -> Iterator[Difference]:
     changed_pairs = [pair for pair in present_pairs if not values.is_preserved(pair, has_new_type=has_new_type)]
     if changed_pairs:
         kind, verb = _classify_changes(present_pairs, changed_pairs)
-        yield Difference(kind, subject, f"{verb}: {_estimate_values(match, len(changed_pairs))}", len(changed_pairs))
+        change = f"{verb}: {_estimate_values(match, len(changed_pairs))}"
+        keys = match.old.collect_keys(old for old, new in match.row_pairs if old[name] != new[new_column.name])
+        yield Difference(kind, subject, change, len(changed_pairs), items=keys)
         return
 
     if count := sum(pair.old != pair.new for pair in present_pairs):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from swarmlet.features.rehearsals.core.comparison import format_names
+from swarmlet.features.rehearsals.core.comparison import DataComparison, format_names
 from swarmlet.model.rehearsals import Finding, FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
 
 FINDINGS_PER_KIND_MAX = 20
@@ -43,6 +43,8 @@ class Evidence:
     """What has kept the rehearsal from being complete, each as a cause and a remedy. The first matters most."""
     diagnosis: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
+    """Those about requests and locks."""
+    data: DataComparison = field(default_factory=DataComparison)
     migrations_s: dict[str, float] = field(default_factory=dict)
     downtime_s: float | None = None
     rollback: RollbackResult = field(default_factory=RollbackResult)
@@ -57,14 +59,14 @@ def build_report(evidence: Evidence) -> RehearsalReport:
     return RehearsalReport(
         outcome=outcome,
         summary=summary[:TEXT_CHARACTERS_MAX],
-        findings=tuple(_select_findings(evidence.findings)),
+        findings=tuple(_select_findings([*evidence.data.findings, *evidence.findings])),
         diagnosis=_limit([*dict.fromkeys(details), *evidence.diagnosis]),
         migrations_s=evidence.migrations_s,
         downtime_s=evidence.downtime_s,
         rollback=evidence.rollback.verdict,
         rollback_reason=evidence.rollback.reason[:TEXT_CHARACTERS_MAX],
-        checked=_limit(evidence.checked),
-        not_checked=_limit(list(dict.fromkeys(evidence.not_checked))),
+        checked=_limit([*evidence.data.checked, *evidence.checked]),
+        not_checked=_limit([*evidence.data.not_checked, *evidence.not_checked]),
     )
 
 
@@ -94,14 +96,14 @@ def _choose_outcome(evidence: Evidence) -> tuple[RehearsalOutcome, str]:
     if evidence.failure:
         return RehearsalOutcome.FAILED, evidence.failure
 
-    kinds = {finding.kind for finding in evidence.findings}
+    kinds = {finding.kind for finding in (*evidence.data.findings, *evidence.findings)}
     if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
         kinds.add(FindingKind.UNSAFE_ROLLBACK)
     if harms := [harm for kind, harm in _HARMS.items() if kind in kinds]:
         *other_harms, last_harm = harms
         enumeration = f"{', '.join(other_harms)} and {last_harm}" if other_harms else last_harm
         return RehearsalOutcome.NEEDS_APPROVAL, f"The release {enumeration}."
-    if not evidence.checked:
+    if not evidence.checked and not evidence.data.checked:
         return RehearsalOutcome.PASSED, "The release became healthy. The stack has no data or requests to compare."
     return RehearsalOutcome.PASSED, "The release became healthy, and the comparison found no harm."
 

@@ -187,7 +187,8 @@ def test_file_is_lost_unless_its_content_is_elsewhere(tmp_path: Path, script: st
 @pytest.mark.parametrize(
     ("sql", "script", "subjects"),
     [
-        ("DELETE FROM users WHERE id < 6", "rm cache/*; echo line >> app.log; mv app.log app.log.1", []),
+        ("DELETE FROM users WHERE id < 4", "", ["users"]),
+        ("", "echo line >> app.log; mv app.log app.log.1", []),
         ("DELETE FROM users", "", ["users"]),
         ("DELETE FROM settings WHERE name = 'key'", "rm uploads/1.jpg", ["settings", "data/uploads/"]),
     ],
@@ -290,3 +291,16 @@ def test_only_a_long_lock_of_an_existing_table_is_a_risk(tmp_path: Path) -> None
 )
 def test_new_type_may_change_the_notation_but_not_the_value(old: str, new: str, is_same: bool) -> None:
     assert is_preserved(ValuePair(old, new), has_new_type=True) == is_same
+
+
+@pytest.mark.parametrize(("deleted", "risk_count"), [(2, 0), (3, 2)])
+def test_control_excuses_only_the_rows_and_files_that_it_has_lost_too(
+    tmp_path_factory: pytest.TempPathFactory, deleted: int, risk_count: int
+) -> None:
+    volume, control = Volume(tmp_path_factory.mktemp("clone")), Volume(tmp_path_factory.mktemp("control"))
+    assert volume.migrate(f"DELETE FROM users WHERE id = {deleted}", f"rm cache/{deleted}").may_have_noise
+    control.change("DELETE FROM users WHERE id != 3", "rm cache/[124]")
+
+    comparison = compare_data(*volume.measurements, *control.measurements[1:])
+
+    assert (len(list_risks(comparison)), comparison.may_have_noise) == (risk_count, risk_count > 0)
