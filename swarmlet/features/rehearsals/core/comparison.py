@@ -3,8 +3,8 @@
 There are three measurements: two under the current release, and one under the new release. Both later ones are compared
 with the first, since only the data of the first has come from production.
 
-What the current release does too is noise, as in Twitter's Diffy. A removal is noise only if the current release has
-removed those very rows or files. The second measurement may be too early to show that, so a *control* can be added: a
+What the current release does too is noise, as in Twitter's Diffy. A change is noise only if the current release has
+changed those very rows or files. The second measurement may be too early to show that, so a *control* can be added: a
 later one of another clone, which has never run the new release.
 """
 
@@ -20,8 +20,6 @@ from swarmlet.features.rehearsals.core.tables import compare_tables, list_change
 from swarmlet.model.quantities import format_duration, format_size
 from swarmlet.model.rehearsals import Finding, FindingKind
 
-NOISE_MARGIN = 2.0
-"""How many times faster than under the current release a change may be, and still count as noise."""
 LONG_LOCK_S = 5.0
 """Requests that wait for longer begin to time out, and to exhaust the application's connections."""
 NOTED_LOCK_S = 0.5
@@ -97,27 +95,16 @@ def compare_data(
         return [*compare_tables(first_tables, tables), *compare_files(first.volumes, measurement.volumes, live_files)]
 
     noise = set(compare(second_tables, second))
-    noise_amounts = Counter[tuple[str, bool, bool]]()
-    for difference in noise:
-        noise_amounts[_identify_noise(difference)] += difference.amount
-    noise_factor = NOISE_MARGIN * (after.at - first.at) / (second.at - first.at)
     # A control that lacks a volume would seem to have deleted all of its files.
     if control is not None and control.volumes.keys() == first.volumes.keys():
         noise.update(difference for difference in compare(control_tables, control) if difference.amount)
-
-    def is_noise(difference: Difference) -> bool:
-        if difference in noise or any(map(difference.is_within, noise)):
-            return True
-        # Counters and times of last use change in other rows each time, so only their rate can be compared.
-        tolerated_amount = noise_amounts[_identify_noise(difference)] * noise_factor
-        return not difference.is_removal and 0 < difference.amount <= tolerated_amount
 
     findings = []
     incompatibilities = []
     ignored_subjects = set()
     may_have_noise = False
     for difference in compare(after_tables, after):
-        if is_noise(difference):
+        if difference in noise or any(map(difference.is_within, noise)):
             if difference.kind is not FindingKind.NOTE:
                 ignored_subjects.add(difference.subject)
             continue
@@ -172,11 +159,6 @@ def format_names(names: Sequence[str]) -> str:
     """Join the first few names, and count the others."""
     shown = ", ".join(names[:NAMES_SHOWN_MAX])
     return f"{shown} and {len(names) - NAMES_SHOWN_MAX:,} more" if len(names) > NAMES_SHOWN_MAX else shown
-
-
-def _identify_noise(difference: Difference) -> tuple[str, bool, bool]:
-    """Return the key under which noise is summed. Harmless changes must not excuse harmful ones in the same place."""
-    return difference.subject, difference.kind is FindingKind.NOTE, difference.is_removal
 
 
 def _get_directory(file: FileId) -> FileId:

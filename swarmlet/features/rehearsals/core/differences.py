@@ -12,7 +12,7 @@ class Difference(Struct, frozen=True):
     subject: str
     change: str
     amount: int = 0
-    """How many rows, values or files have changed. 0 for a change of the schema, which has no rate."""
+    """How many rows, values or files have changed. 0 for a change of the schema."""
     breaks_old_code: bool = False
     """Whether a statement that worked before can now be refused for the table's definition alone."""
     is_removal: bool = False
@@ -22,9 +22,12 @@ class Difference(Struct, frozen=True):
 
     def is_within(self, other: "Difference") -> bool:
         """Return whether another difference has done at least the same to the same rows or files."""
-        is_alike = (self.subject, self.is_removal) == (other.subject, other.is_removal)
-        is_as_serious = self.kind is FindingKind.NOTE or other.kind is not FindingKind.NOTE
-        return is_alike and is_as_serious and 0 < self.amount <= other.amount and self.items <= other.items
+        if (self.subject, self.is_removal) != (other.subject, other.is_removal) or not (self.amount and other.amount):
+            return False
+        # A harmless change is left out of the report whatever its extent, but it excuses no harmful one.
+        if self.kind is FindingKind.NOTE:
+            return True
+        return other.kind is not FindingKind.NOTE and self.amount <= other.amount and self.items <= other.items
 
 
 def format_count(count: int, noun: str) -> str:

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 
 from swarmlet.features.rehearsals.core.profiles import ColumnTotals, TableProfile
-from swarmlet.features.rehearsals.core.values import ValuePair
 
 Row = dict[str, str]
 """The text of each value by its column. NULL is empty."""
@@ -104,10 +103,6 @@ class TableMatch:
         if covers_old_sample or self.new.is_complete:
             lower_bounds.append(len(self.unmatched_rows))
         return max(lower_bounds)
-
-    def pair_values(self, old_name: str, new_name: str) -> list[ValuePair]:
-        """Return the texts of an old and a new column in each row that is in both samples."""
-        return [ValuePair(old_row[old_name], new_row[new_name]) for old_row, new_row in self.row_pairs]
 
     def _pair_rows(self) -> None:
         # A table of one row needs no key. Migration tools keep their version in such a row, often as its key.

@@ -91,14 +91,16 @@ def _compare_table(match: TableMatch, destinations: Sequence[Destination]) -> It
     yield from compare_schemas(match)
     if match.lost_row_count:
         yield _judge_lost_rows(match, destinations)
-    is_version_update = _is_version_update(match)
+    version_row = _find_version_row(match)
+    if version_row is not None:
+        yield Difference(FindingKind.NOTE, match.old.label, "version advanced")
+    other_pairs = [(old, new) for old, new in match.row_pairs if old is not version_row]
     for name in match.old.columns:
         if name not in match.new_names:
             yield _judge_dropped_column(match, name, destinations)
         elif not match.old.columns[name].is_derived:
             yield from _find_emptied_values(match, name, destinations)
-            for difference in _find_changed_values(match, name):
-                yield replace(difference, kind=FindingKind.NOTE) if is_version_update else difference
+            yield from _find_changed_values(match, name, other_pairs)
 
 
 def _judge_lost_rows(match: TableMatch, destinations: Sequence[Destination]) -> Difference:
@@ -158,12 +160,12 @@ def _find_emptied_values(match: TableMatch, name: str, destinations: Sequence[De
         yield Difference(FindingKind.LOSES_DATA, subject, f"emptied: {amount}", count, is_removal=True, items=keys)
 
 
-def _find_changed_values(match: TableMatch, name: str) -> Iterator[Difference]:
+def _find_changed_values(match: TableMatch, name: str, row_pairs: Sequence[tuple[Row, Row]]) -> Iterator[Difference]:
     """Yield the differences for a column's values that were filled in, or replaced by other values."""
     subject = f"{match.old.label}.{name}"
     old_column = match.old.columns[name]
     new_column = match.new.columns[match.new_names[name]]
-    pairs = match.pair_values(name, new_column.name)
+    pairs = [ValuePair(old[name], new[new_column.name]) for old, new in row_pairs]
     if filled_count := sum(bool(pair.new) and not pair.old for pair in pairs):
         yield Difference(FindingKind.NOTE, subject, f"filled in: {_estimate_values(match, filled_count)}", filled_count)
 
@@ -173,7 +175,7 @@ def _find_changed_values(match: TableMatch, name: str) -> Iterator[Difference]:
     if changed_pairs:
         kind, verb = _classify_changes(present_pairs, changed_pairs)
         change = f"{verb}: {_estimate_values(match, len(changed_pairs))}"
-        keys = match.old.collect_keys(old for old, new in match.row_pairs if old[name] != new[new_column.name])
+        keys = match.old.collect_keys(old for old, new in row_pairs if old[name] != new[new_column.name])
         yield Difference(kind, subject, change, len(changed_pairs), items=keys)
         return
 
@@ -200,23 +202,20 @@ def _classify_changes(pairs: Sequence[ValuePair], changed_pairs: Sequence[ValueP
     return FindingKind.CHANGES_DATA, "changed"
 
 
-def _is_version_update(match: TableMatch) -> bool:
-    """Return whether a table's only change is that of a schema version, which every migration makes."""
-    changed_rows = []
-    names = [match.old.profile.name]
-    for old_row, new_row in match.row_pairs:
-        pairs = {name: ValuePair(old_row[name], new_row[new_name]) for name, new_name in match.new_names.items()}
-        if changed_pairs := {name: pair for name, pair in pairs.items() if pair.old and pair.old != pair.new}:
-            changed_rows.append(changed_pairs.values())
-            names += [*changed_pairs, *old_row.values()]
-    if len(changed_rows) != 1 or not match.old.is_complete:
-        return False
-    # A price or a role can rise too. So the table, the column or the setting must also be named like a version.
-    if not any(map(_VERSION_NAME.search, names)):
-        return False
+def _find_version_row(match: TableMatch) -> Row | None:
+    """Return the one old row in which a schema's version has advanced, as it does in every migration."""
     # A version that is a hash, as Alembic's, has a table to itself.
     is_single_value = match.old.profile.row_count == 1 and len(match.old.columns) == 1
-    return is_single_value or all(map(values.is_later_version, changed_rows[0]))
+    version_rows = []
+    for old_row, new_row in match.row_pairs:
+        pairs = {name: ValuePair(old_row[name], new_row[new_name]) for name, new_name in match.new_names.items()}
+        changed_pairs = {name: pair for name, pair in pairs.items() if pair.old and pair.old != pair.new}
+        has_advanced = is_single_value or all(map(values.is_later_version, changed_pairs.values()))
+        # A price or a role can rise too. So the table, the column or the setting must also be named like a version.
+        names = [match.old.profile.name, *changed_pairs, *old_row.values()]
+        if changed_pairs and has_advanced and any(map(_VERSION_NAME.search, names)):
+            version_rows.append(old_row)
+    return version_rows[0] if len(version_rows) == 1 and match.old.is_complete else None
 
 
 def _locate_values(

@@ -304,3 +304,15 @@ def test_control_excuses_only_the_rows_and_files_that_it_has_lost_too(
     comparison = compare_data(*volume.measurements, *control.measurements[1:])
 
     assert (len(list_risks(comparison)), comparison.may_have_noise) == (risk_count, risk_count > 0)
+
+
+@pytest.mark.parametrize(("setting", "risk_count"), [("schema", 0), ("key", 1)])
+def test_busy_setting_neither_hides_another_nor_spoils_the_version(
+    tmp_path: Path, setting: str, risk_count: int
+) -> None:
+    volume = Volume(tmp_path)
+    volume.change("UPDATE settings SET value = 'light' WHERE name = 'theme'")
+
+    comparison = volume.migrate(f"UPDATE settings SET value = '2.0' WHERE name = '{setting}'")
+
+    assert len(list_risks(comparison)) == risk_count
