@@ -214,7 +214,9 @@ def _match_columns(old: Table, new: Table) -> dict[str, str]:
             new_names[name] = name
             continue
         for candidate in unclaimed_names:
-            if new.has_values_of(candidate, old, name):
+            # Any two flags that are false in every row have the same values.
+            may_be_default = len(old.collect_values(name)) == 1 and new.columns[candidate].has_default
+            if new.has_values_of(candidate, old, name) and not may_be_default:
                 new_names[name] = candidate
                 unclaimed_names.remove(candidate)
                 break

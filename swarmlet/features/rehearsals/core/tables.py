@@ -222,6 +222,8 @@ def _locate_values(
     match: TableMatch, name: str, row_pairs: Sequence[tuple[Row, Row]], destinations: Sequence[Destination]
 ) -> str:
     """Name the columns that now have the values which a column has lost in some rows; empty if none do."""
+    if len(match.old.collect_values(name)) < 2:
+        return ""  # another column may have one and the same value by chance
     filled_pairs = [(old, new) for old, new in row_pairs if old[name]]
     remaining_totals = match.new.get_totals(match.new_names.get(name, name))
     lost_totals = subtract_totals(match.old.get_totals(name), remaining_totals)

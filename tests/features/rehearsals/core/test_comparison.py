@@ -88,6 +88,7 @@ def list_risks(comparison: DataComparison) -> list[str]:
         ("ALTER TABLE users DROP email", "loses-data: users.email dropped: {rows} values"),
         ("ALTER TABLE users DROP is_admin; ALTER TABLE users ADD is_staff INT DEFAULT 0", "loses-data: users.is_admin"),
         ("UPDATE users SET email = '' WHERE id = 5", "loses-data: users.email emptied: 1 value"),
+        ("ALTER TABLE users DROP posts; ALTER TABLE users ADD likes INT DEFAULT 0", "loses-data: users.posts dropped"),
         ("UPDATE users SET is_admin = 1", "loses-data: users.is_admin overwritten"),
         ("UPDATE users SET email = substr(email, 1, 9)", "loses-data: users.email truncated"),
         ("UPDATE users SET email = hex(email)", "changes-data: users.email changed"),
