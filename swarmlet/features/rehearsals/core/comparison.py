@@ -116,6 +116,8 @@ def compare_data(
     findings += _find_growth(second, after)
 
     not_checked = [*_describe_sampling(first_tables, after_tables), *_describe_file_limits(first, live_files)]
+    if first_tables:
+        not_checked.append("sequences, triggers, views and grants")
     if ignored_subjects:
         not_checked.append(f"changes to {format_names(sorted(ignored_subjects))} that the current release makes too")
     return DataComparison(findings, incompatibilities, list(_describe_coverage(first)), not_checked, may_have_noise)

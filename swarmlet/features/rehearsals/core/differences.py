@@ -19,6 +19,10 @@ class Difference(Struct, frozen=True):
     """Whether rows, values or files are gone, as opposed to having another content."""
     items: frozenset[object] = frozenset()
     """The keys of the sampled rows that it concerns, or the paths of the files."""
+    shrunk_buckets: frozenset[int] = frozenset()
+    """For lost rows: the buckets of keys that have fewer rows now. They also cover the rows outside the sample."""
+    added_row_count: int = 0
+    """For lost rows: how many others are new. Each may have kept one bucket from shrinking."""
 
     def is_within(self, other: "Difference") -> bool:
         """Return whether another difference has done at least the same to the same rows or files."""
@@ -27,7 +31,11 @@ class Difference(Struct, frozen=True):
         # A harmless change is left out of the report whatever its extent, but it excuses no harmful one.
         if self.kind is FindingKind.NOTE:
             return True
-        return other.kind is not FindingKind.NOTE and self.amount <= other.amount and self.items <= other.items
+        if other.kind not in (self.kind, FindingKind.LOSES_DATA):
+            return False
+        if len(self.shrunk_buckets - other.shrunk_buckets) > other.added_row_count:
+            return False
+        return self.amount <= other.amount and self.items <= other.items
 
 
 def format_count(count: int, noun: str) -> str:

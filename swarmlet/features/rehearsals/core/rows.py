@@ -87,6 +87,15 @@ class TableMatch:
         """Whether no row is known to have been added or removed."""
         return self.old.profile.bucket_counts == self.new.profile.bucket_counts
 
+    @property
+    def shrunk_buckets(self) -> frozenset[int]:
+        """The buckets that have lost rows. Empty if the sample shows all rows, or if the key has changed."""
+        if self.old.is_complete or not self._has_same_key:
+            return frozenset()
+        old_counts = self.old.profile.bucket_counts
+        new_counts = self.new.profile.bucket_counts
+        return frozenset(bucket for bucket, count in enumerate(new_counts) if count < old_counts[bucket])
+
     @cached_property
     def lost_row_count(self) -> int:
         """How many rows are gone. For a sampled table that has also gained rows, there may be more."""

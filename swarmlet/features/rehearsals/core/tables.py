@@ -121,7 +121,8 @@ def _judge_lost_rows(match: TableMatch, destinations: Sequence[Destination]) -> 
     verb = "deleted or replaced" if added_count >= lost_count else "deleted"
     qualifier = "at least " if added_count and not match.old.is_complete else ""
     change = f"{verb}: {qualifier}{rows}"
-    return Difference(FindingKind.LOSES_DATA, match.old.label, change, lost_count, is_removal=True, items=keys)
+    loss = Difference(FindingKind.LOSES_DATA, match.old.label, change, lost_count, is_removal=True, items=keys)
+    return replace(loss, shrunk_buckets=match.shrunk_buckets, added_row_count=added_count)
 
 
 def _judge_dropped_column(match: TableMatch, name: str, destinations: Sequence[Destination]) -> Difference:

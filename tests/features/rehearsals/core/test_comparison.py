@@ -317,3 +317,42 @@ def test_busy_setting_neither_hides_another_nor_spoils_the_version(
     comparison = volume.migrate(f"UPDATE settings SET value = '2.0' WHERE name = '{setting}'")
 
     assert len(list_risks(comparison)) == risk_count
+
+
+@pytest.mark.parametrize(
+    ("noise", "sql"),
+    [
+        ("UPDATE users SET name = hex(name)", "UPDATE users SET name = 'unknown'"),
+        ("UPDATE users SET name = name || '!'", "UPDATE users SET name = substr(name, 1, 3)"),
+    ],
+    ids=["overwritten", "truncated"],
+)
+def test_change_by_the_current_release_excuses_no_loss(tmp_path: Path, noise: str, sql: str) -> None:
+    volume = Volume(tmp_path)
+    volume.change(noise)
+
+    (risk,) = list_risks(volume.migrate(sql))
+
+    assert risk.startswith("loses-data: users.name")
+
+
+@pytest.mark.parametrize(("first_id", "risk_count"), [(1, 0), (3000, 1)])
+def test_control_excuses_no_other_rows_outside_the_sample(
+    tmp_path_factory: pytest.TempPathFactory, first_id: int, risk_count: int
+) -> None:
+    volume = Volume(tmp_path_factory.mktemp("clone"), 2 * SAMPLE_ROWS_MAX)
+    control = Volume(tmp_path_factory.mktemp("control"), 2 * SAMPLE_ROWS_MAX)
+    users = next(table for table in volume.measurements[0].databases["data", "app"].tables if table.name == "users")
+    sampled_ids = ",".join(str(row[0]) for row in users.sample)
+    volume.migrate(f"DELETE FROM users WHERE id BETWEEN {first_id} AND {first_id + 19} AND id NOT IN ({sampled_ids})")
+    control.change("DELETE FROM users WHERE id <= 40; INSERT INTO users (name) VALUES ('a'), ('b')")
+
+    comparison = compare_data(*volume.measurements, *control.measurements[1:])
+
+    assert len(list_risks(comparison)) == risk_count
+
+
+def test_report_admits_that_only_tables_are_compared(tmp_path: Path) -> None:
+    volume = Volume(tmp_path, sql="CREATE TRIGGER audit AFTER INSERT ON users BEGIN SELECT 1; END")
+
+    assert "triggers" in str(volume.migrate("DROP TRIGGER audit").not_checked)
