@@ -199,7 +199,8 @@ def test_release_that_fills_its_disk_cannot_be_rehearsed(stack: Stack) -> None:
 
 
 def test_loss_is_found_although_the_task_was_healthy_long_before(stack: Stack) -> None:
-    web = {"image": "python:3", "init": True, "command": "sleep infinity", "volumes": ["data:/data"]}
+    warm_up = "timeout 20 md5sum /dev/zero; exec sleep infinity"
+    web = {"image": "python:3", "init": True, "command": ["sh", "-c", warm_up], "volumes": ["data:/data"]}
     stack.cli(*write_deploy(stack, {"web": web}))
     stack.shell("web", "echo photo >/data/upload")
     migration = "timeout 20 md5sum /dev/zero; rm /data/upload; exec sleep infinity"

@@ -54,6 +54,7 @@ REPORT_DELAY_S = 3.0
 """How long a node may take to report the limit that has caused a failure."""
 CONTROL_S_MAX = 300.0
 CONTROL_PAUSE_S = 5.0
+WARM_UP_S_MAX = 30.0
 BUSY_CORES = 0.05
 BUSY_LOCK_S = 0.5
 """A new release is still working while it exceeds twice the current one's activity by one of these."""
@@ -246,7 +247,7 @@ class _Rehearsal:
             if first.volumes and (failure := await clone.restart_changing_services(kept_ids=first.servers)):
                 await self._reject_baseline(failure)
             second_responses = await self._replay(specs, requests)
-            activity = await self._measure_activity(watch)
+            activity = await self._measure_usual_activity(watch)
         second = await self._measure(first)
 
         responses = [first_responses, second_responses]
@@ -291,6 +292,16 @@ class _Rehearsal:
         cause = f"The release was still busy {format_duration(deadline_s)} after it had become healthy."
         self.evidence.obstacles.append(f"{cause} If it migrates that long, raise its 'x-swarmlet: rollout: deadline'.")
         return ""
+
+    async def _measure_usual_activity(self, watch: LockWatch) -> _Activity:
+        """Return the current release's activity at rest. That of its start would make a migration look idle."""
+        ends_at = time.monotonic() + WARM_UP_S_MAX
+        lowest = await self._measure_activity(watch)
+        while lowest.cores >= BUSY_CORES and time.monotonic() < ends_at:
+            lowest = min(lowest, await self._measure_activity(watch))
+        if lowest.cores >= BUSY_CORES:
+            self.evidence.not_checked.append("whether migrations had ended (the current release is always busy too)")
+        return lowest
 
     async def _measure_activity(self, watch: LockWatch) -> _Activity:
         locked_s = watch.sum_durations_s()

@@ -22,6 +22,7 @@ class FileId(NamedTuple):
 class _Fate(NamedTuple):
     kind: FindingKind
     verb: str
+    has_shrunk: bool = False
 
 
 def compare_files(
@@ -68,7 +69,7 @@ def compare_files(
         size = format_size(sum(file.size_bytes for file in files))
         example = min(file.path for file in files)
         amount = example if len(files) == 1 else f"{format_count(len(files), 'file')}, such as {example}"
-        is_removal = fate.kind is FindingKind.LOSES_DATA
+        is_removal = fate.kind is FindingKind.LOSES_DATA or fate.has_shrunk
         paths = frozenset(file.path for file in files)
         change = f"{fate.verb}: {amount} ({size})"
         yield Difference(fate.kind, subject, change, len(files), is_removal=is_removal, items=paths)
@@ -98,12 +99,13 @@ def _judge_rewrite(old: FileProfile, new: FileProfile, *, is_live: bool, is_dupl
     """Judge a file whose old content is gone. `is_duplicate` says that other files have got the same new content."""
     if not new.size_bytes:
         return _Fate(FindingKind.LOSES_DATA, "emptied")
-    if is_live:
-        # This may be a database of an unknown format, of which only the size says anything.
-        has_halved = old.size_bytes > FILE_HEAD_BYTES and new.size_bytes < old.size_bytes / 2
-        return _Fate(FindingKind.CHANGES_DATA, "shrunk") if has_halved else _Fate(FindingKind.NOTE, "changed")
-    if is_duplicate:
+    if is_duplicate and not is_live:
         return _Fate(FindingKind.LOSES_DATA, "overwritten")
+    # This may be a database of an unknown format, of which only the size says anything.
+    if old.size_bytes > FILE_HEAD_BYTES and new.size_bytes < old.size_bytes / 2:
+        return _Fate(FindingKind.CHANGES_DATA, "rewritten and shrunk", has_shrunk=True)
+    if is_live:
+        return _Fate(FindingKind.NOTE, "changed")
 
     is_appended = new.size_bytes > old.size_bytes and new.head_digest == old.head_digest
     # Releases add settings to configuration files, and replace the numbers in version files.

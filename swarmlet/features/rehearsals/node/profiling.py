@@ -59,10 +59,7 @@ class ProfileRun:
                 await self._send(VolumeProfile(volume.name, idle_databases=paths))
                 return
             if time.monotonic() >= deadline:
-                error = (
-                    f"A database server on volume {volume.name} did not answer. Check its log, and that its image has "
-                    "sh, grep and sed. If the volume has an old copy of a server's files, move that off the volume."
-                )
+                error = _describe_silence(volume, silent_directories)
                 await self._send(VolumeProfile(volume.name, errors=(error,)))
                 return
             await asyncio.sleep(RETRY_S)
@@ -122,3 +119,16 @@ class ProfileRun:
         async with aclosing(self._access.inspect(volume, request, VolumeProfile)) as parts:
             async for part in parts:
                 await self._send(replace(part, volume=volume.name))  # the jail speaks only for its own volume
+
+
+def _describe_silence(volume: Volume, directories: Sequence[DataDirectory]) -> str:
+    """Return the cause and the remedy for an expected server that has not answered."""
+    if any(directory.is_in_use for directory in directories):
+        return (
+            f"A database server on volume {volume.name} did not answer. Check its log, and that its image has "
+            "sh, grep and sed. If the volume has an old copy of a server's files, move that off the volume."
+        )
+    return (
+        f"The database server no longer runs on volume {volume.name}, so it may have started WITHOUT ITS DATA. "
+        "Check that the release keeps its data directory, which a new image may have moved."
+    )

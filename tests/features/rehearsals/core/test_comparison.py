@@ -356,3 +356,16 @@ def test_report_admits_that_only_tables_are_compared(tmp_path: Path) -> None:
     volume = Volume(tmp_path, sql="CREATE TRIGGER audit AFTER INSERT ON users BEGIN SELECT 1; END")
 
     assert "triggers" in str(volume.migrate("DROP TRIGGER audit").not_checked)
+
+
+@pytest.mark.parametrize(("size_bytes", "risk_count"), [(990, 0), (90, 1)])
+def test_control_that_rewrites_a_file_does_not_excuse_its_shrinking(
+    tmp_path_factory: pytest.TempPathFactory, size_bytes: int, risk_count: int
+) -> None:
+    volume, control = Volume(tmp_path_factory.mktemp("clone")), Volume(tmp_path_factory.mktemp("control"))
+    for size in (1000, size_bytes):
+        volume.change(script=f"head -c {size} /dev/urandom > dump.rdb")
+    control.change(script="head -c 1010 /dev/urandom > dump.rdb")
+    _, before, after = volume.measurements
+
+    assert len(list_risks(compare_data(before, before, after, control.measurements[1]))) == risk_count

@@ -95,4 +95,4 @@ async def test_a_stopped_server_is_idle_unless_it_was_read_earlier(name: str) ->
         server.process.wait(60)
 
         assert (await access.profile()).idle_databases == (".",)
-        assert "did not answer" in (await access.profile(earlier)).errors[0]
+        assert "no longer runs on" in (await access.profile(earlier)).errors[0]
