@@ -9,7 +9,10 @@ from typing import Any
 
 import pytest
 
+from lab import public_images
 from lab.cluster import Cluster, eventually
+from lab.distribution import CantBeHad
+from lab.ledger import DATA
 from lab.volumes import boot, volume_cluster, volumes_directory
 from lab.workspace import run
 from swarmlet.model.volumes import compute_reserve_bytes
@@ -32,7 +35,11 @@ ALLOCATE = "busybox dd if=/dev/zero of=/dev/null bs=1000M count=1"
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
     """Three hosts. The last has a small disk and little memory."""
-    with volume_cluster(None, pool_size="512MiB") as lab:
+    try:
+        images = public_images.store()
+    except CantBeHad as reason:
+        pytest.skip(str(reason))
+    with volume_cluster(images, pool_size="512MiB") as lab:
         small = lab.agents[-1]
         small.own_settings["resources.memory"] = "512MiB"
         image, directory = small.host.directory / "volumes.img", volumes_directory(small)
@@ -156,12 +163,19 @@ def test_layers_and_later_volumes_of_all_copies_share_the_limit(shop: Stack) -> 
 
 
 @BOTH_CLASSES
-def test_limit_is_remembered_if_the_space_is_freed_at_once(shop: Stack, volume: object) -> None:
-    shop.deploy({"app": a_service(shop)}, data=volume)
+def test_limit_is_remembered_although_postgres_frees_the_space_at_once(shop: Stack, volume: object) -> None:
+    ledger = shop.ledger()
+    shop.deploy({"app": ledger.service(f"data:{DATA}", deploy=a_service(shop)["deploy"])}, data=volume)
+    ledger.create()
     copy = clone(shop)
+    copy.shell("app", "pg_isready")
+    assert read_limit(copy) == ""
 
-    execute(copy, "busybox dd if=/dev/urandom of=/data/big bs=8k count=200000; rm /data/big; true")
+    # Without a WAL, the failed statement leaves nothing behind.
+    rewrite = "CREATE UNLOGGED TABLE big AS SELECT repeat('x', 1000), generate_series(1, 3000000)"
+    assert "could not" in execute(copy, f'psql -U postgres -c "{rewrite}" 2>&1; true')
 
+    ledger.commit()
     eventually("the limit is shown", lambda: "reached its disk limit" in read_limit(copy), WITHIN_S)
 
 
@@ -221,8 +235,10 @@ def test_test_restore_at_a_limit_does_not_blame_the_backup(shop: Stack) -> None:
     greedy = f"if [ -e /data/note ]; then sleep 1; exec {ALLOCATE}; fi; echo >/data/note >/dev/shm/ready; sleep 3600"
     health = {"test": ["CMD", "cat", "/dev/shm/ready"], "interval": "1s", "retries": 60}
     service = a_service(shop, command=["sh", "-c", greedy], healthcheck=health)
-    shop.cli("backup", "repository", "set", "peers", "nodes")
-    shop.deploy({"app": service}, data={"x-swarmlet": {"backup": {"repository": "peers"}}})
+    for agent in shop.cluster.agents:
+        (host_of(agent).srv / "backups").mkdir()
+    shop.cli("backup", "repository", "set", "disk", "/srv/backups")
+    shop.deploy({"app": service}, data={"x-swarmlet": {"backup": {"repository": "disk"}}})
 
     tested = shop.cli("backup", "run", "shop", check=False)
 

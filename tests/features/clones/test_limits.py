@@ -22,7 +22,7 @@ SIZES = st.integers(0, 100).map(lambda gib: gib << 30)
 
 
 def a_cluster_with_a_clone() -> FakeCluster:
-    cluster = FakeCluster()
+    cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(parse_compose("shop", "services: {web: {image: web}}"))
     cluster.settle()
     create_clone(cluster)

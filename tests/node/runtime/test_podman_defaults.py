@@ -3,13 +3,15 @@
 import os
 import re
 import resource
+from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.model.service.container import ContainerOptions, SecurityOptions, Ulimit
 from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
-from swarmlet.node.runtime.interface import ContainerSpec, ContainerState
+from swarmlet.node.runtime.interface import Confinement, ContainerSpec, ContainerState
 from swarmlet.node.runtime.podman import defaults
 from swarmlet.node.runtime.podman.defaults import DefaultLimits, apply_container_defaults
 from tests.node.runtime.runtime_builders import (
@@ -133,6 +135,18 @@ async def test_the_limits_of_a_service_win(podman: RuntimeHarness) -> None:
     )
 
     assert list(map(int, found.split())) == [4_194_304, 4096 * GIB, 100, 200]
+
+
+@pytest.mark.parametrize("options", [ContainerOptions(), OWN_USERS])
+async def test_confined_container_writes_its_layer_to_the_given_directory(
+    podman: RuntimeHarness, tmp_path: Path, options: ContainerOptions
+) -> None:
+    spec = a_spec(podman, f"echo written >/note; {LIMITS}", options=options)
+
+    limits = await output_of(podman, replace(spec, confinement=Confinement(64 * MIB, "", str(tmp_path / "layer"))))
+
+    assert str(64 * MIB) in limits.split()
+    assert [note.read_text() for note in (tmp_path / "layer").glob("*/diff/note")] == ["written\n"]
 
 
 async def test_t9_5_root_in_a_user_namespace_is_unprivileged_on_the_node(
