@@ -34,6 +34,8 @@ POINT_SNAPSHOT_PREFIX = "point-"
 
 The name ends with its Unix time, rounded up.
 """
+SHORT_OF_SPACE_RESERVES = 2
+"""Clones, then old snapshots, are dropped once the free space is less than this multiple of the disk's reserve."""
 RESERVE_SHARE = 0.1
 """The fraction of a disk that stays free for the services, within the two limits below."""
 RESERVE_BYTES_MIN = 32 << 20

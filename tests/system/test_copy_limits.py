@@ -232,7 +232,8 @@ def test_copy_that_does_not_fit_costs_no_snapshot(shop: Stack) -> None:
 
 
 def test_test_restore_at_a_limit_does_not_blame_the_backup(shop: Stack) -> None:
-    greedy = f"if [ -e /data/note ]; then sleep 1; exec {ALLOCATE}; fi; echo >/data/note >/dev/shm/ready; sleep 3600"
+    greedy = f"if [ -e /data/note ]; then sleep 1; exec {ALLOCATE}; fi; "
+    greedy += "echo row >/data/note; echo >/dev/shm/ready; sleep 3600"
     health = {"test": ["CMD", "cat", "/dev/shm/ready"], "interval": "1s", "retries": 60}
     service = a_service(shop, command=["sh", "-c", greedy], healthcheck=health)
     for agent in shop.cluster.agents:

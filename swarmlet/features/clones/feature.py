@@ -19,5 +19,5 @@ def _load() -> "AgentParts":
 CLONES = Feature(
     _load,
     subcommands={"stack": "swarmlet.features.clones.commands.clone"},
-    public=("commands.clone", "creation", "endpoints", "requests"),
+    public=("commands.clone", "creation", "endpoints", "limits", "requests"),
 )

@@ -18,6 +18,7 @@ from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import ChangeSignal, wait_for_event, wait_until
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
+from swarmlet.features.volumes.confinement.quotas import FileSystemQuota, Quota, SubvolumeQuota
 from swarmlet.features.volumes.confinement.reports import LimitReports
 from swarmlet.features.volumes.core.confinement import (
     SPARE_SHARE,
@@ -31,7 +32,6 @@ from swarmlet.features.volumes.core.retention import is_short_of_space
 from swarmlet.features.volumes.storage.errors import NotEnoughSpace, StorageError
 from swarmlet.features.volumes.storage.helper import CONFINED_NAME
 from swarmlet.features.volumes.storage.marker import TreeKind
-from swarmlet.features.volumes.storage.quotas import FileSystemQuota, Quota, SubvolumeQuota
 from swarmlet.features.volumes.storage.space import WATCH_INTERVAL_S
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import StackName, VolumeId, stack_of
@@ -211,7 +211,7 @@ class CopySpace:
             await self._report(copy, stack, LimitKind.EVICTED, VolumeClass.LOCAL)
         # A plain process can write anywhere, so a file system would not confine it.
         elif self._runtime.name == "podman" and await self._disk.mount_confined(copy, may_create=True):
-            self._quotas[copy] = FileSystemQuota(copy, self._disk.confined_path(copy))
+            await self._add_quota(copy, FileSystemQuota(copy, self._disk.confined_path(copy)))
         self._copies[copy] = stack
         self._changed.notify()
 
@@ -238,8 +238,11 @@ class CopySpace:
                 continue
             await self._disk.require_files(volume.id, data)
             quota = SubvolumeQuota(copy, tree, Path(await self._disk.helper.run("count-blocks", tree=tree)))
-            await self._disk.call(quota.read)  # a quota that cannot be read would get no limit
-            self._quotas[volume.id] = quota
+            await self._add_quota(volume.id, quota)
+
+    async def _add_quota(self, key: str, quota: Quota) -> None:
+        await self._disk.call(quota.read)  # a quota that cannot be read would get no limit
+        self._quotas[key] = quota
 
     async def _set_limits(self) -> None:
         """Divide each disk's spare space among its quotas."""
@@ -264,7 +267,8 @@ class CopySpace:
         def read(quotas: list[Quota]) -> dict[Quota, QuotaUsage]:
             usages = {}
             for quota in quotas:
-                with suppress(FileNotFoundError):  # it has just been deleted
+                # It may just have been deleted. A damaged one keeps its limit, and must not fail production's work.
+                with suppress(OSError):
                     usages[quota] = quota.read()
             return usages
 

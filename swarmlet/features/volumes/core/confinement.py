@@ -9,13 +9,12 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import node_name
-from swarmlet.features.volumes.core.retention import SHORT_OF_SPACE_RESERVES
 from swarmlet.model.ids import NodeId, StackName, VolumeId, stack_of
 from swarmlet.model.observed import ExceededLimit, LimitKind
 from swarmlet.model.quantities import format_size
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import users_of
-from swarmlet.model.volumes import compute_reserve_bytes
+from swarmlet.model.volumes import SHORT_OF_SPACE_RESERVES, compute_reserve_bytes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 SPARE_SHARE = 0.75

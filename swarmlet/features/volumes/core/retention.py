@@ -20,6 +20,7 @@ from swarmlet.model.volumes import (
     CLONE_SNAPSHOT_PREFIX,
     DEPLOY_SNAPSHOT_PREFIX,
     POINT_SNAPSHOT_PREFIX,
+    SHORT_OF_SPACE_RESERVES,
     SnapshotInfo,
     VolumeOptions,
     VolumeRef,
@@ -36,10 +37,8 @@ OLD_POINTS = 24
 """About this many old points are kept, spread over the whole retention time."""
 DEPLOY_SNAPSHOTS_MAX = 10
 DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
-SHORT_OF_SPACE_RESERVES = 2
-"""Old snapshots are dropped once the free space is less than this multiple of the disk's reserve."""
 FULL_RESERVES = 0.5
-"""The same for undo snapshots. Transfers are stopped at the full reserve, so they do not push these out."""
+"""Undo snapshots go below this share of the reserve. Transfers stop at the full reserve, and do not push them out."""
 
 
 class SnapshotSet(Struct, frozen=True):

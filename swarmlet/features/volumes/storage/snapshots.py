@@ -15,7 +15,6 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet._util.channel import run_all, run_with_background
-from swarmlet.features.volumes.core.retention import SHORT_OF_SPACE_RESERVES
 from swarmlet.features.volumes.storage.barrier import Barrier, Stage
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
 from swarmlet.features.volumes.storage.errors import NotEnoughSpace, StorageError, TransferFailed
@@ -26,7 +25,7 @@ from swarmlet.features.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.features.volumes.storage.mirroring import Forecast, Mirrors, MirrorTrees
 from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
 from swarmlet.features.volumes.storage.space import check_space, watch_space
-from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX, VolumeRef
+from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, POINT_SNAPSHOT_PREFIX, SHORT_OF_SPACE_RESERVES, VolumeRef
 
 # Data is first copied in passes while its writers run, and then once more while they are frozen. The freeze may last
 # `FREEZE_LIMIT_FACTOR` times as long as the last unfrozen pass, within these bounds.
