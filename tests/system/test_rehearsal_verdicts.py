@@ -4,6 +4,9 @@ Each stack in `applications/verdicts` is deployed once, and `-k STACK` selects i
 (MariaDB), `notes` (SQLite) or `wiki` (files). Its `releases.yaml` has the current release, and each case's changes
 and source. A case adapts the mechanism of its source to the stack. `-k loses` selects the releases that lose rows,
 columns or files, and `-rA` shows all reports.
+
+The first run stopped all 20 harmful releases, but also 18 harmless ones. The control clone was added in response, so
+the set no longer measures how the checks do on unseen releases.
 """
 
 import json
@@ -27,6 +30,8 @@ FILES = Path(__file__).parent / "applications/verdicts"
 STACKS = ("shop", "forum", "notes", "wiki")
 EXIT_STATUSES = {"passed": 0, "needs approval": 3, "failed": 1}
 EXPECTED_OUTCOMES = {"harmful": ("needs approval", "failed"), "harmless": ("passed",)}
+FALSE_ALARMS = ("wiki-harmless-cache-cleared",)
+"""Harmless releases that need an approval by design. Only a name tells a cache's files from uploads."""
 
 
 @dataclass(frozen=True)
@@ -98,5 +103,5 @@ def test_verdict(install: Callable[[str], Cluster], case: Case) -> None:
 
     print(rehearsed.stderr, rehearsed.stdout, sep="\n")  # noqa: T201  # the report explains a verdict
     outcome = json.loads(rehearsed.stdout)["rehearsal"]["outcome"]
-    assert outcome in EXPECTED_OUTCOMES[case.kind]
+    assert outcome in (("needs approval",) if str(case) in FALSE_ALARMS else EXPECTED_OUTCOMES[case.kind])
     assert rehearsed.returncode == EXIT_STATUSES[outcome]
