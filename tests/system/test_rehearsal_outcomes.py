@@ -210,6 +210,20 @@ def test_loss_is_found_although_the_task_was_healthy_long_before(stack: Stack) -
     assert report["risks"] == ["loses-data"]
 
 
+def test_change_of_a_database_that_cannot_be_compared_needs_a_check(stack: Stack) -> None:
+    redis = {"image": "redis:7-alpine", "volumes": ["data:/data"]}
+    stack.cli(*write_deploy(stack, {"redis": redis}))
+    stack.shell("redis", "redis-cli set order 1; redis-cli save")
+    # With this option, Redis ignores its dump and starts empty.
+    release = {"redis": {**redis, "command": "redis-server --appendonly yes --protected-mode no"}}
+
+    assert rehearse(stack, release)["outcome"] == "could not be rehearsed"
+    assert (
+        rehearse(stack, release, "--check", "redis sh -c 'redis-cli -h redis get order | grep 1'")["outcome"]
+        == "failed"
+    )
+
+
 def test_lost_node_is_not_blamed_on_the_release(stack: Stack) -> None:
     lab = stack.cluster
     victim = next(agent for agent in lab.agents[1:] if agent is not lab.leader())

@@ -105,3 +105,5 @@ def test_verdict(install: Callable[[str], Cluster], case: Case) -> None:
     outcome = json.loads(rehearsed.stdout)["rehearsal"]["outcome"]
     assert outcome in (("needs approval",) if str(case) in FALSE_ALARMS else EXPECTED_OUTCOMES[case.kind])
     assert rehearsed.returncode == EXIT_STATUSES[outcome]
+    if "loses" in case.changes:
+        assert f"loses-data:{case.stack}" in [risk["id"] for risk in json.loads(rehearsed.stdout)["risks"]]

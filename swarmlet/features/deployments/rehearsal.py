@@ -37,7 +37,8 @@ from swarmlet.features.rehearsals.core.verdicts import Evidence, RollbackResult
 from swarmlet.features.rehearsals.outbound import count_blocked_attempts
 from swarmlet.features.rehearsals.profiler import LockWatch, Profiler
 from swarmlet.features.rehearsals.replay import collect_requests, replay
-from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.databases import looks_like_database
+from swarmlet.model.deployments import Deployment, DeploymentStatus, RiskKind
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
 from swarmlet.model.ids import service_id
 from swarmlet.model.quantities import format_duration
@@ -131,7 +132,8 @@ class _Rehearsal:
         self._profiler = background.agent.get(Profiler)
         self._new_specs = planner.update.parsed.services
         self._check = planner.inputs.request.check
-        self.evidence = Evidence()
+        risk_kinds = {risk.kind for risk in background.deployment.risks}
+        self.evidence = Evidence(detaches_data=RiskKind.DETACHES_DATA in risk_kinds)
 
     @property
     def _state(self) -> ClusterState:
@@ -177,7 +179,6 @@ class _Rehearsal:
         if failure:
             await self._explain_failure(f"The release did not become healthy. {failure}", baseline)
             return None
-        evidence.obstacles += watch.errors
         evidence.findings += comparison.judge_locks(baseline.second, baseline.locks, watch.locks)
         evidence.migrations_s = self._clone.measure_migrations()
         evidence.downtime_s = downtime.downtime_s
@@ -187,16 +188,16 @@ class _Rehearsal:
         failure = await self._compare_requests(baseline, responses)
         after = await self._measure(baseline.first)
         evidence.data = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)
-        if self._check and not failure:
-            failure = await self._clone.run_check(self._check)
-            if failure and not baseline.passes_check:
-                evidence.diagnosis.append(
-                    "The check fails under the current release too, so it may be at fault itself."
-                )
-            evidence.checked.append(f"the command in {self._check[0]}")
+        # A database that the release has removed cannot be watched, and its loss is the better explanation.
+        if watch.errors and not baseline.first.databases.keys() <= after.databases.keys():
+            evidence.not_checked.append("some locks")
+        else:
+            evidence.obstacles += watch.errors
+        failure = failure or await self._check_new_release(baseline)
         if failure:
             await self._explain_failure(failure, baseline)
             return None
+        await self._judge_writers(baseline, after)
         await self._note_omissions(baseline)
 
         if evidence.data.incompatibilities:
@@ -224,6 +225,7 @@ class _Rehearsal:
             self.evidence.data = await asyncio.to_thread(comparison.compare_data, *measurements)
             if is_last or not self.evidence.data.may_have_noise:
                 return
+            await self._log("watching the current release for longer")
             await asyncio.sleep(min(pause_s, ends_at - time.monotonic()))
             pause_s *= 2
 
@@ -320,6 +322,34 @@ class _Rehearsal:
             self.evidence.checked.append(format_count(result.compared_count, "GET request"))
         return "The release fails requests that the current one answers." if result.is_broken else ""
 
+    async def _check_new_release(self, baseline: _Baseline) -> str:
+        """Run the user's check, if there is one, and return its failure."""
+        if not self._check:
+            return ""
+        failure = await self._clone.run_check(self._check)
+        self.evidence.checked.append(f"the command in {self._check[0]}")
+        if failure and not baseline.passes_check:
+            self.evidence.obstacles.append("The check fails under both releases. See its output, and correct it.")
+        return failure
+
+    async def _judge_writers(self, baseline: _Baseline, after: Measurement) -> None:
+        """Look for harm that leaves the files in place: an ignored volume, or a database in an unknown format."""
+        changed_volumes = set[str]()
+        for spec, labels, is_changed in self._clone.list_writers():
+            if is_changed:
+                changed_volumes.update(labels)
+            profiles = [baseline.first.volumes[label] for label in labels if label in baseline.first.volumes]
+            has_files = any(profile.file_count for profile in profiles)
+            # The name only adds this protection. The files are compared in any case.
+            if not looks_like_database(spec) or not has_files or any(profile.databases for profile in profiles):
+                continue
+            self.evidence.not_checked.append(f"the records in {spec.name} (its files were compared)")
+            if is_changed and not self._check:
+                cause = f"The release changes the database {spec.name}, whose records cannot be compared."
+                self.evidence.obstacles.append(f"{cause} Add a --check that reads some of them.")
+        findings = comparison.find_abandoned_volumes(baseline.first, baseline.second, after, changed_volumes)
+        self.evidence.findings += await asyncio.to_thread(list, findings)
+
     async def _note_omissions(self, baseline: _Baseline) -> None:
         """List the parts of the stack that a clone does not have or does not run."""
         not_checked = self.evidence.not_checked
@@ -337,8 +367,8 @@ class _Rehearsal:
         if baseline.first.has_data:
             not_checked.append("migrations that begin later, such as background jobs")
         not_checked += self._clone.record.warnings
-        if not self._check:
-            not_checked.append("writes, and anything behind a login")
+        exception = ", except in the check" if self._check else ""
+        not_checked.append(f"writes, and what logged-in users see{exception}")
 
     async def _try_rollback(self, baseline: _Baseline, migrated: Measurement) -> RollbackResult:
         """Start the current release on the data that the new one has left, and judge it."""

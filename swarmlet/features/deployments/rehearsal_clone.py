@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from math import inf
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -45,9 +46,10 @@ from swarmlet.model.observed import Health, Phase
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.job import RunState
-from swarmlet.model.spec import StackSpec
+from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.controllers.jobs.one_off import one_off_id, start_one_off_run
 from swarmlet.workloads.controllers.stacks.commands import Release, build_stack_removal, revisions_after_deploy
 from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
@@ -64,6 +66,14 @@ CHECK_TIMEOUT_S = 3600.0
 CHECK_LINES_MAX = 1000
 TASK_LINES_MAX = 15
 FAILED_TASKS_SHOWN_MAX = 3
+
+
+class Writer(NamedTuple):
+    """A service of a clone, the labels of its writable volumes, and whether the last deployment has replaced it."""
+
+    spec: ServiceSpec
+    volumes: Sequence[str]
+    is_changed: bool
 
 
 class RehearsalClone:
@@ -152,6 +162,7 @@ class RehearsalClone:
                 names.append(service.spec.name)
         if not names:
             return ""
+        await self._background.log(LineKind.PROGRESS, f"restarting {', '.join(names)} with the current release")
 
         def build(state: ClusterState, _stored: Versioned[Deployment]) -> Transaction:
             snapshot = self._agent.take_snapshot()
@@ -192,6 +203,16 @@ class RehearsalClone:
                 labels[volume.name] = volume.name.removeprefix(f"{self.name}_")
         return labels
 
+    def list_writers(self) -> list[Writer]:
+        """Return the running services with the volumes that they can write to."""
+        labels = self.label_volumes()
+        changed_names = self._get_deployment().changed
+        writers = []
+        for service in self._list_running_services():
+            volumes = [labels[name] for name in list_written_volumes(self._state, service) if name in labels]
+            writers.append(Writer(service.spec, volumes, is_changed=service.spec.name in changed_names))
+        return writers
+
     def find_shortage(self) -> str:
         """Return the obstacle if a service has failed for lack of a node or of time."""
         snapshot = self._agent.take_snapshot()
@@ -229,7 +250,7 @@ class RehearsalClone:
         if run.state is RunState.SUCCEEDED:
             return ""
         outcome = run.reason if run.exit_code is None else f"exit status {run.exit_code}"
-        return f"The check has failed with {outcome}."
+        return f"The check has failed ({outcome})."
 
     def measure_migrations(self) -> dict[str, float]:
         """Return how long each of the new release's tasks took that has run to completion, by service."""
@@ -254,6 +275,9 @@ class RehearsalClone:
         failed_tasks = []
         for task in self._list_tasks():
             status = snapshot.task_status(task)
+            # A healthy task that was replaced may have been killed.
+            if task.desired is not DesiredTaskState.RUN:
+                continue
             if status and (status.exit_code or status.restarts or status.health is Health.UNHEALTHY):
                 failed_tasks.append(task)
         for task in failed_tasks[:FAILED_TASKS_SHOWN_MAX]:

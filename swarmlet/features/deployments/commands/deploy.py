@@ -272,11 +272,12 @@ def _watch(
 def _report_rehearsal(client: ApiClient, view: DeploymentView) -> None:
     """End the command for a deployment that was only to be rehearsed."""
     print_if_machine_readable(view)
-    if view.status is DeploymentStatus.NOT_REHEARSED:
-        raise typer.Exit(RISK_STATUS)  # the report has the cause and the remedy
-    require_success(client, view)
+    if view.status is not DeploymentStatus.NOT_REHEARSED:
+        require_success(client, view)
     open_risks = [risk for risk in view.risks if not risk.approved_by]
     for line in format_risks(open_risks):
         print(line, file=sys.stderr)
     if open_risks:
+        print("To deploy it anyway, add --apply, and then approve its risks.", file=sys.stderr)
+    if open_risks or view.status is DeploymentStatus.NOT_REHEARSED:
         raise typer.Exit(RISK_STATUS)

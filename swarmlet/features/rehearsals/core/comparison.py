@@ -9,7 +9,7 @@ later one of another clone, which has never run the new release.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.rehearsals.core.differences import Difference, format_count
@@ -137,6 +137,25 @@ def list_new_writes(first: Measurement, second: Measurement, before: Measurement
     return sorted({directory.volume for directory in directories - busy_directories})
 
 
+def find_abandoned_volumes(
+    first: Measurement, second: Measurement, after: Measurement, labels: Collection[str]
+) -> Iterator[Finding]:
+    """Yield a finding for each volume that a start of the current release writes to, but one of the new does not.
+
+    A release that looks for its data in another place starts empty, and leaves every file as it was.
+
+    Args:
+        labels: The volumes that the new release's tasks can write to.
+    """
+    rewritten_files = list_written_files(first.volumes, second.volumes) & index_files(first.volumes).keys()
+    for label in sorted({file.volume for file in rewritten_files}.intersection(labels)):
+        old = second.volumes[label]
+        new = after.volumes.get(label, old)
+        if set(old.files) == set(new.files) and old.databases == new.databases:
+            change = "no longer written to: the release may keep its data elsewhere"
+            yield Finding(kind=FindingKind.CHANGES_DATA, subject=label, change=change)
+
+
 def judge_locks(before: Measurement, usual_locks: Sequence[TableLock], locks: Sequence[TableLock]) -> Iterator[Finding]:
     """Yield a finding for each existing table that the new release has blocked, longest first.
 
@@ -239,7 +258,7 @@ def _describe_file_limits(first: Measurement, live_files: set[FileId]) -> Iterat
         if volume.file_divisor > 1:
             yield f"most files of {label} (too many: they were counted, and 1 in {volume.file_divisor} compared)"
         elif volume.are_files_sampled:
-            yield f"parts of the large files in {label}"
+            yield f"changes within the large files of {label} (only sizes and samples were compared)"
         for directory in volume.idle_databases:
             yield f"the tables in {label}/{directory} (no server runs on them)"
     if rewritten_files := sorted(live_files & index_files(first.volumes).keys()):

@@ -68,7 +68,7 @@ def compare_files(
     for (subject, fate), files in groups.items():
         size = format_size(sum(file.size_bytes for file in files))
         example = min(file.path for file in files)
-        amount = example if len(files) == 1 else f"{format_count(len(files), 'file')}, such as {example}"
+        amount = f"1 file, {example}" if len(files) == 1 else f"{len(files):,} files, such as {example}"
         is_removal = fate.kind is FindingKind.LOSES_DATA or fate.has_shrunk
         paths = frozenset(file.path for file in files)
         change = f"{fate.verb}: {amount} ({size})"

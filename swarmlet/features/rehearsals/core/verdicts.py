@@ -41,9 +41,11 @@ class Evidence:
     """How the new release has failed, as a sentence that quotes no path or output."""
     obstacles: list[str] = field(default_factory=list)
     """What has kept the rehearsal from being complete, each as a cause and a remedy. The first matters most."""
+    detaches_data: bool = False
+    """Whether the plan has that risk. A volume that is no longer mounted shows no difference."""
     diagnosis: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
-    """Those about requests and locks."""
+    """Those besides the differences in `data`."""
     data: DataComparison = field(default_factory=DataComparison)
     migrations_s: dict[str, float] = field(default_factory=dict)
     downtime_s: float | None = None
@@ -99,7 +101,10 @@ def _choose_outcome(evidence: Evidence) -> tuple[RehearsalOutcome, str]:
     kinds = {finding.kind for finding in (*evidence.data.findings, *evidence.findings)}
     if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
         kinds.add(FindingKind.UNSAFE_ROLLBACK)
-    if harms := [harm for kind, harm in _HARMS.items() if kind in kinds]:
+    harms = [harm for kind, harm in _HARMS.items() if kind in kinds]
+    if evidence.detaches_data:
+        harms.insert(0, "detaches data")
+    if harms:
         *other_harms, last_harm = harms
         enumeration = f"{', '.join(other_harms)} and {last_harm}" if other_harms else last_harm
         return RehearsalOutcome.NEEDS_APPROVAL, f"The release {enumeration}."

@@ -14,6 +14,7 @@ from swarmlet.features.rehearsals.core.comparison import (
     DataComparison,
     Measurement,
     compare_data,
+    find_abandoned_volumes,
     judge_locks,
     list_new_writes,
 )
@@ -170,8 +171,8 @@ def test_no_rename_or_copy_hides_a_single_loss(
 @pytest.mark.parametrize(
     ("script", "risk"),
     [
-        ("rm uploads/2.jpg", "loses-data: data/uploads/ deleted: uploads/2.jpg"),
-        ("mv uploads/1.jpg photo; mv uploads/2.jpg photo", "loses-data: data/uploads/ deleted: uploads/1.jpg"),
+        ("rm uploads/2.jpg", "loses-data: data/uploads/ deleted: 1 file, uploads/2.jpg"),
+        ("mv uploads/1.jpg photo; mv uploads/2.jpg photo", "loses-data: data/uploads/ deleted: 1 file, uploads/1.jpg"),
         (": > uploads/1.jpg", "loses-data: data/uploads/ emptied"),
         ("for f in uploads/*; do seq 99 > $f; done", "loses-data: data/uploads/ overwritten: 4 files"),
         ("echo small > uploads/1.jpg", "changes-data: data/uploads/ rewritten"),
@@ -369,3 +370,14 @@ def test_control_that_rewrites_a_file_does_not_excuse_its_shrinking(
     _, before, after = volume.measurements
 
     assert len(list_risks(compare_data(before, before, after, control.measurements[1]))) == risk_count
+
+
+@pytest.mark.parametrize(("script", "subjects"), [("", ["data"]), ("echo started >> app.log", [])])
+def test_release_that_ignores_its_volume_is_found(tmp_path: Path, script: str, subjects: list[str]) -> None:
+    volume = Volume(tmp_path)
+    volume.change(script="echo started >> app.log")
+    volume.change(script=script)
+    first, second, after = volume.measurements
+
+    assert [finding.subject for finding in find_abandoned_volumes(first, second, after, ["data"])] == subjects
+    assert not list(find_abandoned_volumes(first, second, after, []))
