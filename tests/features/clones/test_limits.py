@@ -2,19 +2,22 @@
 
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.clones.limits import find_exceeded_limit
-from swarmlet.features.volumes.core.confinement import QuotaUsage, divide_space, identify_copy
+from swarmlet.features.volumes.core.confinement import QuotaUsage, divide_space, identify_copy, may_evict
 from swarmlet.features.volumes.core.retention import is_short_of_space
 from swarmlet.features.volumes.storage.helper.confinement import write_cgroup_limits
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.observed import ExceededLimit, LimitKind
+from swarmlet.model.state import UnreadableObject
+from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from tests.features.clones.clone_builders import create_clone, parse_compose
+from tests.features.clones.clone_builders import create_clone, deploy_to_clone, parse_compose
 from tests.workloads.controllers.controllers_builders import FakeCluster
 
 COPY = StackName("copy")
@@ -64,6 +67,19 @@ def test_report_about_an_earlier_clone_of_the_name_is_ignored() -> None:
 
 def test_node_cannot_evict_the_clone_of_another() -> None:
     assert COPY in report(a_cluster_with_a_clone(), LimitKind.EVICTED, is_its_node=False).state.stacks
+
+
+def test_copy_is_not_evicted_while_an_unreadable_service_may_mount_its_volumes() -> None:
+    state = a_cluster_with_a_clone().state
+    assert may_evict(state, COPY, ())
+    state.unreadable["services/heir.app"] = UnreadableObject("a newer release wrote it", ServiceId("heir.app"))
+    assert not may_evict(state, COPY, ())
+
+
+def test_production_cannot_take_a_name_that_nodes_would_evict() -> None:
+    stack = parse_compose("restore-test--shop", "services: {web: {image: web}}")
+    with pytest.raises(AdmissionError, match="reserved"):
+        deploy_to_clone(FakeCluster.of("n1"), stack)
 
 
 @given(st.lists(st.builds(QuotaUsage, SIZES, SIZES, SIZES), min_size=1, max_size=5), SIZES)

@@ -12,7 +12,7 @@ from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment, find_undone
-from swarmlet.model.ids import StackName, is_rehearsal
+from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
 from swarmlet.model.objects import STACKS
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
@@ -132,6 +132,8 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
     stored = state.clones.get(spec.name)
     if is_rehearsal(stack):
         raise _refuse(stack, "has a name that is reserved for rehearsals: choose another")
+    if is_test_copy(stack):  # nodes would delete its data when they need space
+        raise _refuse(stack, "has a name that is reserved for test restores: choose another")
     if stored is None:
         return IsolatedStack(spec)
     if stack not in state.stacks or stored.value.step is not CloneStep.CREATED:

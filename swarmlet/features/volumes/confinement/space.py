@@ -7,7 +7,7 @@ import asyncio
 import os
 import shutil
 from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +69,8 @@ class CopySpace:
         self._copies: dict[str, StackName] = {}
         self._quotas: dict[str, Quota] = {}
         """By the copy's id for a file system, and by the volume's id for a subvolume."""
+        self._unopened = set[str]()
+        """The copies whose file system has not been mounted yet, or could not be."""
         self._evicted = set[str]()
         self._changed = ChangeSignal()
         self._changing = asyncio.Lock()
@@ -88,7 +90,7 @@ class CopySpace:
             await self._open(copy, stack)
             if copy in self._evicted:
                 raise NotEnoughSpace(EVICTED)
-            await self._set_limits()
+            await self._set_limits(required_copy=copy)
         return copy if copy in self._quotas else ""
 
     async def guard_transfer(self, volume: Volume, transfer: Coroutine[Any, Any, None]) -> None:
@@ -110,6 +112,9 @@ class CopySpace:
 
     async def relieve(self, volume_class: VolumeClass, needed_bytes: int = 0) -> None:
         """Evict copies, the largest first, until a disk can take more bytes without losing a snapshot."""
+        # The lock is held during writes to the file systems of copies, which a busy copy can stall.
+        if not await self._lacks_space(volume_class, needed_bytes):
+            return
         async with self._changing:
             if not await self._lacks_space(volume_class, needed_bytes):
                 return
@@ -194,26 +199,29 @@ class CopySpace:
 
     def problems(self) -> list[str]:
         """Return a warning if containers of copies run without a hard disk limit."""
-        unlimited = self._copies.keys() - self._quotas.keys() - self._evicted
+        unlimited = self._copies.keys() - self._quotas.keys() - self._evicted - self._unopened
         if not unlimited or self._runtime.name != "podman":
             return []
         return ["clones and test restores have no hard disk limit here: run the agent as root, with loop devices"]
 
     async def _open(self, copy: str, stack: StackName) -> None:
         """Begin to track a copy, and create or mount its file system."""
-        if copy in self._copies:
+        if copy in self._copies and copy not in self._unopened:
             return
         home = self._directory / copy
         for directory in (self._store.directory, home):
             await self._disk.call(os.makedirs, directory, 0o700, True)
-        if await self._disk.call(strict_paths.exists, home / EVICTED_NAME):
+        # A file system that cannot be mounted still takes space, so the eviction must know of it.
+        self._unopened.add(copy)
+        self._copies[copy] = stack
+        self._changed.notify()
+        if copy in self._evicted or await self._disk.call(strict_paths.exists, home / EVICTED_NAME):
             self._evicted.add(copy)
             await self._report(copy, stack, LimitKind.EVICTED, VolumeClass.LOCAL)
         # A plain process can write anywhere, so a file system would not confine it.
         elif self._runtime.name == "podman" and await self._disk.mount_confined(copy, may_create=True):
             await self._add_quota(copy, FileSystemQuota(copy, self._disk.confined_path(copy)))
-        self._copies[copy] = stack
-        self._changed.notify()
+        self._unopened.discard(copy)
 
     async def _maintain(self, copy: str, stack: StackName) -> None:
         async with self._changing:
@@ -244,8 +252,8 @@ class CopySpace:
         await self._disk.call(quota.read)  # a quota that cannot be read would get no limit
         self._quotas[key] = quota
 
-    async def _set_limits(self) -> None:
-        """Divide each disk's spare space among its quotas."""
+    async def _set_limits(self, required_copy: str = "") -> None:
+        """Divide each disk's spare space among its quotas. Only a failure to limit `required_copy` is raised."""
         # A removed clone's volume may pass to production. `SnapshotKeeper` then lifts its limit.
         self._quotas = {key: quota for key, quota in self._quotas.items() if not self.is_production(VolumeId(key))}
         for volume_class in await self._list_disks():
@@ -261,7 +269,9 @@ class CopySpace:
                     changes.append((raise_bytes, quota, limit_bytes))
             # Lower limits first, so that their sum is never too high.
             for _, quota, limit_bytes in sorted(changes, key=lambda change: change[0]):
-                await quota.set_limit(self._disk, limit_bytes)
+                # A damaged copy must not keep the others from starting, or their limits from falling.
+                with nullcontext() if quota.copy == required_copy else _logging_errors():
+                    await quota.set_limit(self._disk, limit_bytes)
 
     async def _read_quotas(self) -> dict[Quota, QuotaUsage]:
         def read(quotas: list[Quota]) -> dict[Quota, QuotaUsage]:
@@ -294,7 +304,12 @@ class CopySpace:
         classes = await self._list_classes_on(volume_class)
         sizes = {}
         for copy, stack in list(self._copies.items()):
-            stored_volumes = await self._disk.list_confined_volumes(copy)
+            try:
+                stored_volumes = await self._disk.list_confined_volumes(copy)
+            except StorageError as error:
+                # It may hold production's data, so it stays. The restore or snapshot that needs room must go on.
+                log.warning("copy_not_evictable", stack=stack, error=str(error))
+                continue
             state = self._state
             # The name may belong to another stack by now.
             if copy in self._evicted or identify_copy(state, stack) != copy:
@@ -360,6 +375,7 @@ class CopySpace:
             if self._state.unreadable or copy in list_copies_on(self._state, self._consensus.node_id):
                 return
             self._copies.pop(copy, None)
+            self._unopened.discard(copy)
             self._forget_quotas(copy)
             if not stored_volumes:
                 await self._disk.helper.run("remove-confined", copy=copy)

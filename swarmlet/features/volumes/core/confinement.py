@@ -65,6 +65,8 @@ def list_copies_on(state: ClusterState, node: NodeId) -> dict[str, StackName]:
 
 def may_evict(state: ClusterState, stack: StackName, stored_volumes: Collection[VolumeId]) -> bool:
     """Return whether a copy's data is its own alone. `stored_volumes` are the volumes in its file system."""
+    if state.unreadable:  # a service that this release cannot decode may mount its volumes
+        return False
     volumes = state.volumes_of_stack(stack)
     for volume in volumes:
         users = users_of(state, volume)

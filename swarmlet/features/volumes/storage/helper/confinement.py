@@ -44,7 +44,7 @@ def mount_disk(directory: Path, copy: str, may_create: bool) -> str:
         return "absent"
     fcntl.flock(os.open(home, os.O_RDONLY), fcntl.LOCK_EX)
     if not strict_paths.exists(image):
-        if not (may_create and is_host_root() and strict_paths.exists(Path("/dev/loop-control"))):
+        if not (may_create and is_host_root() and _has_loop_devices()):
             return "absent"
         _create_image(image)
     mount_point.mkdir(exist_ok=True)
@@ -126,6 +126,17 @@ def _resolve(directory: Path, copy: str) -> Path:
         if path.resolve() != path:
             raise Refused(f"{path} leads through a symbolic link")
     return home
+
+
+def _has_loop_devices() -> bool:
+    """Return whether the loop driver answers. Its device file may exist without it, or be forbidden in a container."""
+    try:
+        os.close(os.open("/dev/loop-control", os.O_RDWR))
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENODEV, errno.ENXIO, errno.EPERM):
+            return False
+        raise
+    return True
 
 
 def _create_image(image: Path) -> None:
