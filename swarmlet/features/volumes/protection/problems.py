@@ -131,11 +131,12 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
     warning = newest.warning if newest else ""
     if (test_error or warning) and is_left_behind(state, volume, newest):
         test_error = warning = ""  # no later backup would clear them, and a restore still states them
+    test_outcome = "was not completed" if test and test.is_inconclusive else "failed"
     failures = {
         "its backups could not be checked": record.check_error,
         "its last backup failed": record.error,
         "its newest backup is suspect": warning,
-        "its test restore failed": test_error,
+        f"its test restore {test_outcome}": test_error,
         "its expired backups were not deleted": record.prune_error,
         "it could not be restored": record.restore_error,
     }

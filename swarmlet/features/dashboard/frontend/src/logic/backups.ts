@@ -6,9 +6,9 @@ export const DEFAULT_REPOSITORY = "default";
 /** Return one word for how far a backup is known to restore. */
 export function judgeSet({ is_complete, warning, test }: BackupSetView): string {
   if (!is_complete) return "missing";
-  if (test?.error) return "failed";
+  if (test?.error && !test.is_inconclusive) return "failed";
   if (warning) return "suspect"; // services also start on an empty volume
-  if (!test) return "not tested";
+  if (!test || test.is_inconclusive) return "not tested";
   return test.has_started_services ? "tested" : "files compared";
 }
 
