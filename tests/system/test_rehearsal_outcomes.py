@@ -112,6 +112,11 @@ class TestShop:
         assert (report["outcome"], report["rollback"]) == ("needs approval", "unsafe")
         assert report["findings"][0]["change"] == "new check constraint on email"
 
+    def test_mistyped_check_neither_blames_the_release_nor_hides_its_unsafe_rollback(self, shop: Stack) -> None:
+        report = rehearse(shop, describe_shop("required-column"), "--check", "web pyhton3")
+
+        assert (report["outcome"], report["rollback"]) == ("could not be rehearsed", "unsafe")
+
     def test_required_column_is_unsafe_and_the_old_code_stops_before_the_migration(self, shop: Stack) -> None:
         report = rehearse(shop, describe_shop("required-column"), "--apply")
         assert (report["outcome"], report["risks"]) == ("needs approval", ["unsafe-rollback"])

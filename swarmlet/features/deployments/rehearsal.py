@@ -188,6 +188,9 @@ class _Rehearsal:
         failure = await self._compare_requests(baseline, responses)
         after = await self._measure(baseline.first)
         evidence.data = await asyncio.to_thread(comparison.compare_data, baseline.first, baseline.second, after)
+        # This must hold even if a later step meets an obstacle, and a person then approves the deployment.
+        if evidence.data.incompatibilities:
+            evidence.rollback = verdicts.judge_incompatibilities(evidence.data.incompatibilities)
         # A database that the release has removed cannot be watched, and its loss is the better explanation.
         if watch.errors and not baseline.first.databases.keys() <= after.databases.keys():
             evidence.not_checked.append("some locks")
@@ -200,9 +203,7 @@ class _Rehearsal:
         await self._judge_writers(baseline, after)
         await self._note_omissions(baseline)
 
-        if evidence.data.incompatibilities:
-            evidence.rollback = verdicts.judge_incompatibilities(evidence.data.incompatibilities)
-        else:
+        if not evidence.data.incompatibilities:
             evidence.rollback = await self._try_rollback(baseline, after)
         if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
             evidence.downtime_s = max(downtime.downtime_s, downtime.replacement_s)
