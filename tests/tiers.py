@@ -49,6 +49,7 @@ EXPECTED_SKIPS = (
     "temporary files are in memory here",
     "only root can read this checkout or its Python",
     "this machine is a node",
+    "this kernel cannot shut down ext4 on a loop device, so power cuts keep unsynced writes",
     # Behaviour that one runtime or one Podman version does not have.
     "processes have their host's network, all of them",
     "Podman 4 gives its host's names to all containers",
@@ -66,7 +67,7 @@ AREAS = {
     "dataplane": "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach traffic",
     "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",
-    "node": "boot containers devices disks faults pods processes",
+    "node": "boot containers devices disks faults pods power_cuts power_loss processes",
     "outbound": "alerts git upstream_parity volume_backups",
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.

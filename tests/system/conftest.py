@@ -3,6 +3,8 @@
 Modules marked `shared_cluster` reuse one cluster per worker. They may leave stacks and volumes, which are removed, and
 may kill or restart agents, after which the cluster is replaced. They must change nothing else: no node labels,
 policies, images or firewall rules.
+
+A module in which a host returns from a power cut is marked `can_lose_power` instead, which gives its hosts disks.
 """
 
 from collections.abc import Iterator
@@ -66,7 +68,8 @@ def three_hosts(
         with shared_cluster.borrow() as created:
             yield created
         return
-    with cluster(3, "podman", images=images) as created:
+    can_lose_power = request.node.get_closest_marker("can_lose_power") is not None
+    with cluster(3, "podman", images=images, can_lose_power=can_lose_power) as created:
         created.start()
         yield created
         assert created.stalls() == [], "no agent's event loop may stall"

@@ -112,7 +112,7 @@ def a_stack(cluster: Cluster, directory: Path) -> Iterator[Stack]:
         with suppress(RuntimeError):
             host_of(agent).undrop()
         if agent not in cluster.alive():
-            agent.host.power_off()
+            agent.host.halt()
             boot(cluster, agent)
     cluster.wait_formed(WITHIN_S)
     first = cluster.agents[0]

@@ -1,15 +1,18 @@
 """Backups tell the truth about real databases, can be restored beside them, and do not hurt them."""
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from lab import disk
 from lab.cluster import Cluster, eventually
 from lab.ledger import DATA, PASSWORD
 from lab.volumes import SHORT_LEASE, boot, read_marker, volume_cluster, volumes_directory
 from lab.workspace import run
+from swarmlet.model.volumes import compute_reserve_bytes
 from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, only_on, output
 from tests.system.recorded_writes import DATABASES, SECOND, read_rows, run_client
 
@@ -20,7 +23,7 @@ BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
 REPLICATED = {"x-swarmlet": {"replicas": 2, "sync_interval": "1s", "lease": SHORT_LEASE}}
 NOT_BACKED_UP = {"x-swarmlet": {"backup": False}}
 ONLY_REPLICATED = {"x-swarmlet": REPLICATED["x-swarmlet"] | {"backup": False}}
-SMALL_DISK = "size=4g"
+SMALL_DISK_MIB = 4096
 POWER_CUTS = 20
 UNLOADABLE = """
 CREATE TABLE allowed AS SELECT 1 AS n;
@@ -33,14 +36,9 @@ INSERT INTO checked VALUES (1)
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(image_store()) as cluster:
+    with volume_cluster(image_store(), can_lose_power=True) as cluster:
         last = cluster.agents[-1]
-        disk = volumes_directory(last)
-        disk.mkdir(mode=0o700)
-        cluster.workspace.record("mount", path=str(disk))
-        run("mount", "-t", "tmpfs", "-o", f"{SMALL_DISK},mode=0700", "tmpfs", str(disk))
-        last.host.power_off()  # a host copies the mount table when it boots
-        last.host.power_on()
+        disk.mount(last, SMALL_DISK_MIB, volumes_directory(last))
         cluster.start()
         cluster.agents[0].cli("backup", "repository", "set", "default", "nodes")
         yield cluster
@@ -156,7 +154,7 @@ def test_files_replace_a_dump_that_would_not_restore_the_same_data(
 
 def test_redis_is_flushed_through_its_socket_unless_it_is_only_a_cache(shop: Stack) -> None:
     command = ["redis-server", "--port", "0", "--unixsocket", "/data/redis.sock"]
-    shop.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
+    shop.deploy({"db": REDIS.service | {"volumes": ["data:/data"]}}, data={})
     shop.shell("db", "redis-cli -s /data/redis.sock set day monday")
 
     shop.cli("backup", "shop")
@@ -258,12 +256,10 @@ def test_a_freeze_ends_when_the_agent_dies(shop: Stack) -> None:
 
 def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(shop: Stack) -> None:
     ledger, home = shop.ledger(), shop.cluster.agents[-1]
-    disk, pinned = str(volumes_directory(home)), {"deploy": only_on(home)}
+    directory, pinned = volumes_directory(home), {"deploy": only_on(home)}
     services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
-    # Without CONFIG, a backup does not learn that this disk is a tmpfs, which it would report instead.
-    command = [*REDIS.service["command"], "--rename-command", "CONFIG", "HIDDEN"]
     cache = Stack(shop.cluster, "cache", shop.directory)
-    cache.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]} | pinned}, data={})
+    cache.deploy({"db": REDIS.service | {"volumes": ["data:/data"]} | pinned}, data={})
     shop.deploy(services, data=NOT_BACKED_UP, files={})
     run_client(cache, "db", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()
@@ -271,20 +267,18 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     ledger.create()
     shop.shell("app", "head -c 200m /dev/urandom >/files/large")
 
-    def measure_mib(column: str) -> int:
-        return int(run("df", "--block-size=1M", f"--output={column}", disk).split()[-1])
-
-    run("mount", "-o", f"remount,size={measure_mib('used') + 150}m", disk)
+    reserve_mib = compute_reserve_bytes(shutil.disk_usage(directory).total) >> 20
+    disk.leave_free(home, reserve_mib + 100, directory)
     try:
         with ledger.writing():
             failed = shop.cli("backup", "shop", "--repository", "disk", check=False)
             assert failed.returncode == 1 and "are kept for the services" in output(failed)
-            assert measure_mib("avail") > 100
+            assert shutil.disk_usage(directory).free >> 20 > reserve_mib + 50
             suspect = shop.cli("backup", "cache", "--repository", "disk", check=False)
             assert suspect.returncode == 1 and "its disk has no room to save it" in output(suspect)
             run_client(cache, "db", REDIS, "write(1)")
     finally:
-        run("mount", "-o", f"remount,{SMALL_DISK}", disk)
+        disk.free(home, directory)
     ledger.verify()
     assert "No space left" not in shop.cli("logs", "shop.db").stdout
     assert "is in repository disk" in output(shop.cli("backup", "shop", "--repository", "disk"))

@@ -55,7 +55,7 @@ def serves_https(agent: Agent, authority: str) -> bool:
     ],
 )
 def test_a_host_that_boots_alone_serves_its_last_known_tasks(count: int, workers: int) -> None:
-    with cluster(count, workers=workers) as lab:
+    with cluster(count, workers=workers, can_lose_power=True) as lab:
         lab.start(timeout_s=WITHIN_S)
         first, last = lab.agents[0], lab.agents[-1]
         address = last.host.address

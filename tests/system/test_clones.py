@@ -24,7 +24,7 @@ WEB = {
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(None, pool_size="512MiB") as lab:
+    with volume_cluster(None, pool_size="512MiB", can_lose_power=True) as lab:
         lab.start()
         yield lab
 

@@ -39,7 +39,7 @@ def hosts() -> Iterator[Cluster]:
         images = public_images.store()
     except CantBeHad as reason:
         pytest.skip(str(reason))
-    with volume_cluster(images, pool_size="512MiB") as lab:
+    with volume_cluster(images, pool_size="512MiB", can_lose_power=True) as lab:
         small = lab.agents[-1]
         small.own_settings["resources.memory"] = "512MiB"
         image, directory = small.host.directory / "volumes.img", volumes_directory(small)

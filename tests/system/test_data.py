@@ -26,7 +26,7 @@ IDLE = {
 @pytest.fixture
 def three_hosts() -> Iterator[Cluster]:
     """A cluster for each test, because the first removes a node."""
-    with volume_cluster(None) as lab:
+    with volume_cluster(None, can_lose_power=True) as lab:
         lab.policy_level = "privileged"
         lab.start()
         yield lab
@@ -162,7 +162,7 @@ def test_image_volume_and_existing_host_path_are_kept_and_never_recreated(three_
 
     def reboot_without(path: Path, message: str) -> None:
         home.kill()
-        home.host.power_off()
+        home.host.halt()
         hidden = path.rename(path.with_name("hidden"))
         home.host.power_on()
         home.start(cluster.addresses)
@@ -180,5 +180,5 @@ def test_image_volume_and_existing_host_path_are_kept_and_never_recreated(three_
     check_rows()
 
     reboot_without(files, f"/srv/files is missing on {home.name}")
-    (rows,) = home.host.directory.glob("*-volumes/*/????????????/data/rows")
+    (rows,) = home.host.files.glob("*-volumes/*/????????????/data/rows")
     reboot_without(rows.parents[2], f"is not usable on {home.name}")

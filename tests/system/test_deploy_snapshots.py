@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from lab import disk
 from lab.cluster import Cluster, cluster
 from lab.volumes import volumes_directory
-from lab.workspace import run
 from tests.system.databases import IDLE, Stack, a_stack, output
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
@@ -23,12 +23,7 @@ def host() -> Iterator[Cluster]:
     with cluster(1, "podman", None) as lab:
         lab.policy_level = None
         (agent,) = lab.agents
-        disk = volumes_directory(agent)
-        disk.mkdir(mode=0o700)
-        lab.workspace.record("mount", path=str(disk))
-        run("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=0700", "tmpfs", str(disk))
-        agent.host.power_off()  # a host copies the mount table when it boots
-        agent.host.power_on()
+        disk.mount(agent, DISK_MIB, volumes_directory(agent))
         lab.start()
         yield lab
 

@@ -22,7 +22,7 @@ from tests.system.one_service import (
     restore,
 )
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.can_lose_power]
 
 ENGINE_STOPPED_S = 90
 

@@ -50,7 +50,7 @@ class Lab(NamedTuple):
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Lab]:
-    with cluster(3, "podman") as lab:
+    with cluster(3, "podman", can_lose_power=True) as lab:
         for agent in lab.agents:
             disk.mount(agent, DISK_MIB, images_directory(agent))
             agent.own_settings["images.min_free"] = "1MiB"

@@ -60,7 +60,7 @@ def ask(address: str, name: str, path: str = "/", *, tls: bool = False) -> Answe
 
 @pytest.fixture(scope="module")
 def three_hosts() -> Iterator[Cluster]:
-    with cluster(3, "podman") as lab:
+    with cluster(3, "podman", can_lose_power=True) as lab:
         lab.start()
         lab.deploy("shop", shop())
         lab.wait_converged("shop", 60)

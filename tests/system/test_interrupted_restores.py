@@ -145,7 +145,7 @@ class Restore:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(None) as lab:
+    with volume_cluster(None, can_lose_power=True) as lab:
         lab.use_default_node_wait()
         lab.start(timeout_s=60)
         yield lab

@@ -12,7 +12,7 @@ from lab.cluster import Agent, Cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
 
-pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
+pytestmark = [pytest.mark.full, pytest.mark.can_lose_power]
 
 HEAD = """services:
   work:

@@ -12,7 +12,7 @@ from lab.cluster import EXAMPLE, Agent, ApiFailure, Cluster, eventually, fetch_b
 from lab.hosts import NamespaceHost
 from lab.workspace import run, secret_folders
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.can_lose_power]
 
 WEB = "hello.web"
 REPLICAS = 6

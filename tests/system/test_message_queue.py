@@ -77,7 +77,7 @@ class Shop:
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     directory = shutil.copytree(FILES, tmp_path_factory.mktemp("project") / "orders")
-    with cluster(3, "podman", images=image_store()) as lab:
+    with cluster(3, "podman", images=image_store(), can_lose_power=True) as lab:
         lab.policy_level = None
         lab.use_default_observation()
         lab.start()

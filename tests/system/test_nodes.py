@@ -13,7 +13,7 @@ from lab.hosts import NamespaceHost
 from lab.workspace import run
 from swarmlet.model.exclusive import KILL_S, LEADER_WAIT_FACTOR
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.can_lose_power]
 
 WEB = "hello.web"
 ONLY = "single.only"

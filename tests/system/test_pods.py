@@ -8,7 +8,7 @@ import pytest
 
 from lab.cluster import Agent, Cluster, eventually, fetch_body
 
-pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
+pytestmark = [pytest.mark.full, pytest.mark.can_lose_power]
 
 COMMON = """    image: swarmlet-demo:latest
     pull_policy: never

@@ -30,7 +30,7 @@ DATABASE = {
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(image_store()) as lab:
+    with volume_cluster(image_store(), can_lose_power=True) as lab:
         lab.use_default_observation()
         lab.use_default_node_wait()
         lab.start(timeout_s=60)

@@ -91,7 +91,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     }
     stack = {"services": {"app": app}, "secrets": declared, "configs": {"start": {"content": SCRIPT}}}
     (folder / "compose.yaml").write_text(json.dumps(stack))
-    with cluster(3, workers=2) as hosts:
+    with cluster(3, workers=2, can_lose_power=True) as hosts:
         hosts.agents[0].own_settings["ingress.nodes"] = '["node1", "node3"]'
         hosts.start()
         created = Shop(hosts, planted, folder, hosts.agents[0].get("/v1/status")["revision"], [])

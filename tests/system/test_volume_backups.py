@@ -16,7 +16,7 @@ from lab.distribution import CantBeHad
 from lab.hosts import NamespaceHost
 from tests.features.volumes.trees import write_tree
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.can_lose_power]
 COMPOSE = """
 services:
   postgres:

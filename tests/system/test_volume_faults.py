@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from lab import disk
 from lab.cluster import Agent, Cluster, NotYet, eventually
 from lab.ledger import DATA
 from lab.volumes import Volume, boot, read_marker, volume_cluster, volumes_directory
@@ -32,7 +33,7 @@ from tests.system.databases import (
 
 pytestmark = pytest.mark.full
 
-SMALL_DISK = "size=2g"
+SMALL_DISK_MIB = 2048
 BALLAST = f"cd {DATA}; head -c 200M /dev/urandom >new; mv new ballast; md5sum <ballast"
 """Makes a transfer long enough to be interrupted."""
 STEP_POLL_S = 0.005
@@ -42,14 +43,9 @@ log = logging.getLogger(__name__)
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(image_store()) as lab:
+    with volume_cluster(image_store(), can_lose_power=True) as lab:
         last = lab.agents[-1]
-        disk = volumes_directory(last)
-        disk.mkdir(mode=0o700)
-        lab.workspace.record("mount", path=str(disk))
-        run("mount", "-t", "tmpfs", "-o", f"{SMALL_DISK},mode=0700", "tmpfs", str(disk))
-        last.host.power_off()  # a host copies the mount table when it boots
-        last.host.power_on()
+        disk.mount(last, SMALL_DISK_MIB, volumes_directory(last))
         lab.start()
         yield lab
         assert lab.stalls() == [], "no agent's event loop may stall"
@@ -162,21 +158,22 @@ def test_a_move_to_a_full_disk_fails_clearly_and_a_cut_stream_is_resumed(shop: S
     shop.deploy({"db": ledger.service(f"data:{DATA}")}, data={})
     shop.cli("node", "uncordon", target.name)
     ledger.create()
-    source, digest, disk = volume.primary(), shop.shell("db", BALLAST), str(volumes_directory(target))
+    source, digest, directory = volume.primary(), shop.shell("db", BALLAST), volumes_directory(target)
 
     def used_mib() -> int:
-        return int(run("df", "--block-size=1M", "--output=used", disk).split()[-1])
+        return int(run("df", "--block-size=1M", "--output=used", str(directory)).split()[-1])
 
     with ledger.writing():
         before_mib = used_mib()
-        run("mount", "-o", f"remount,size={before_mib + 20}m", disk)
+        disk.leave_free(target, 20, directory)
+        filled_mib = used_mib()
         try:
             failed = shop.cli("volume", "move", volume.name, target.name, check=False)
             assert failed.returncode != 0 and target.name in output(failed) and "space" in output(failed)
             assert volume.wait_until_settled() is source
-            eventually("the partial copy is deleted", lambda: used_mib() <= before_mib + 1, WITHIN_S, 0.1)
+            eventually("the partial copy is deleted", lambda: used_mib() <= filled_mib + 1, WITHIN_S, 0.1)
         finally:
-            run("mount", "-o", f"remount,{SMALL_DISK}", disk)
+            disk.free(target, directory)
         ledger.verify()
 
         started, logged_bytes = volume.start_move(target), target.log_file.stat().st_size

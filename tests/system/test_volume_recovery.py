@@ -64,7 +64,10 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", backup_servers.SECRET_KEY)
     password_file = tmp_path / "password"
 
-    with volume_cluster(image_store()) as old, backup_servers.s3_server(tmp_path, gateway_of(old)) as url:
+    with (
+        volume_cluster(image_store(), can_lose_power=True) as old,
+        backup_servers.s3_server(tmp_path, gateway_of(old)) as url,
+    ):
         old.start()
         shop = Stack(old, "shop", tmp_path)
         shop.cli("backup", "repository", "set", "default", url)

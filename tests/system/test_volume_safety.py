@@ -24,7 +24,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(image_store()) as lab:
+    with volume_cluster(image_store(), can_lose_power=True) as lab:
         lab.start()
         yield lab
         assert lab.stalls() == [], "no agent's event loop may stall"

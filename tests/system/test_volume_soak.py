@@ -11,6 +11,6 @@ pytestmark = pytest.mark.full
 
 
 def test_databases_keep_their_commits_through_a_random_mix_of_work_and_faults() -> None:
-    with volume_cluster(image_store()) as lab:
+    with volume_cluster(image_store(), can_lose_power=True) as lab:
         lab.start()
         VolumeSoak(lab, seed=1, faults=FAULTS, timeline=Timeline()).run(duration_s=60)

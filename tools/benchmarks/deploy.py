@@ -155,7 +155,7 @@ class Swarmlet:
         """Rejoin a host as a new node, because the scheduler avoids a node that has failed repeatedly."""
         requested = next(agent for agent in self.cluster.agents if agent is not lost)
         requested.request("DELETE", f"/v1/nodes/{lost.name}")
-        lost.host.power_off()
+        lost.host.halt()
         lost.host.power_on()
         shutil.rmtree(lost.data_directory)  # the removed node's certificate is revoked
         lost.join_token = requested.request("POST", "/v1/join-tokens", {"role": "voter"})["token"]

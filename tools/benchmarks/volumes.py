@@ -261,7 +261,7 @@ def measure(lab: Cluster, given: argparse.Namespace) -> list[Row]:
 
 def main() -> int:
     given = options("volumes", __doc__, rounds=3, megabytes=1000, files=200_000, btrfs_megabytes=5000)
-    with volume_cluster(public_images.store()) as lab:
+    with volume_cluster(public_images.store(), can_lose_power=True) as lab:
         lab.use_default_node_wait()
         lab.start()
         rows = measure(lab, given)

@@ -106,7 +106,7 @@ class Agent:
         self.release = PRESENT
         """The release that `start` and `cli` run."""
         self.name = host.name
-        self.data_directory = host.directory / "data"
+        self.data_directory = host.files / "data"
         self.socket = self.data_directory / "api.sock"
         self.log_file = host.directory / "agent.log"
         self.join_token = ""
@@ -220,10 +220,12 @@ class Cluster:
         *,
         workers: int = 0,
         sites: Sequence[Site] = (),
+        can_lose_power: bool = False,
     ) -> None:
         """Create the hosts. For `images`, see `NamespaceHost`. The last `workers` hosts are not voters.
 
         With one of `sites` for each host, they are connected by an emulated `internet` instead of a bridge.
+        A Podman host returns from a power cut only with `can_lose_power`, which gives it a disk of its own.
         """
         self.workspace = workspace
         self.runtime = runtime
@@ -231,7 +233,7 @@ class Cluster:
         """The policy level to set after forming, since lab containers mount host programs. None keeps the default."""
         assert not sites or (len(sites) == count and runtime != "process")
         self._internet = Internet(workspace, sites) if sites else None
-        self.hosts = make_hosts(workspace, count, runtime, images, self._internet)
+        self.hosts = make_hosts(workspace, count, runtime, images, self._internet, can_lose_power=can_lose_power)
         self.token = secrets.token_hex(16)
         """The API token of all agents, for requests over TCP."""
         self.agents = [Agent(host, self.token) for host in self.hosts]
@@ -313,6 +315,16 @@ class Cluster:
             eventually(
                 "the policy is set", lambda: self.alive()[0].request("PATCH", "/v1/policies/_cluster", expected), 30
             )
+
+    def cut_power(self, agents: Sequence[Agent]) -> None:
+        """Cut the power of several hosts at the same moment."""
+        for agent in agents:
+            agent.host.cut()
+        for agent in agents:
+            agent.signal(signal.SIGKILL)
+            agent.host.cut_disks()
+        for agent in agents:
+            agent.lose_host()
 
     def alive(self) -> list[Agent]:
         return [agent for agent in self.agents if agent.process is not None and agent.process.poll() is None]
@@ -463,11 +475,12 @@ def cluster(
     *,
     workers: int = 0,
     sites: Sequence[Site] = (),
+    can_lose_power: bool = False,
 ) -> Iterator[Cluster]:
     """Yield a cluster, and remove it when the block ends for any reason."""
     workspace = Workspace.create()
     try:
-        lab = Cluster(workspace, count, runtime, images, workers=workers, sites=sites)
+        lab = Cluster(workspace, count, runtime, images, workers=workers, sites=sites, can_lose_power=can_lose_power)
         try:
             yield lab
         except BaseException:

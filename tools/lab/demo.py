@@ -213,7 +213,7 @@ def main() -> int:
     workspace = Workspace.create()
     kept = False
     try:
-        cluster = Cluster(workspace, 3, options.runtime)
+        cluster = Cluster(workspace, 3, options.runtime, can_lose_power=True)
         cluster.policy_level = None
         show_the_main_job(cluster)
         if options.runtime == "podman":

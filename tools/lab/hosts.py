@@ -2,6 +2,10 @@
 
 Both kinds can run programs, lose power and come back. A host with Podman also has its own mounts, shared by its engine
 and its agent, and its own `/srv`: on a shared disk, a service that starts on the wrong host would still find its data.
+
+A Podman host that is created with `can_lose_power` keeps its files on a `LoopDisk`, so a power cut drops its unsynced
+writes, and it has a new boot id after every boot. Any other Podman host refuses to return from a power cut. On the
+process runtime, a power cut only kills processes.
 """
 
 import json
@@ -9,13 +13,16 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
+import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from lab import image
 from lab.bridge import filter_bridges
+from lab.loop_disk import LoopDisk, why_no_loop_disks
 from lab.network import Network
 from lab.outbound import ALLOW_LOOPBACK
 from lab.workers import LOOPBACK_NETWORK
@@ -25,7 +32,7 @@ from lab.workspace import (
     end_mount_namespace,
     end_supervised,
     kill_monitored,
-    kill_starting_containers,
+    kill_storage_users,
     loop_devices,
     lose_secrets,
     run,
@@ -48,6 +55,8 @@ SOCKET_DEADLINE_S = 60.0
 EMPTY_AT_BOOT = ("/run/containers", "/run/netns", "/run/runc")
 """Directories with engines' in-memory container state, which must be private to a host and empty after a boot."""
 MOUNT_EMPTY = " && ".join(f"mkdir -p {folder} && mount -t tmpfs tmpfs {folder}" for folder in EMPTY_AT_BOOT)
+BOOT_ID = "proc/sys/kernel/random/boot_id"
+DISK_MIB = 32 * 1024
 DROP_TABLE = "swarmlet_lab"
 CONTAINERS_CONF = """\
 [containers]
@@ -104,6 +113,10 @@ class Host:
         self.directory = workspace.path / self.name
         self.directory.mkdir()
         self.directory.chmod(0o755)
+        self.files = self.directory
+        """The directory of the agent's and the engine's data. Logs and the lab's own files are in `directory`."""
+        self.disks: list[LoopDisk] = []
+        """The disks that lose unsynced writes in a power cut. The first one holds `files`."""
 
     def start(
         self, argv: list[str], log: str, env: dict[str, str] | None = None, engine: bool = False
@@ -125,8 +138,20 @@ class Host:
     def cut(self) -> None:
         """Cut the host's network link, if it has one."""
 
+    def sync(self) -> None:
+        """Make all writes so far survive a power cut, such as files and images that a test has put on the host."""
+        for disk in self.disks:
+            disk.sync()
+
+    def cut_disks(self) -> None:
+        """Take the first step of `power_off`, which is instant, so that several hosts can lose power together."""
+
     def power_off(self) -> None:
         raise NotImplementedError
+
+    def halt(self) -> None:
+        """End all of the host's processes, and keep their writes."""
+        self.power_off()
 
     def power_on(self) -> None:
         raise NotImplementedError
@@ -136,7 +161,14 @@ class NamespaceHost(Host):
     runtime = "podman"
 
     def __init__(
-        self, workspace: Workspace, index: int, network: Network, archive: Path, images: Path | None = None
+        self,
+        workspace: Workspace,
+        index: int,
+        network: Network,
+        archive: Path,
+        images: Path | None = None,
+        *,
+        can_lose_power: bool = False,
     ) -> None:
         """Create the host. `images` is a Podman storage directory with additional images."""
         super().__init__(workspace, index, network.address(index))
@@ -144,8 +176,11 @@ class NamespaceHost(Host):
         self.namespace = f"{network.tag}n{index}"
         self.link = f"{network.tag}v{index}"
         self.socket = self.directory / "podman.sock"
-        self.srv = self.directory / "srv"
-        """The host's `/srv`, as seen from outside. It survives power failures."""
+        self._can_lose_power, self._has_lost_power, self._has_dead_disks = can_lose_power, False, False
+        if can_lose_power:
+            self._add_first_disk()
+        self.srv = self.files / "srv"
+        """The host's `/srv`, as seen from outside."""
         self.srv.mkdir()
         self._service: subprocess.Popen[bytes] | None = None
         self._mounts: subprocess.Popen[bytes] | None = None
@@ -153,8 +188,17 @@ class NamespaceHost(Host):
         """Environment variables for the next start of the Podman service."""
         self._make_namespace()
         self.workspace.record("podman", remote=self.podman())
+        self.workspace.record("storage", path=str(self.files / "root"))
         self._boot()
         self._take_image(archive)
+        self.sync()
+
+    def _add_first_disk(self) -> None:
+        if reason := why_no_loop_disks():
+            print(f"warning: the power cuts of {self.name} only kill its processes: {reason}", file=sys.stderr)
+            return
+        self.files = self.directory / "disk"
+        self.disks.append(LoopDisk(self.workspace, self.files, DISK_MIB))
 
     def _take_image(self, archive: Path) -> None:
         """Load the same image as all other hosts. Separate imports would create different images."""
@@ -185,8 +229,23 @@ class NamespaceHost(Host):
     def settings(self) -> dict[str, str]:
         return {"runtime.kind": "podman", "runtime.podman_socket": f"unix://{self.socket}"}
 
+    def cut_disks(self) -> None:
+        if self._mounts is None or self._has_dead_disks:
+            return
+        self._has_lost_power = self._has_dead_disks = True
+        for disk in reversed(self.disks):  # the path to a later disk leads through the first
+            disk.cut_power()
+
     def power_off(self) -> None:
-        """Simulate a power failure: the host goes silent, and its processes die without recording their exit."""
+        """Cut the power: the host goes silent, loses its unsynced writes, and its processes die without a record.
+
+        Afterwards, `files` holds what the next boot will find.
+        """
+        self.cut()
+        self.cut_disks()
+        self.halt()
+
+    def halt(self) -> None:
         self.cut()
         self.kill_engine()
         kill_monitored(self.directory)
@@ -195,11 +254,13 @@ class NamespaceHost(Host):
             end_mount_namespace(self._mounts.pid, start_time(self._mounts.pid))
             self._mounts.wait()
             self._mounts = None
-        kill_starting_containers(loops)
+        kill_storage_users(self.files / "root")
         # Mounting a pool's file a second time at the next boot would corrupt it.
         if busy := detach_loop_devices(loops):
             raise RuntimeError(f"{self.name} still uses {', '.join(busy)} after losing power")
         stop_data_planes(self.directory)
+        if self._has_dead_disks:
+            self._recover_disks()
         lose_secrets(self.directory)
         for lost in ("run", "tmp"):
             shutil.rmtree(self.directory / lost, ignore_errors=True)
@@ -207,7 +268,17 @@ class NamespaceHost(Host):
         for bridge in json.loads(run("ip", "-j", "-n", self.namespace, "link", "show", "type", "bridge")):
             run("ip", "-n", self.namespace, "link", "del", bridge["ifname"], check=False)  # or the engine just has
 
+    def _recover_disks(self) -> None:
+        self._has_dead_disks = False
+        if self.disks:
+            self.disks[0].unmount()
+        for disk in self.disks:
+            disk.remount()
+
     def power_on(self) -> None:
+        if self._has_lost_power and not self._can_lose_power:
+            raise RuntimeError(f"{self.name} has kept its unsynced writes: create its cluster with can_lose_power=True")
+        self.sync()  # what a test has changed while the host was off
         self.heal()
         self._boot()
 
@@ -293,24 +364,46 @@ class NamespaceHost(Host):
         """Create the host's private mounts, which outlive its engine and last until the next boot."""
         mounted = self.directory / "mounted"
         mounted.unlink(missing_ok=True)
-        script = f"{MOUNT_EMPTY} && mount --bind {self.srv} /srv && touch {mounted} && exec sleep infinity"
+        steps = [MOUNT_EMPTY, f"mount --bind {self.srv} /srv"]
+        if self._can_lose_power:
+            steps += self._renew_boot_id()
+        script = " && ".join([*steps, f"touch {mounted}", "exec sleep infinity"])
         self._mounts = self.start(["unshare", "-m", "sh", "-c", script], "mounts.log", engine=True)
         self._wait_for(mounted, self._mounts, "mounts.log")
         self.workspace.record("mount-namespace", pid=self._mounts.pid, start=start_time(self._mounts.pid))
         self.start_engine()
 
+    def _renew_boot_id(self) -> list[str]:
+        """Choose a boot id for the host and its containers, and return the commands that mount it on the host."""
+        boot_id = self.directory / "boot_id"
+        boot_id.write_text(f"{uuid.uuid4()}\n")
+        boot_id.chmod(0o444)
+        # A lease guard reads the id in its container. runc refuses mounts in /proc, but a hook may add one: it runs in
+        # the container's mount namespace, with the future root as its working directory.
+        mount = ["mount", "--no-mtab", "--no-canonicalize", "--bind", str(boot_id), BOOT_ID]
+        hook = {"path": shutil.which("mount"), "args": mount}
+        definition = {"version": "1.0.0", "hook": hook, "when": {"always": True}, "stages": ["createContainer"]}
+        (self.directory / "hooks").mkdir(exist_ok=True)
+        (self.directory / "hooks/boot_id.json").write_text(json.dumps(definition))
+        # A user namespace may mount /proc only if it can already see one in which nothing is covered.
+        uncovered = "/run/containers/proc"
+        return [f"mount --bind {boot_id} /{BOOT_ID}", f"mkdir {uncovered}", f"mount -t proc proc {uncovered}"]
+
     def local_podman(self) -> list[str]:
         """Return the Podman command as a user on this host would run it, without the service."""
         where = self.directory
         podman = (
-            f"podman --root {where}/root --runroot {where}/run --tmpdir {where}/tmp --network-config-dir {where}/net "
+            f"podman --root {self.files}/root --network-config-dir {self.files}/net "
+            f"--runroot {where}/run --tmpdir {where}/tmp "
             f"{f'--storage-opt overlay.imagestore={self._images} ' if self._images else ''}"
         )
         return [*self.enter_mounts(), *podman.split()]
 
     def start_engine(self) -> None:
         conf = self.directory / "containers.conf"
-        conf.write_text(CONTAINERS_CONF)
+        # An interrupted pull leaves its files behind, by default in this machine's /var/tmp.
+        power_settings = f'hooks_dir = ["{self.directory}/hooks"]\nimage_copy_tmp_dir = "storage"\n'
+        conf.write_text(CONTAINERS_CONF + (power_settings if self._can_lose_power else ""))
         self.socket.unlink(missing_ok=True)
         self._service = self.start(
             [*self.local_podman(), "system", "service", "--time=0", f"unix://{self.socket}"],
@@ -354,7 +447,10 @@ class LinkedHost(NamespaceHost):
     def settings(self) -> dict[str, str]:
         return {"runtime.kind": "process", "runtime.images_dir": str(self.directory / "images")}
 
-    def power_off(self) -> None:
+    def cut_disks(self) -> None:
+        return
+
+    def halt(self) -> None:
         self.cut()
         stop_data_planes(self.directory)
         lose_secrets(self.directory)
@@ -396,7 +492,13 @@ class LoopbackHost(Host):
 
 
 def make_hosts(
-    workspace: Workspace, count: int, runtime: str, images: Path | None = None, network: Network | None = None
+    workspace: Workspace,
+    count: int,
+    runtime: str,
+    images: Path | None = None,
+    network: Network | None = None,
+    *,
+    can_lose_power: bool = False,
 ) -> list[Host]:
     """Create hosts for `runtime`: "process", "linked" or "podman". Without a `network`, they share a new bridge."""
     if runtime == "process":
@@ -406,7 +508,10 @@ def make_hosts(
         return [LinkedHost(workspace, index, network) for index in range(1, count + 1)]
     archive = workspace.path / "image.tar"
     image.build_archive(archive)
-    return [NamespaceHost(workspace, index, network, archive, images) for index in range(1, count + 1)]
+    indexes = range(1, count + 1)
+    return [
+        NamespaceHost(workspace, index, network, archive, images, can_lose_power=can_lose_power) for index in indexes
+    ]
 
 
 def _find_processes(namespace: str) -> set[int]:

@@ -18,9 +18,11 @@ POLL_S = 0.1
 
 
 @contextmanager
-def volume_cluster(images: Path | None, pool_size: str = POOL_SIZE, sites: Sequence[Site] = ()) -> Iterator[Cluster]:
+def volume_cluster(
+    images: Path | None, pool_size: str = POOL_SIZE, sites: Sequence[Site] = (), *, can_lose_power: bool = False
+) -> Iterator[Cluster]:
     """Yield three Podman hosts with the default policy and small btrfs pools. Their agents are not started yet."""
-    with cluster(3, "podman", images, sites=sites) as lab:
+    with cluster(3, "podman", images, sites=sites, can_lose_power=can_lose_power) as lab:
         lab.policy_level = None
         for agent in lab.agents:
             agent.own_settings["volumes.pool_size"] = pool_size

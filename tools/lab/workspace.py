@@ -123,6 +123,11 @@ class Workspace:
             end_process(int(str(entry["pid"])), entry["start"])
         for child in self._children:
             child.wait()
+        for entry in each("storage"):
+            kill_storage_users(Path(str(entry["path"])))
+        for entry in each("disk"):
+            with contextlib.suppress(OSError):  # it was on another disk
+                Path(str(entry["path"])).rmdir()  # this unmounts it in the namespaces of other labs too
         detach_loop_devices(loops)
         for entry in each("cgroup"):
             remove_cgroup_tree(Path(str(entry["path"])))
@@ -187,16 +192,17 @@ def loop_devices(path: Path) -> dict[str, str]:
     return {device: file for device in devices if part in (file := _backing_file(device))}
 
 
-def kill_starting_containers(loops: dict[str, str]) -> None:
-    """Kill each `runc init` that has one of a host's loop devices mounted.
+def kill_storage_users(storage: Path) -> None:
+    """Kill each process that has mounted a part of a Podman's storage, which only that host's own processes do.
 
-    While a container is being created, its first process has its own mount namespace, and no monitor as a parent.
+    A build step, and a container that is being created, have their own mount namespace and no monitor as a parent.
     """
-    sources = {f"/dev/{device}" for device in loops}
+    layers = bytes(storage / "overlay")
+    if layers in Path("/proc/self/mountinfo").read_bytes():
+        return  # it was mounted outside of the host, so every process would match
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # it has ended
-            is_starting = (process / "cmdline").read_bytes().endswith(b"runc\0init\0")
-            if is_starting and not sources.isdisjoint((process / "mountinfo").read_text().split()):
+            if layers in (process / "mountinfo").read_bytes():
                 os.kill(int(process.name), signal.SIGKILL)
 
 
@@ -215,7 +221,7 @@ def detach_loop_devices(loops: dict[str, str]) -> list[str]:
 
 
 def _unmount_loop_devices(loops: dict[str, str]) -> None:
-    """Unmount the pools that agents on the process runtime have mounted in this namespace."""
+    """Unmount the hosts' disks, and the pools that agents on the process runtime have mounted in this namespace."""
     for device in loops:
         run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
 
@@ -300,9 +306,10 @@ def stop_data_planes(path: Path) -> None:
 def secret_folders(path: Path) -> list[Path]:
     """Return the tmpfs directories with task secrets, for nodes whose data is under the directory."""
     nodes = []
-    for file in (*path.glob("data/identity.json"), *path.glob("*/data/identity.json")):
+    data_directories = (*path.glob("data"), *path.glob("*/data"), *path.glob("*/disk/data"))
+    for directory in data_directories:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # tests damage such files
-            nodes.append(json.loads(file.read_text())["node_id"])
+            nodes.append(json.loads((directory / "identity.json").read_text())["node_id"])
     roots = (Path("/run"), Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}"))
     prefixes = ("/dev/shm/swarmlet-secrets-", *(f"{root}/swarmlet/secrets-" for root in roots))
     return [Path(f"{prefix}{node}") for node in nodes for prefix in prefixes]

@@ -211,9 +211,9 @@ def main() -> int:
     faults = tuple(known[name] for name in given.only) if given.only else tuple(known.values())
     sites = [PUBLIC] * 3 if given.rtt else []
     with (
-        volume_cluster(public_images.store(), volumes.POOL_SIZE, sites)
+        volume_cluster(public_images.store(), volumes.POOL_SIZE, sites, can_lose_power=True)
         if given.volumes
-        else cluster(3, "podman", sites=sites)
+        else cluster(3, "podman", sites=sites, can_lose_power=True)
     ) as lab:
         if given.rtt:
             lab.internet.shape(Link(rtt_ms=given.rtt, jitter_ms=given.rtt / 5, loss=0.01))
