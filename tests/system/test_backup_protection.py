@@ -8,12 +8,11 @@ from typing import Any
 import pytest
 
 from lab import disk
-from lab.cluster import Cluster, eventually
+from lab.cluster import Cluster, cluster, eventually
 from lab.ledger import DATA, PASSWORD
 from lab.volumes import SHORT_LEASE, boot, read_marker, volume_cluster, volumes_directory
 from lab.workspace import run
-from swarmlet.model.volumes import compute_reserve_bytes
-from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, only_on, output
+from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, output
 from tests.system.recorded_writes import DATABASES, SECOND, read_rows, run_client
 
 pytestmark = pytest.mark.full
@@ -23,7 +22,7 @@ BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
 REPLICATED = {"x-swarmlet": {"replicas": 2, "sync_interval": "1s", "lease": SHORT_LEASE}}
 NOT_BACKED_UP = {"x-swarmlet": {"backup": False}}
 ONLY_REPLICATED = {"x-swarmlet": REPLICATED["x-swarmlet"] | {"backup": False}}
-SMALL_DISK_MIB = 4096
+SMALL_DISK_MIB = 1024
 POWER_CUTS = 20
 UNLOADABLE = """
 CREATE TABLE allowed AS SELECT 1 AS n;
@@ -36,12 +35,10 @@ INSERT INTO checked VALUES (1)
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(image_store(), can_lose_power=True) as cluster:
-        last = cluster.agents[-1]
-        disk.mount(last, SMALL_DISK_MIB, volumes_directory(last))
-        cluster.start()
-        cluster.agents[0].cli("backup", "repository", "set", "default", "nodes")
-        yield cluster
+    with volume_cluster(image_store(), can_lose_power=True) as lab:
+        lab.start()
+        lab.agents[0].cli("backup", "repository", "set", "default", "nodes")
+        yield lab
 
 
 @pytest.fixture
@@ -154,7 +151,7 @@ def test_files_replace_a_dump_that_would_not_restore_the_same_data(
 
 def test_redis_is_flushed_through_its_socket_unless_it_is_only_a_cache(shop: Stack) -> None:
     command = ["redis-server", "--port", "0", "--unixsocket", "/data/redis.sock"]
-    shop.deploy({"db": REDIS.service | {"volumes": ["data:/data"]}}, data={})
+    shop.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
     shop.shell("db", "redis-cli -s /data/redis.sock set day monday")
 
     shop.cli("backup", "shop")
@@ -254,12 +251,25 @@ def test_a_freeze_ends_when_the_agent_dies(shop: Stack) -> None:
     home.start(shop.cluster.addresses)
 
 
-def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(shop: Stack) -> None:
-    ledger, home = shop.ledger(), shop.cluster.agents[-1]
-    directory, pinned = volumes_directory(home), {"deploy": only_on(home)}
-    services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
+@pytest.fixture
+def cramped_shop(tmp_path: Path) -> Iterator[Stack]:
+    """A stack on a single host that keeps its volumes on a small tmpfs."""
+    with cluster(1, "podman", image_store()) as lab:
+        lab.policy_level = None
+        disk.mount(lab.agents[0], SMALL_DISK_MIB, volumes_directory(lab.agents[0]))
+        lab.start()
+        yield Stack(lab, "shop", tmp_path)
+
+
+def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(cramped_shop: Stack) -> None:
+    shop = cramped_shop
+    ledger, (home,) = shop.ledger(), shop.cluster.agents
+    directory = volumes_directory(home)
+    services = {"db": ledger.service(f"data:{DATA}"), "app": IDLE | {"volumes": ["files:/files"]}}
+    # Without CONFIG, a backup does not learn that this disk is a tmpfs, which it would report instead.
+    command = [*REDIS.service["command"], "--rename-command", "CONFIG", "HIDDEN"]
     cache = Stack(shop.cluster, "cache", shop.directory)
-    cache.deploy({"db": REDIS.service | {"volumes": ["data:/data"]} | pinned}, data={})
+    cache.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
     shop.deploy(services, data=NOT_BACKED_UP, files={})
     run_client(cache, "db", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()
@@ -267,13 +277,12 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     ledger.create()
     shop.shell("app", "head -c 200m /dev/urandom >/files/large")
 
-    reserve_mib = compute_reserve_bytes(shutil.disk_usage(directory).total) >> 20
-    disk.leave_free(home, reserve_mib + 100, directory)
+    disk.leave_free(home, 150, directory)
     try:
         with ledger.writing():
             failed = shop.cli("backup", "shop", "--repository", "disk", check=False)
             assert failed.returncode == 1 and "are kept for the services" in output(failed)
-            assert shutil.disk_usage(directory).free >> 20 > reserve_mib + 50
+            assert shutil.disk_usage(directory).free > 120 << 20
             suspect = shop.cli("backup", "cache", "--repository", "disk", check=False)
             assert suspect.returncode == 1 and "its disk has no room to save it" in output(suspect)
             run_client(cache, "db", REDIS, "write(1)")

@@ -13,7 +13,7 @@ from lab.tasks import containers, deploy
 
 WITHIN_S = 90.0
 HOST = "shop.example"
-SERVE = "echo started >>/data/starts; cat /run/secrets/word >/data/word; exec httpd -f -p 8080 -h /data"
+SERVE = "echo started >>/data/starts; busybox sync /data/starts; cat /run/secrets/word >/data/word; exec httpd -f -p 8080 -h /data"
 
 
 def deploy_shop(lab: Cluster, agent: Agent) -> None:
@@ -22,7 +22,7 @@ def deploy_shop(lab: Cluster, agent: Agent) -> None:
         return {"image": image.NAME, "command": command, "stop_grace_period": "0s", "deploy": placement, **keys}
 
     services = {
-        "init": on_node("sh", "-c", "echo ran >>/data/inits", volumes=["data:/data"]),
+        "init": on_node("sh", "-c", "echo ran >>/data/inits; busybox sync /data/inits", volumes=["data:/data"]),
         "web": on_node(
             "sh",
             "-c",
@@ -69,10 +69,7 @@ def test_a_host_that_boots_alone_serves_its_last_known_tasks(count: int, workers
         authority = first.get("/v1/certificate-authority")["certificate"]
         eventually("it serves HTTPS", lambda: serves_https(last, authority), WITHIN_S)
         assert ("shop.single does not survive" in str(first.get("/v1/status")["problems"])) == (count == 2)
-        for agent in lab.agents:
-            agent.host.cut()
-        for agent in lab.agents:
-            agent.lose_host()
+        lab.cut_power(lab.agents)
 
         alone = copy.copy(lab)
         alone.agents = [last]  # the other hosts' engines are down

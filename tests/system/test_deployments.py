@@ -184,7 +184,7 @@ class Release:
         wait = WAIT_AT_GATE if self.stage in ("rolling out", "observing") else "true"
         migrate = {
             "build": "migration",
-            "command": ["sh", "-c", f"{wait}; echo 2 >>/data/schema"],
+            "command": ["sh", "-c", f"{wait}; echo 2 >>/data/schema; busybox sync /data/schema"],
             "restart": "no",
             "volumes": ["data:/data"],
         }

@@ -148,7 +148,7 @@ def test_a_database_waits_for_its_host_through_a_power_cut_and_a_partition(shop:
 def test_a_volume_that_has_vanished_from_its_host_is_not_created_again(shop: Stack) -> None:
     ledger, volume = shop.start_database()
     home = volume.primary()
-    copy, aside = volumes_directory(home) / volume.inspect()["id"], home.host.directory / "aside"
+    copy, aside = volumes_directory(home) / volume.inspect()["id"], home.host.files / "aside"
     home.lose_host()
     copy.rename(aside)
     boot(shop.cluster, home)

@@ -67,6 +67,8 @@ class Ledger:
     def create(self) -> None:
         """Create the table in a new database, with its first row."""
         self.query("CREATE TABLE IF NOT EXISTS ledger (number bigint PRIMARY KEY)")
+        for host in self.cluster.hosts:
+            host.sync()  # unlike the public image, the lab's does not sync a new database
         self.commit()
 
     def query(self, statement: str) -> str:

@@ -3,6 +3,7 @@
 import inspect
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -48,18 +49,21 @@ def under_another_version(version: str, directory: Path) -> Release:
     return Release(version, write_starter(program, source), ROOT / "configs")
 
 
+def patch_release(directory: Path, original: Any, old: str, new: str) -> None:
+    """Replace a text in the module that defines `original`, in a release that `under_another_version` has made."""
+    copy = directory / "source" / Path(inspect.getfile(original)).resolve().relative_to(ROOT)
+    text = copy.read_text()
+    assert text.count(old) == 1, f"{copy} has changed: adapt this patch"
+    copy.write_text(text.replace(old, new))
+
+
 def at_next_level(directory: Path) -> Release:
     """Copy this checkout, and add one stored field at the next feature level.
 
     The field is `ServiceSpec.greeting`; it is set for services named `greeter`.
     """
     release = under_another_version("999.0", directory)
-
-    def patch(original: Any, old: str, new: str) -> None:
-        copy = directory / "source" / Path(inspect.getfile(original)).resolve().relative_to(ROOT)
-        text = copy.read_text()
-        assert text.count(old) == 1, f"{copy} has changed: adapt this patch"
-        copy.write_text(text.replace(old, new))
+    patch = partial(patch_release, directory)
 
     level, table = versions.SUPPORTED_LEVEL + 1, "VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {"
     patch(versions, f"\nSUPPORTED_LEVEL: Final = {versions.SUPPORTED_LEVEL}\n", f"\nSUPPORTED_LEVEL: Final = {level}\n")

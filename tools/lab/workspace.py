@@ -123,11 +123,7 @@ class Workspace:
             end_process(int(str(entry["pid"])), entry["start"])
         for child in self._children:
             child.wait()
-        for entry in each("storage"):
-            kill_storage_users(Path(str(entry["path"])))
-        for entry in each("disk"):
-            with contextlib.suppress(OSError):  # it was on another disk
-                Path(str(entry["path"])).rmdir()  # this unmounts it in the namespaces of other labs too
+        _release_disks(each("storage"), each("disk"))
         detach_loop_devices(loops)
         for entry in each("cgroup"):
             remove_cgroup_tree(Path(str(entry["path"])))
@@ -224,6 +220,15 @@ def _unmount_loop_devices(loops: dict[str, str]) -> None:
     """Unmount the hosts' disks, and the pools that agents on the process runtime have mounted in this namespace."""
     for device in loops:
         run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
+
+
+def _release_disks(storages: list[dict[str, object]], disks: list[dict[str, object]]) -> None:
+    """End the last uses of the hosts' disks, which this namespace has already unmounted."""
+    for entry in storages:
+        kill_storage_users(Path(str(entry["path"])))
+    for entry in disks:
+        with contextlib.suppress(OSError):  # it was on another disk
+            Path(str(entry["path"])).rmdir()  # this unmounts it in the namespaces of other labs too
 
 
 def _backing_file(device: str) -> str:
