@@ -145,5 +145,5 @@ def _changed_values(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> 
 def _select_reconcile_inputs(node: ObservedNode) -> tuple[object, ...]:
     """Return the fields of a node that affect reconciliation, except its tasks and images."""
     facts = node.facts.model_copy(update={"images": ()}) if node.facts else None
-    impairments = node.node_problems.disk_failed, node.connectivity.lacks_log
+    impairments = node.node_problems.disk_failed, node.node_problems.damaged_images, node.connectivity.lacks_log
     return node.name, node.address, node.liveness, node.ports, node.level, facts, impairments, node.host_paths

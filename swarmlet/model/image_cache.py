@@ -14,7 +14,14 @@ _DEFAULT_PREFIXES = ("docker.io/library/", "docker.io/", "localhost/")
 """Prefixes that container engines add to names without a registry."""
 LOOPBACK_REPOSITORY = "swarmlet-pull"
 """The repository under which Podman pulls from its agent. The image is then renamed."""
+BUILD_CACHE_LABEL = "io.swarmlet.build-cache"
+"""Marks the images that builds leave in a node's Podman. Its value is the stack."""
 _DIGEST_TAG = ":swarmlet-sha256-"
+
+
+def is_loopback_name(name: str) -> bool:
+    """Return whether a name is the temporary one under which Podman pulls an image from its agent."""
+    return name.startswith("127.0.0.1:") and f"/{LOOPBACK_REPOSITORY}:" in name
 
 
 def digest_tag_name(repository: str, digest: str) -> str:

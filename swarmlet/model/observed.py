@@ -144,6 +144,8 @@ class TaskStatus(FrozenModel):
     """It waits for another task to release a host port or a volume."""
     is_image_unavailable: bool = False
     """`message` is that of a failed pull."""
+    is_engine_damaged: bool = False
+    """`message` describes a fault of the node's container engine, for which the task is not to blame."""
     is_misconfigured: bool = False
     """Its node has measured that it will not become ready (`node.tasks.misconfiguration`); `message` says why."""
     restarts: int = 0
@@ -321,6 +323,8 @@ class NodeProblems(FrozenModel):
     messages: tuple[PublicReport, ...] = ()
     engine: PublicReport = ""
     """The message that says that the container engine is down, if any."""
+    damaged_images: tuple[PublicName, ...] = ()
+    """The keys (`image_cache.image_name_hash`) of the images that the node cannot run through its own fault."""
     firewall: tuple[PublicReport, ...] = ()
     """The messages that say that a host firewall drops the tasks' packets."""
     ports: dict[int, PublicReport] = Field(default_factory=dict)

@@ -15,7 +15,8 @@ from swarmlet.model.image_cache import image_name_hash, pin_image_digest
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.coalesced_calls import SharedImagePuller
-from swarmlet.node.runtime.interface import ContainerRuntimeError, Runtime, log_and_suppress_errors
+from swarmlet.node.engine_damage import EngineDamageMonitor
+from swarmlet.node.runtime.interface import ContainerRuntimeError, EngineDamaged, Runtime, log_and_suppress_errors
 from swarmlet.node.settings import NodeSettings
 
 ERROR_CHARS_MAX = 300
@@ -28,10 +29,15 @@ class ImagePrepuller:
     """Background loop that pulls the images of upcoming revisions and publishes the results."""
 
     def __init__(
-        self, images: SharedImagePuller, settings: NodeSettings, publish: Callable[[dict[str, str]], None]
+        self,
+        images: SharedImagePuller,
+        damage: EngineDamageMonitor,
+        settings: NodeSettings,
+        publish: Callable[[dict[str, str]], None],
     ) -> None:
         """`publish` receives the value of `NodeFacts.prepulls` whenever it changes."""
         self._images = images
+        self._damage = damage
         self._settings = settings
         self._publish = publish
         self._error_by_image: dict[str, str] = {}
@@ -58,19 +64,23 @@ class ImagePrepuller:
     async def _pull_until_present(self, image_hash: str, stack: str, template: TaskTemplate) -> None:
         """Retry a pull until it succeeds. An error is published only after several failures in a row."""
         failures = 0
-        while error := await self._try_pull(stack, template):
+        while error := await self._try_pull(stack, template, failures):
             failures += 1
             if failures >= self._settings.image_lacking_after:
                 self._publish_result(image_hash, error[:ERROR_CHARS_MAX])
             await asyncio.sleep(self._settings.image.delay_s(failures))
         self._publish_result(image_hash, "")
 
-    async def _try_pull(self, stack: str, template: TaskTemplate) -> str:
+    async def _try_pull(self, stack: str, template: TaskTemplate, earlier_failures: int) -> str:
         """Pull a template's image once, and return the error message, or "" on success."""
         try:
             await self._images.ensure_present(
                 template.image, template.pull_policy, signed_by=template.signed_by, stack=stack
             )
+        except EngineDamaged as damage:
+            if earlier_failures + 1 >= self._settings.damage_reported_after:
+                self._damage.report(template.image, str(damage))
+            return str(damage)
         except (ContainerRuntimeError, TimeoutError) as error:
             return getattr(error, "message", str(error)) or "the pull timed out"
         except Exception as error:  # a bug in the runtime must not stop the agent

@@ -24,6 +24,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
+from swarmlet.node.engine_damage import EngineDamageMonitor
 from swarmlet.node.engine_monitor import EngineMonitor
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.image_source import ImageProvider
@@ -119,12 +120,14 @@ class NodeReconciler:
 
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
         self.images = SharedImagePuller(runtime, image_source, clock)
+        self.damage = EngineDamageMonitor(runtime, self.images)
         self._context = RunnerContext(
             node_id=node_id,
             node_name=node_name,
             runtime=runtime,
             inventory=inventory,
             images=self.images,
+            damage=self.damage,
             devices=DeviceAllocator(
                 devices, runtime, inventory, self.statuses, lambda: tuple((self._desired_tasks or {}).values())
             ),
@@ -231,7 +234,7 @@ class NodeReconciler:
         engine_problems = self._engine_monitor.problems()
         if not engine_problems and self._listing_problem:
             engine_problems = (self._listing_problem,)
-        return (*engine_problems, *self._loop_supervisor.problems())
+        return (*engine_problems, *self.damage.problems(), *self._loop_supervisor.problems())
 
     @property
     def counters(self) -> dict[str, int]:

@@ -43,6 +43,11 @@ class NodeSettings(Struct, frozen=True):
 
     Its tasks may then move to a node that has it. A brief registry outage moves nothing.
     """
+    damage_reported_after: int = 3
+    """Failures through the engine's fault after which the node reports that it cannot run the image.
+
+    The first two leave room to recreate the container and to pull the image again.
+    """
     engine: Backoff = Backoff(initial_s=0.5, max_s=30.0)
     """Retry delay while the container engine is unresponsive or inconsistent."""
     volume: Backoff = Backoff(initial_s=0.05, max_s=5.0)

@@ -46,6 +46,7 @@ class NodeProblemsComponent(AgentComponent):
             current = NodeProblems(
                 messages=(*self._tasks.problems(), *agent.gossiped_problems(), *disk, *firewall),
                 engine=self._tasks.engine_problem,
+                damaged_images=self._tasks.damage.image_hashes,
                 firewall=firewall,
                 ports={problem.published.port: problem.reason for problem in self._reports.port_problems},
                 disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,

@@ -98,9 +98,8 @@ class TasksComponent(AgentComponent):
         cluster.network.serve(SESSION_RPC, self._sessions.serve)
         lease_files = LeaseFiles(cluster.data.path / LEASES_DIR)
         self.exclusive = ExclusiveLeases(cluster.consensus, cluster.network, self.loop, runtime, lease_files)
-        self._prepuller = (
-            ImagePrepuller(self.loop.images, NodeSettings(), self.facts.update_prepulls) if has_containers else None
-        )
+        prepuller = ImagePrepuller(self.loop.images, self.loop.damage, NodeSettings(), self.facts.update_prepulls)
+        self._prepuller = prepuller if has_containers else None
 
     def _build_crash_reports(self) -> CrashReportService:
         cluster = self._cluster
@@ -172,6 +171,8 @@ class TasksComponent(AgentComponent):
             self.exclusive.run,
             self._sessions.clean_up_previous_sessions,
             self._maintain_images,
+            self.loop.damage.run_maintenance_loop,
+            partial(self.loop.damage.run_recheck_loop, cluster.node_id, lambda: cluster.state),
             self._catch_up,
             self._follow_assignments,
             self._remove_stale_secrets,

@@ -4,7 +4,7 @@ The provider is an argument of each pull, and not of the runtime's constructor. 
 images, so it is built after the runtime.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
@@ -19,6 +19,10 @@ class ServedImage(Protocol):
     password: str
     digest: str
     """The digest of the manifest or index in its own repository."""
+    image_id: str
+    """The id that the image gets in Podman."""
+    diff_ids: Sequence[str]
+    """The digests of its uncompressed layers, lowest first, by which Podman recognizes the layers that it has."""
     failure: SwarmletError | OSError | None
     """Why a request last failed."""
     progress_listeners: list[Callable[[], None]]

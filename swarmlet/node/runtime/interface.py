@@ -7,11 +7,14 @@ Every implementation follows these rules, which the contract tests check:
 - `events` yields RESYNC first and after any gap; the reader must then call `list`. Between two RESYNCs, every start and
   exit is reported at least once.
 - Exit codes follow the shell convention: 0–255, with 128 + signal for a killed process.
+- An image is durable when `ensure_image` has pulled it, and a container before it first runs.
+- `create` and `start` raise `EngineDamaged` instead of `ContainerFailed` if the node is at fault. The container may
+  then be gone.
 - Every error is a `ContainerRuntimeError`. Every call except an image pull finishes in bounded time.
 """
 
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
@@ -323,6 +326,10 @@ class ContainerFailed(ContainerRuntimeError):
     """The engine refused to create, start, stop or inspect a container."""
 
 
+class EngineDamaged(ContainerRuntimeError):
+    """The node's engine is at fault, and not the task. The runtime has removed what it may, so a retry can succeed."""
+
+
 class VolumeUnavailable(ContainerRuntimeError):
     """A container was not created or started because one of its volumes must not be mounted now."""
 
@@ -386,7 +393,17 @@ class Runtime(Protocol):
 
         Raises:
             ImageNotInRegistry: If the registry has no such image, so retrying is pointless.
+            EngineDamaged: If the engine cannot store the image intact.
             ImageUnavailable: For any other failure.
+        """
+
+    async def check_engine(self, image: str) -> None:
+        """Check that a local image is intact, and that the engine can set up a container. Raises `EngineDamaged`."""
+
+    async def maintain_storage(self) -> Sequence[str]:
+        """Make the engine's images durable, and remove any that a power cut may have damaged. Call this regularly.
+
+        Returns a problem for each damaged image that the runtime may not remove.
         """
 
     async def ensure_signed_image(self, source: ImageProvider, image: str, key_pem: str) -> None:

@@ -12,6 +12,7 @@ Invariants:
 `drain_s` after they are withdrawn, so that all proxies drop it first. This also applies to a task without ports that
 clients reach by name.
 4. Containers restart in place. A new one is created only if there is none or the engine has never managed to start it.
+The runtime removes a damaged container, which uses no attempt of the restart policy.
 5. A container is named after its task, so an engine has at most one per task.
 6. A container without a task is an orphan: it is stopped and removed, and no status is published.
 7. A host-network container starts only after the one that it replaces has exited. Both need the same port, and a probe
@@ -359,6 +360,7 @@ class TaskStateMachine:
             message=" ".join(self._build_message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,
             is_image_unavailable=state.retries.has_failed_with(ImageUnavailable),
+            is_engine_damaged=bool(state.retries.damage) and state.retries.reason in ("", state.retries.damage),
             is_misconfigured=phase is Phase.RUNNING and bool(state.run.evidence),
             restarts=state.restarts.count,
             crash_looping=state.wants_to_run and state.restarts.crash_loop_until is not None,
@@ -406,6 +408,8 @@ class TaskStateMachine:
         state = self.task_state
         if state.retries.reason:
             return state.retries.reason
+        if state.retries.damage and state.wants_to_run:
+            return state.retries.damage
 
         # Something prevents the task from running.
         if state.is_host_stopping and phase in (Phase.PENDING, Phase.RUNNING):

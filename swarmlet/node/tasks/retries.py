@@ -13,6 +13,8 @@ class OperationRetries:
         """Why the last operation failed. Empty after a success."""
         self.error_type: type[Exception] = Exception
         """The type of the error that `reason` describes."""
+        self.damage = ""
+        """The engine's last fault. Unlike `reason`, it outlasts the successful steps of the next attempt."""
         self.volume_failures = 0
         """The number of consecutive attempts that ended because a volume could not be mounted."""
         self._have_volumes_changed = False
@@ -20,11 +22,17 @@ class OperationRetries:
         self._image_failures = 0
         self._call_failures = 0
         self._resource_failures = 0
+        self._damage_failures = 0
 
     @property
     def missing_image(self) -> bool:
         """True if the image was unavailable on each of the last few attempts."""
         return self._image_failures >= self._settings.image_lacking_after
+
+    @property
+    def is_damage_lasting(self) -> bool:
+        """True if the engine was at fault in so many attempts that its repairs have evidently failed."""
+        return self._damage_failures >= self._settings.damage_reported_after
 
     def has_failed_with(self, error_type: type[Exception]) -> bool:
         """Return whether `reason` describes an error of this type."""
@@ -47,6 +55,18 @@ class OperationRetries:
     def clear_resource_shortage(self) -> None:
         """Reset the count of failures caused by exhausted host resources."""
         self._resource_failures = 0
+
+    def record_engine_damage(self, now: float) -> None:
+        """Record that the node's engine is at fault, and schedule the next attempt, which may pull the image again."""
+        self._damage_failures += 1
+        self.damage = self.reason
+        self._call_failures = 0  # so that `engine_responded` does not cut this backoff short
+        self.due_at = now + self._settings.image.delay_s(self._damage_failures)
+
+    def clear_engine_damage(self) -> None:
+        """Forget the engine's fault, because an attempt has got past it."""
+        self.damage = ""
+        self._damage_failures = 0
 
     def record_volume_failure(self, now: float) -> None:
         """Record that a volume could not be mounted. Skip the backoff if the volumes changed during the attempt."""
@@ -84,7 +104,8 @@ class OperationRetries:
             self.reason = ""
 
     def retry_now(self) -> None:
-        """Cancel the backoff and reset the image and call failure counts."""
+        """Cancel the backoff and reset the image, damage and call failure counts."""
         self.due_at = None
+        self._damage_failures = 0
         self._image_failures = 0
         self._call_failures = 0

@@ -27,12 +27,14 @@ from swarmlet.model.placeholders import build_task_variables, expand_placeholder
 from swarmlet.model.spec import Probe, TaskTemplate
 from swarmlet.node.coalesced_calls import SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator
+from swarmlet.node.engine_damage import EngineDamageMonitor
 from swarmlet.node.runtime.interface import (
     ContainerFailed,
     ContainerId,
     ContainerNetwork,
     ContainerRuntimeError,
     ContainerSpec,
+    EngineDamaged,
     ImageUnavailable,
     Runtime,
     StagedPath,
@@ -103,6 +105,7 @@ class RunnerContext(Struct, frozen=True):
     runtime: Runtime
     inventory: SharedContainerLister
     images: SharedImagePuller
+    damage: EngineDamageMonitor
     devices: DeviceAllocator
     settings: NodeSettings
     clock: Callable[[], float]
@@ -343,6 +346,17 @@ class TaskRunner:
         if self._operation is asyncio.current_task():  # not cancelled meanwhile
             self._operation = None
             self.handle_event(result)
+            self._update_damage_report(operation, result)
+
+    def _update_damage_report(self, operation: events.OperationEffect, result: events.Event) -> None:
+        """Report the task's image if the engine's repairs keep failing, and withdraw that once the task has started."""
+        retries = self.task_state.retries
+        if self.task is None:
+            return
+        if isinstance(operation, events.StartContainer) and isinstance(result, events.OperationSucceeded):
+            self._context.damage.withdraw(self.task.template.image)
+        elif retries.is_damage_lasting and retries.has_failed_with(EngineDamaged):
+            self._context.damage.report(self.task.template.image, retries.reason)
 
     async def _run_operation(self, operation: events.OperationEffect) -> events.Event:
         """Run an operation with its timeout, and return its result event. Every error becomes `OperationFailed`."""
@@ -353,6 +367,8 @@ class TaskRunner:
         except ContainerRuntimeError as error:
             if isinstance(error, ImageUnavailable):
                 self._context.images.invalidate(error.image)
+            if isinstance(error, EngineDamaged):
+                self._context.images.invalidate(self._local_image_name)
             return events.OperationFailed(type(error), str(error))
         except TimeoutError:
             name = _call_name(operation)

@@ -28,6 +28,7 @@ from swarmlet.node.runtime.interface import (
     ContainerFailed,
     ContainerId,
     ContainerState,
+    EngineDamaged,
     EventKind,
     HostResourcesExhausted,
     ImageUnavailable,
@@ -331,6 +332,13 @@ class LocalTaskState:
         if issubclass(event.kind, ImageUnavailable):
             self.image.is_present = False
             self.retries.record_pull_failure(now)
+        elif issubclass(event.kind, EngineDamaged):
+            # The task did not run, so its restart policy does not apply. The runtime may have removed its container and
+            # its image, which are then made again.
+            self.is_start_outcome_unknown = False
+            self.image.is_present = False
+            self.needs_inspection = True
+            self.retries.record_engine_damage(now)
         elif issubclass(event.kind, HostResourcesExhausted) and is_create_or_start:
             self.is_start_outcome_unknown = False
             self.retries.record_resource_shortage(now)
@@ -354,6 +362,7 @@ class LocalTaskState:
         """Count the engine's refusal to create or start the container as a failed attempt of the restart policy."""
         self.is_start_outcome_unknown = False
         self.retries.reason = ""
+        self.retries.clear_engine_damage()
         if isinstance(operation, events.CreateContainer):
             self.needs_inspection = True  # an earlier call that timed out may have created a container with this name
         else:
@@ -454,6 +463,7 @@ class LocalTaskState:
         self.has_stop_call_returned = False
         self._starts_refused = 0
         self.retries.clear_resource_shortage()
+        self.retries.clear_engine_damage()
         self._has_never_run = False
         self.restarts.cancel_pending_restart()
         self.lease.begin_run()

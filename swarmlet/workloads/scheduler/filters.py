@@ -25,6 +25,7 @@ CPU_TOLERANCE = 1e-6
 MIB = 1024 * 1024
 GIB = 1024 * MIB
 LACKS_LOG = "does not receive the cluster's log"
+ENGINE_DAMAGED = "has a damaged container engine"
 DISK_FAILED = "has a disk that is not writable, or recently was not"
 
 NodeFilters = Iterator[NodeFilter]
@@ -249,6 +250,17 @@ def image_available(request: PlacementRequest, cluster: ClusterTopology) -> Node
         yield NodeFilter(refusal)
 
 
+def engine_intact(request: PlacementRequest, cluster: ClusterTopology) -> NodeFilters:
+    """Reject nodes whose engine cannot run the task's image, unless the task is global or its volumes are there."""
+
+    def refusal(node: SchedulerNode) -> str | None:
+        return ENGINE_DAMAGED if request.image in node.damaged_images else None
+
+    is_tied_to_node = request.is_global or request.data_nodes
+    if not is_tied_to_node and any(node.damaged_images for node in cluster.nodes.values()):
+        yield NodeFilter(refusal)
+
+
 def disk_writable(request: PlacementRequest, cluster: ClusterTopology) -> NodeFilters:
     """Reject nodes with a failed disk, unless the task has no alternative: it is global or its volumes are there."""
 
@@ -339,6 +351,7 @@ FILTERS = (
     existing_anti_affinity,
     per_node_limit,
     image_available,
+    engine_intact,
     disk_writable,
     receives_log,
     host_ports_free,

@@ -83,6 +83,8 @@ class SchedulerNode(Struct):
     """Whether the node does not receive the Raft log, and so would not learn of a task assigned to it."""
     recent_failures: int = 0
     """How often the node went down recently."""
+    damaged_images: frozenset[str] = frozenset()
+    """The name hashes of the images that the node cannot run, because its container engine is damaged."""
     images: frozenset[str] = frozenset()
     """The name hashes of the images that the node has cached."""
     failed_pulls: frozenset[tuple[str, str]] = frozenset()

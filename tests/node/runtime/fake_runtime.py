@@ -27,6 +27,7 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ContainerState,
     ContainerUsage,
+    EngineDamaged,
     EventKind,
     ExecResult,
     ExecTimedOut,
@@ -108,6 +109,8 @@ class FakeRuntime:
         """Whether the firewall rules for container traffic have been removed."""
         self.used: dict[TaskId, ContainerUsage] = {}
         """Resource usage of running containers. The default is zero."""
+        self.damage = ""
+        """If not empty, every start removes its container and raises `EngineDamaged` with this message."""
         self.unavailable = ""
         """If not empty, every call raises `RuntimeUnavailable` with this message."""
 
@@ -184,6 +187,14 @@ class FakeRuntime:
         self.images.add(image)
         return FETCHED
 
+    async def check_engine(self, image: str) -> None:
+        self._called("check_engine", image)
+        if self.damage:
+            raise EngineDamaged(self.damage)
+
+    async def maintain_storage(self) -> tuple[str, ...]:
+        return ()
+
     async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
         pass
 
@@ -226,6 +237,9 @@ class FakeRuntime:
         if container.seen.state is ContainerState.RUNNING:
             return
         task = container.spec.task
+        if self.damage:
+            await self.remove(container_id)
+            raise EngineDamaged(self.damage)
         if task in self.start_failures:
             raise ContainerFailed(self.start_failures[task])
         container.seen = replace(

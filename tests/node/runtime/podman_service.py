@@ -19,7 +19,7 @@ import subprocess
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -116,7 +116,7 @@ class PodmanService:
             self.process.wait(STOP_DEADLINE_S)
             self.process = None
 
-    def lose_power(self) -> None:
+    def lose_power(self, while_off: Callable[[], None] = lambda: None) -> None:
         """Simulate a power loss and reboot, so that no container exit is recorded."""
         self.kill()
         assert self.holder is not None
@@ -124,6 +124,7 @@ class PodmanService:
         self.holder.wait(STOP_DEADLINE_S)
         self.holder = None
         kill_monitored(self.folder)
+        while_off()
         for lost in ("run", "tmp"):
             shutil.rmtree(self.folder / lost, ignore_errors=True)
         self.start()
@@ -155,7 +156,7 @@ class PodmanService:
             response = client.api.post(
                 "/images/import",
                 params={"reference": TEST_IMAGE, "changes": ["ENV PATH=/bin", 'CMD ["/bin/sleep", "3600"]']},
-                data=_busybox_tar(),
+                data=pack_test_image(),
                 headers={"Content-Type": "application/x-tar"},
                 timeout=60,
             )
@@ -217,7 +218,8 @@ def podman_service(folder: Path, net_namespace: Path | None = None) -> Iterator[
         service.close()
 
 
-def _busybox_tar() -> bytes:
+def pack_test_image() -> bytes:
+    """Return the only layer of `TEST_IMAGE`."""
     applets = subprocess.run([BUSYBOX, "--list"], capture_output=True, text=True, check=True).stdout.split()
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:

@@ -42,11 +42,16 @@ class MemoryImages:
 
     def add(self) -> str:
         """Add an image with random content and return its digest."""
-        layer = self._store("layer.v1.tar", pack_layer({secrets.token_hex(8): b""}))
-        self.layer = str(layer["digest"])
-        config = {"architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": [self.layer]}}
+        return self.add_layers(pack_layer({secrets.token_hex(8): b""}))
+
+    def add_layers(self, *contents: bytes) -> str:
+        """Add an image with these layers and return its digest."""
+        layers = [self._store("layer.v1.tar", content) for content in contents]
+        diff_ids = [str(layer["digest"]) for layer in layers]
+        self.layer = diff_ids[-1]
+        config = {"architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": diff_ids}}
         top = self._store_manifest(
-            "manifest", config=self._store("config.v1+json", json.dumps(config).encode()), layers=[layer]
+            "manifest", config=self._store("config.v1+json", json.dumps(config).encode()), layers=layers
         )
         self.newest = str(top["digest"])
         return self.newest

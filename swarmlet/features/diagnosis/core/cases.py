@@ -422,7 +422,7 @@ def _examine_desired_task(task: TaskFacts, diagnosed_at: float) -> tuple[TaskSym
         return (TaskSymptom.CRASHES, current_run.model_copy(update={"end": end})) if task.template.probed_port else None
 
     # The node could not start the container, and has reported why.
-    if status.is_awaiting_container and status.message and not status.is_blocked:
+    if (status.is_awaiting_container or status.is_engine_damaged) and status.message and not status.is_blocked:
         end = TaskTermination(
             by=TerminationCause.NOT_STARTED, reason=status.message, is_image_unavailable=status.is_image_unavailable
         )

@@ -20,6 +20,7 @@ class RootCause(StrEnum):
     DEPENDENCY_MISSING = "dependency-missing"
     DEPENDENCY_FULL = "dependency-full"
     DISK_FULL = "disk-full"
+    ENGINE_DAMAGED = "engine-damaged"
     ENGINE_DOWN = "engine-down"
     EXIT_ZERO_LOOP = "exit-zero-loop"
     FAILING_PROBE = "failing-probe"

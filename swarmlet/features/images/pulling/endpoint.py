@@ -9,9 +9,10 @@ Source: the pull workflow of the OCI distribution specification.
 
 import asyncio
 import base64
+import hashlib
 import secrets
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from aiohttp import web
@@ -39,6 +40,8 @@ class PullEndpoint:
         """The image name for Podman to pull, which includes the port. Set by `listen`."""
         self.digest = digest
         """The digest of the manifest or index in its own repository."""
+        self.image_id = hashlib.sha256(image.config).hexdigest()
+        self.diff_ids: Sequence[str] = image.diff_ids
         self.password = secrets.token_urlsafe(24)
         self.failure: SwarmletError | OSError | None = None
         """Why a request last failed."""

@@ -9,6 +9,7 @@
 """
 
 import json
+import re
 from collections.abc import Mapping
 
 from msgspec import Struct
@@ -28,6 +29,8 @@ class EngineImage(Struct, frozen=True):
     config: bytes
     layer_sizes: Mapping[str, int]
     """In bytes, by digest."""
+    diff_ids: tuple[str, ...]
+    """The digests of the uncompressed layers, according to the configuration."""
 
 
 def convert_for_engine(manifest: ImageManifest, config: bytes) -> EngineImage:
@@ -47,7 +50,17 @@ def convert_for_engine(manifest: ImageManifest, config: bytes) -> EngineImage:
         "config": {"mediaType": DOCKER_CONFIG, "digest": compute_digest(config), "size": len(config)},
         "layers": [{"mediaType": DOCKER_LAYER, "digest": layer.digest, "size": layer.size_bytes} for layer in layers],
     }
-    return EngineImage(json.dumps(document).encode(), config, {layer.digest: layer.size_bytes for layer in layers})
+    layer_sizes = {layer.digest: layer.size_bytes for layer in layers}
+    return EngineImage(json.dumps(document).encode(), config, layer_sizes, _read_diff_ids(fields)[: len(layers)])
+
+
+def _read_diff_ids(config: Mapping[str, object]) -> tuple[str, ...]:
+    """Return the well-formed diff ids of a configuration."""
+    rootfs = config.get("rootfs")
+    diff_ids = rootfs.get("diff_ids") if isinstance(rootfs, dict) else None
+    if not isinstance(diff_ids, list):
+        return ()
+    return tuple(diff_id for diff_id in diff_ids if re.fullmatch("sha256:[0-9a-f]{64}", str(diff_id)))
 
 
 def _disarm_triggers(fields: dict[str, object]) -> dict[str, object]:

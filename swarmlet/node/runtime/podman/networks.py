@@ -23,6 +23,7 @@ from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX, bridge_name
 from swarmlet.node.runtime.interface import LOOPBACK
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.storage import sync_file_system
 
 DEFAULT_PODMAN_NETWORK = "podman"
 """Podman's default network, which always exists."""
@@ -31,6 +32,9 @@ SUBNET_IN_USE_ERROR = "already used"
 """The engine's error for a subnet that the host already uses."""
 BRIDGE_NAME_PATTERN = re.compile(rf"{TASK_BRIDGE_PREFIX}\d+-\d+-\d+")
 """Matches the name of a task bridge, such as `sw-10-210-7` for 10.210.7.0/24."""
+
+NETWORKS_PARENT_DIR = "/etc"
+"""Rootful Podman keeps its networks below this directory. Rootless Podman keeps them in its storage."""
 
 WITHOUT_IPV6_SYSCTL = "net.ipv6.conf.{interface}.disable_ipv6"
 """Disables IPv6, because link-local addresses would bypass network policy.
@@ -94,6 +98,8 @@ class BridgeNetworks:
                     raise
                 self._log_rejected_subnet(subnet, str(refused))
                 return DEFAULT_PODMAN_NETWORK
+        # Podman does not sync a network's file, which may be on another file system than its containers.
+        await sync_file_system(NETWORKS_PARENT_DIR)
         self._error_by_rejected_subnet.pop(subnet, None)
         return name
 

@@ -57,6 +57,10 @@ class PulledImages:
         pulled.used_at = time.time()
         await self._save()
 
+    def names_of(self, image_id: str) -> frozenset[str]:
+        """Return the names that pulls have given to an image."""
+        return frozenset(self._images[image_id].names if image_id in self._images else ())
+
     def mark_used(self, name: str) -> None:
         """Record that the image with this name was used just now, which postpones its removal."""
         key = image_name_hash(name)

@@ -3,6 +3,7 @@
 - Podman never contacts a registry, since it would follow a hostile one to any address. It pulls from the agent's
   loopback endpoint, and the image is then renamed to its own repository.
 - An image that is present needs no request to anything but Podman.
+- An image gets its real names only once it is intact and on disk.
 """
 
 import asyncio
@@ -10,19 +11,27 @@ from functools import partial
 from pathlib import Path
 
 from swarmlet.errors import SwarmletError
-from swarmlet.model.image_cache import LOOPBACK_REPOSITORY, digest_tag_name, is_digest_tag
+from swarmlet.model.image_cache import digest_tag_name, is_digest_tag, is_loopback_name
 from swarmlet.model.image_reference import CHECK_IMAGE, ImageReference
 from swarmlet.model.images import is_pushed
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.node.registries.errors import ImageNotFound, UpstreamDenied
 from swarmlet.node.registries.short_names import is_short_name, parse_remote_name
 from swarmlet.node.runtime.image_source import ImageProvider, ServedImage
-from swarmlet.node.runtime.interface import ContainerRuntimeError, ImageNotInRegistry, ImageUnavailable
+from swarmlet.node.runtime.interface import (
+    ContainerRuntimeError,
+    EngineDamaged,
+    ImageNotInRegistry,
+    ImageUnavailable,
+    raise_if_resources_exhausted,
+)
 from swarmlet.node.runtime.podman import short_names
 from swarmlet.node.runtime.podman.check_image import pack_busybox
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.image_journal import ImageJournal
 from swarmlet.node.runtime.podman.pulled_images import PulledImages
+from swarmlet.node.runtime.podman.repairs import EngineRepairer
 from swarmlet.node.runtime.podman.responses import PullProgressLine, parse_response
 from swarmlet.node.runtime.podman.signed_images import verify_once
 from swarmlet.node.runtime.podman.streams import read_json_lines
@@ -36,21 +45,35 @@ STALL_TIMEOUT_S = NodeSettings().image_silence_s
 class ImagePuller:
     """Puller of images for one Podman service."""
 
-    def __init__(self, engine: PodmanEngine, state_dir: Path) -> None:
+    def __init__(
+        self,
+        engine: PodmanEngine,
+        pulled: PulledImages,
+        journal: ImageJournal,
+        repairer: EngineRepairer,
+        state_dir: Path,
+    ) -> None:
         self._engine = engine
+        self._journal = journal
+        self._repairer = repairer
         self._markers_dir = state_dir / "signed"
         self._naming_lock = asyncio.Lock()
         self.read_engine_environment = engine.read_environment
-        self.pulled = PulledImages(engine, state_dir / "pulled-images.json")
+        self.pulled = pulled
 
     async def ensure_present(self, source: ImageProvider, image: str, policy: PullPolicy) -> tuple[str, str]:
         """Pull an image if the policy requires it. Return its full name and its digest ("" if not pulled).
 
-        Raises `ImageUnavailable` and `RuntimeUnavailable`.
+        Raises `ImageUnavailable`, `EngineDamaged` and `RuntimeUnavailable`.
         """
         self.pulled.mark_used(image)
         try:
-            local_name = await short_names.find_local_image(self._engine, image)
+            await self._repairer.recover_from_reboot()
+        except EngineRefused as refused:
+            raise_if_resources_exhausted(str(refused))
+            raise EngineDamaged(f"Podman can't read its storage. It reported: {refused}") from None
+        try:
+            local_name = await self._find_intact_image(image)
             # An image with a digest in its name cannot change, so even the policy "always" does not pull it again.
             if local_name and (policy is not PullPolicy.ALWAYS or "@" in image):
                 return local_name, ""
@@ -63,6 +86,19 @@ class ImagePuller:
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
 
+    async def _find_intact_image(self, image: str) -> str | None:
+        """Return the full name of the local image. Return None if there is none, or if a damaged one was removed."""
+        local_name = await short_names.find_local_image(self._engine, image)
+        if local_name is None:
+            return None
+        try:
+            await self._repairer.check_image_briefly(local_name)
+        except EngineDamaged:
+            if await self._engine.has_image(local_name):
+                raise
+            return None
+        return local_name
+
     async def verify_signature(self, source: ImageProvider, image: str, key_pem: str) -> None:
         """Verify that an image is signed by a key. Raises `ImageUnavailable`."""
         await verify_once(image, key_pem, source.verify_signature, self._markers_dir)
@@ -72,7 +108,9 @@ class ImagePuller:
         # The image for testing nodes is built locally from the host's busybox.
         if image == CHECK_IMAGE:
             await self._engine.import_image(image, await asyncio.to_thread(pack_busybox))
-            await self.pulled.add((await self._engine.inspect_image(image)).id, image, [image])
+            image_id = (await self._engine.inspect_image(image)).id
+            await self.pulled.add(image_id, image, [image])
+            await self._journal.sync_image(image_id)
             return ""
 
         # A short name such as `postgres` has several candidate registries. Try them in order.
@@ -105,18 +143,22 @@ class ImagePuller:
         if is_digest_tag(reference.tag):
             raise ImageUnavailable(image, "its tag is reserved for the images of digests: use the digest")
 
-        image_id = ""
+        loopback_name = ""
         try:
             async with asyncio.timeout(STALL_TIMEOUT_S) as deadline, source.serve(reference) as endpoint:
+                loopback_name = endpoint.name
                 endpoint.progress_listeners.append(partial(_extend_deadline, deadline))
-                image_id = await self._pull_from_endpoint(image, endpoint)
+                is_new = not await self._engine.has_image(endpoint.image_id)
+                async with self._journal.track_pull(endpoint.image_id, endpoint.diff_ids, is_new=is_new):
+                    image_id = await self._pull_from_endpoint(image, endpoint)
+                    await self._repairer.check_image_briefly(image_id, is_new=is_new)
+                    await self._journal.sync_image(image_id)
         except (SwarmletError, TimeoutError, asyncio.CancelledError):
-            # With an `image_id`, Podman finished the pull, but the endpoint then rejected it or was interrupted. Remove
+            # Podman may have stored the image although the pull then failed, was rejected or was interrupted. Remove
             # the image. Podman skips the download of layers that it has, so a forged manifest could otherwise obtain
             # the layers of someone else's private image.
-            if image_id:
-                async with self._naming_lock:
-                    await self._engine.remove_image(endpoint.name)
+            if loopback_name:
+                await self._remove_if_present(loopback_name)
             raise
 
         # Podman knows the image by its loopback name. Replace that name with the image's real names.
@@ -127,12 +169,17 @@ class ImagePuller:
             existing_names = set((await self._engine.inspect_image(image_id)).repo_tags)
             names -= existing_names
             # Record the loopback names too, so that the cleanup of unused images removes any that a crash leaves.
-            loopback_names = {name for name in existing_names if f"/{LOOPBACK_REPOSITORY}:" in name}
+            loopback_names = set(filter(is_loopback_name, existing_names))
             await self.pulled.add(image_id, image, names | loopback_names)
             for name in names:
                 await self._engine.tag_image(image_id, name)
             await self._engine.untag_image(image_id, endpoint.name)
         return endpoint.digest
+
+    async def _remove_if_present(self, name: str) -> None:
+        async with self._naming_lock:
+            if await self._engine.has_image(name):
+                await self._engine.remove_image(name)
 
     async def _pull_from_endpoint(self, image: str, endpoint: ServedImage) -> str:
         """Return the pulled image's id. Podman responds 200 at once, and reports a failure in the body."""
@@ -149,8 +196,13 @@ class ImagePuller:
         if image_id and not error:
             return image_id
         # If the agent's endpoint has failed, its error is the cause of Podman's, and is raised instead.
-        reason = POLICY_HINT if "Source image rejected" in error else " ".join(error.split())
-        raise endpoint.failure or ImageUnavailable(image, reason or "Podman ended the pull without a result")
+        if endpoint.failure:
+            raise endpoint.failure
+        if "Source image rejected" in error:
+            raise ImageUnavailable(image, POLICY_HINT)
+        error = " ".join(error.split()) or "it ended the pull without a result"
+        await self._repairer.check_failed_pull(endpoint.image_id, endpoint.diff_ids, error)
+        raise ImageUnavailable(image, f"Podman could not store it: {error}")
 
 
 def _extend_deadline(deadline: asyncio.Timeout) -> None:

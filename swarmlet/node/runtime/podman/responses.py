@@ -122,6 +122,7 @@ class ContainerSummary(PodmanResponse):
     """In whole seconds; only used for comparison with an inspection."""
     image: str = ""
     image_id: str = Field("", alias="ImageID")
+    pod: str = ""
 
 
 class _Mount(PodmanResponse):
@@ -174,6 +175,7 @@ class ContainerInspection(PodmanResponse):
             started_at=int(self.state.started_at or 0),
             image=self.image_name,
             image_id=self.image,
+            pod=self.pod,
         )
 
 
@@ -196,6 +198,7 @@ class Image(PodmanResponse):
 
     id: str = ""
     names: Sequence[str] = ()
+    labels: Mapping[str, str] = {}
     containers: int = 0
     """The number of containers that use it, running or not."""
 
@@ -211,6 +214,10 @@ class ImageDetails(PodmanResponse):
     """Keyed by mount target."""
     repo_tags: Sequence[str] = ()
     repo_digests: Sequence[str] = ()
+    diff_ids: Sequence[str] = Field((), validation_alias=AliasPath("RootFS", "Layers"))
+    """The digests of its uncompressed layers, lowest first."""
+    size: int = 0
+    """In bytes, unpacked."""
     health_check: Mapping[str, object] = Field({}, validation_alias=AliasChoices("Healthcheck", "HealthCheck"))
 
 
@@ -220,6 +227,13 @@ class PullProgressLine(PodmanResponse):
     error: str = Field("", alias="error")
     id: str = Field("", alias="id")
     """The image's id, on the last line."""
+
+
+class ImageRemoval(PodmanResponse):
+    """The result of removing an image."""
+
+    exit_code: int = 0
+    errors: Sequence[str] = ()
 
 
 class EngineVolume(PodmanResponse):
@@ -274,3 +288,4 @@ class EngineInfo(PodmanResponse):
     is_rootless: bool = Field(default=True, validation_alias=AliasPath("host", "security", "rootless"))
     oci_runtime: str = Field(default="", validation_alias=AliasPath("host", "ociRuntime", "name"))
     storage_dir: str = Field(default="", validation_alias=AliasPath("store", "graphRoot"))
+    storage_driver: str = Field(default="", validation_alias=AliasPath("store", "graphDriverName"))

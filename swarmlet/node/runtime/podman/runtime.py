@@ -35,6 +35,7 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ContainerState,
     ContainerUsage,
+    EngineDamaged,
     ExecResult,
     HostResourcesExhausted,
     ImageCache,
@@ -62,6 +63,7 @@ from swarmlet.node.runtime.podman.container_spec import (
     endpoints_from_labels,
     list_engine_volumes,
 )
+from swarmlet.node.runtime.podman.damage import DamageDetector
 from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults, list_unwanted_variables
 from swarmlet.node.runtime.podman.docker_dns import DockerDnsRedirect
 from swarmlet.node.runtime.podman.engine import PodmanEngine
@@ -72,19 +74,23 @@ from swarmlet.node.runtime.podman.fences import NetworkFences
 from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import LeaseGuard
 from swarmlet.node.runtime.podman.image_checks import check_created_container
+from swarmlet.node.runtime.podman.image_journal import ImageJournal
 from swarmlet.node.runtime.podman.listing import LIST_TIMEOUT_S, ContainerLister
 from swarmlet.node.runtime.podman.logs import container_log
 from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
 from swarmlet.node.runtime.podman.networks import BridgeNetworks
 from swarmlet.node.runtime.podman.observer import ContainerObserver
 from swarmlet.node.runtime.podman.pods import PodManager
+from swarmlet.node.runtime.podman.pulled_images import PulledImages
 from swarmlet.node.runtime.podman.pulls import ImagePuller
+from swarmlet.node.runtime.podman.repairs import EngineRepairer
 from swarmlet.node.runtime.podman.responses import ContainerSummary
 from swarmlet.node.runtime.podman.state_cache import (
     ContainerObservation,
     observation_from_inspection,
     parse_container_state,
 )
+from swarmlet.node.runtime.podman.storage import EngineStorage
 from swarmlet.node.runtime.podman.task_ipv6 import TaskIpv6, wait_for_cleanup
 from swarmlet.node.runtime.podman.volumes import DirectorySetup, EngineVolumes
 from swarmlet.node.runtime.podman.witnessed_exits import WitnessedExits
@@ -124,7 +130,14 @@ class PodmanRuntime:
         self._node_id = node_id
         self._engine = PodmanEngine(socket_url, workers, state_dir)
         self._image_names = short_names.ImageNameCache(self._engine)
-        self.puller = ImagePuller(self._engine, state_dir)
+        self._storage = EngineStorage(self._engine)
+        self._detector = DamageDetector(self._engine, self._storage, f"{cluster}/{node_id}", state_dir)
+        pulled = PulledImages(self._engine, state_dir / "pulled-images.json")
+        journal = ImageJournal(self._storage, state_dir / "image-journal.json")
+        self._repairer = EngineRepairer(
+            self._engine, self._storage, journal, pulled, self._detector, self._is_ours, self.remove
+        )
+        self.puller = ImagePuller(self._engine, pulled, journal, self._repairer, state_dir)
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
 
@@ -173,6 +186,15 @@ class PodmanRuntime:
         """Ensure that the image is present and its signature verified on this host."""
         await self.puller.verify_signature(source, image, key_pem)
         await self.ensure_image(source, image)
+
+    async def check_engine(self, image: str) -> None:
+        """Check that a local image is intact, and that Podman can set up a container. Raises `EngineDamaged`."""
+        await self._repairer.check_engine()
+        await self._repairer.check_image(await self._image_names.resolve(image))
+
+    async def maintain_storage(self) -> Sequence[str]:
+        """Make the images durable, remove any that a power cut may have damaged, and return the remaining problems."""
+        return await self._repairer.maintain()
 
     async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
         """Remove images that this runtime pulled, by age and disk pressure, except those that `needed` names."""
@@ -283,6 +305,8 @@ class PodmanRuntime:
                 )
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
+            with suppress(ContainerFailed, ImageUnavailable):  # the refusal says more than a failure to examine it
+                await self._repairer.check_after_refusal(await self._image_names.resolve(spec.template.image))
             raise ContainerFailed(_describe_create_failure(spec, str(refused))) from None
 
         # Record the new container, so that it is known even if Podman's list call hangs.
@@ -328,7 +352,49 @@ class PodmanRuntime:
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
     async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
-        """Start a container, checking its image before the first run."""
+        """Start a container. If Podman refuses, remove what is damaged and raise `EngineDamaged`, if anything is."""
+        try:
+            await self._start(container_id, staged_targets)
+        except EngineRefused as refused:
+            raise_if_resources_exhausted(str(refused))
+            with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
+                await self._repair_refused_container(container_id)
+            if failure := parse_exec_failure(str(refused)):
+                _exit_code, reason = failure
+                raise ContainerFailed(reason) from None
+            raise
+
+    async def _repair_refused_container(self, container_id: ContainerId) -> None:
+        """Find out whether the node is to blame for a refused start, and raise `EngineDamaged` if so."""
+        summaries = await self._engine.list_containers([], container_id)
+        if not summaries or parse_container_state(summaries[0].state) is ContainerState.RUNNING:
+            return
+        [summary] = summaries
+        error = await self._detector.examine_container(container_id)
+        doomed_ids = [container_id]
+        infra_id = await self._pods.find_infra_container(summary.pod) if summary.pod else ""
+        if infra_id and (infra_error := await self._detector.examine_container(infra_id)):
+            # A pod is made again only after its last member has gone.
+            error = infra_error
+            members = [member for member in await self._engine.list_containers([]) if member.pod == summary.pod]
+            stopped = [
+                member for member in members if parse_container_state(member.state) is not ContainerState.RUNNING
+            ]
+            doomed_ids = [ContainerId(member.id) for member in stopped if self._is_ours(member.labels)]
+        if not error:
+            await self._repairer.check_after_refusal(summary.image_id)
+            return
+
+        log.warning("podman.container_damaged", container=container_id, reason=error)
+        for doomed_id in doomed_ids:
+            await self.remove(doomed_id)
+        if summary.pod:
+            await self._pods.on_container_removed(summary.pod)
+        await self._repairer.check_image(summary.image_id)
+        raise EngineDamaged(f"Its container was damaged, and is created again. Podman reported: {error}")
+
+    async def _start(self, container_id: ContainerId, staged_targets: Collection[str]) -> None:
+        """Start a container, checking its image and making it durable before the first run."""
         observation = self._observer.state_cache.last_observation(container_id)
         if observation is None:
             observation = await self._observer.refresh(container_id)
@@ -343,20 +409,15 @@ class PodmanRuntime:
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
 
-        try:
-            if observation.started_at is None:
-                inspected = await check_created_container(self._engine, container_id)
-                await move_writable_layer(inspected)
-            self._exit_reasons.record_start_request(container_id)
-            if self._ipv6.is_available():
-                await self._prepare_ipv6(container_id)
-            await self._engine.start_container(container_id)
-        except ContainerFailed as refused:
-            raise_if_resources_exhausted(str(refused))
-            if failure := parse_exec_failure(str(refused)):
-                _exit_code, reason = failure
-                raise ContainerFailed(reason) from None
-            raise refused from None
+        if observation.started_at is None:
+            inspected = await check_created_container(self._engine, container_id)
+            await move_writable_layer(inspected)
+            # So a power cut can damage only a container that has never run, and recreating that loses nothing.
+            await self._storage.sync()
+        self._exit_reasons.record_start_request(container_id)
+        if self._ipv6.is_available():
+            await self._prepare_ipv6(container_id)
+        await self._engine.start_container(container_id)
 
         await self._networks.pin_bridge_macs()
         try:

@@ -38,6 +38,7 @@ from swarmlet.node.runtime.podman.defaults import DefaultLimits, apply_container
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.image_checks import check_created_container, declared_annotations_label
+from swarmlet.node.runtime.podman.storage import sync_file_system
 
 DISPOSABLE_LABEL = "io.swarmlet.disposable"
 """Marks a volume that may be removed when no task uses it. The value is the owning cluster and node."""
@@ -147,6 +148,8 @@ class DirectorySetup:
                 finally:
                     if not may_change_owner:
                         await asyncio.to_thread(_restore_owner_and_mode, directory, initial_stat)
+                # A power cut would leave empty files, and a directory with files is never filled again.
+                await sync_file_system(directory)
 
             # Remember that the owner is only a guess. Any later change of the owner or mode updates the ctime.
             if (is_untouched or has_guessed_owner) and not can_give_final_owner:

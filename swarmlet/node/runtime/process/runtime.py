@@ -114,6 +114,13 @@ class ProcessRuntime:
         """Raise `ImageUnavailable`, since this runtime cannot verify signatures."""
         raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
 
+    async def check_engine(self, image: str) -> None:
+        """Do nothing, since there is no engine to check."""
+
+    async def maintain_storage(self) -> tuple[str, ...]:
+        """Return no problems, since nothing is pulled."""
+        return ()
+
     async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
         """Do nothing, since nothing is pulled."""
 

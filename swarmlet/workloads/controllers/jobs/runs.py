@@ -243,7 +243,7 @@ def _must_evict_now(record: TaskRecord, job: Service) -> bool:
     if node is None:
         return False
     awaits_container = record.status is not None and record.status.is_awaiting_container
-    cannot_start_here = node.disk_failed and awaits_container
+    cannot_start_here = awaits_container and (node.disk_failed or node.is_damaged_for(record.task.template))
     # A task that cannot start here gets no eviction reason if moving would not help, as when no other node accepts it.
     if record.eviction_reason and cannot_start_here:
         return True

@@ -16,14 +16,15 @@ Capacity, and rules that apply only to new tasks, belong to the scheduler.
 from collections.abc import Container, Mapping
 
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, TaskStatus
 from swarmlet.model.service.placement import ROLE, Taint, TaintEffect
 from swarmlet.model.service.rollout import UpdateOrder
-from swarmlet.model.spec import ServiceMode, ServiceSpec
+from swarmlet.model.spec import ServiceMode, ServiceSpec, TaskTemplate
 from swarmlet.workloads.controllers.nodes.records import NodeRecord, build_placement_request
 from swarmlet.workloads.scheduler import ClusterTopology, SchedulerNode
-from swarmlet.workloads.scheduler.filters import DISK_FAILED, ELIGIBILITY_FILTERS, LACKS_LOG
+from swarmlet.workloads.scheduler.filters import DISK_FAILED, ELIGIBILITY_FILTERS, ENGINE_DAMAGED, LACKS_LOG
 from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
 _RULES = SchedulerRules(ELIGIBILITY_FILTERS, ())
@@ -107,6 +108,8 @@ class NodeEligibility:
             return False
         if scheduler_node.cordoned or scheduler_node.disk_failed or scheduler_node.lacks_log:
             return False
+        if _is_damaged_for(scheduler_node, spec.template):
+            return False
         if any(_is_untolerated(taint, spec) for taint in scheduler_node.taints):
             return False
         return not self.ineligibility_reason(spec, node)
@@ -114,9 +117,9 @@ class NodeEligibility:
     def cannot_start_reason(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
         """Return why a task should move off a node that cannot start it; empty if it should stay.
 
-        The causes are a failed image pull, a failed disk, or a node that does not receive the Raft log. A task stays if
-        no other node would do better, and so do pod members and global tasks. The caller must check whether volumes tie
-        the task to its node.
+        The causes are a failed image pull, a failed disk, a damaged engine, or a node that does not receive the Raft
+        log. A task stays if no other node would do better, and so do pod members and global tasks. The caller must
+        check whether volumes tie the task to its node.
         """
         node = self._nodes.get(task.node)
         if node is None or spec.mode is ServiceMode.GLOBAL or task.template.pod:
@@ -132,6 +135,9 @@ class NodeEligibility:
         # A failed disk moves only the tasks that still wait for their container.
         if node.disk_failed and status.is_awaiting_container and self._is_accepted_anywhere(spec):
             return f"{node.name} {DISK_FAILED}"
+
+        if status.is_engine_damaged and _is_damaged_for(node, task.template) and self._is_accepted_anywhere(spec):
+            return f"{node.name} {ENGINE_DAMAGED}"
 
         # The pull might fail on every node, so the task moves only if a live node has the image already.
         if status.missing_image and status.missing_image not in node.images:
@@ -210,6 +216,10 @@ def find_evicting_taint(node: Node, spec: ServiceSpec | None) -> Taint | None:
         if taint.effect is TaintEffect.NO_EXECUTE and _is_untolerated(taint, spec):
             return taint
     return None
+
+
+def _is_damaged_for(node: SchedulerNode, template: TaskTemplate) -> bool:
+    return bool(node.damaged_images) and image_name_hash(template.image) in node.damaged_images
 
 
 def _is_untolerated(taint: Taint, spec: ServiceSpec | None) -> bool:

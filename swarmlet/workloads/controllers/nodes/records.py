@@ -71,6 +71,11 @@ class NodeRecord(Struct, frozen=True):
         """Whether the node reports a disk failure."""
         return self.observed is not None and self.observed.node_problems.disk_failed
 
+    def is_damaged_for(self, template: TaskTemplate) -> bool:
+        """Return whether the node reports that its container engine cannot run a template's image."""
+        damaged_images = self.observed.node_problems.damaged_images if self.observed else ()
+        return bool(damaged_images) and image_name_hash(template.image) in damaged_images
+
 
 def node_records(inputs: ReconcileInput) -> dict[NodeId, NodeRecord]:
     """Compute every node's next state from the store, gossip and the voters' failure reports."""
@@ -224,6 +229,7 @@ def build_scheduler_node(
         cordoned=node.cordoned,
         is_below_feature_level=observed is not None and observed.level < feature_level,
         images=frozenset(facts.images if facts else ()),
+        damaged_images=frozenset(observed.node_problems.damaged_images if observed else ()),
         failed_pulls=failed_image_pulls(observed, now) if observed else frozenset(),
         distances_ms=observed.distances_ms if observed else {},
         disk_failed=observed is not None and observed.node_problems.disk_failed,

@@ -485,6 +485,13 @@ def is_readiness_overdue(
     if is_awaiting_container and observed_node and observed_node.find_pull(record.task.template.image):
         return False  # the node is still pulling the image
 
+    # A damaged node says nothing about the release. Only in an outage is the previous revision worth a try.
+    is_node_damaged = record.node is not None and record.node.is_damaged_for(record.task.template)
+    if is_node_damaged and status is not None and status.is_engine_damaged:
+        service_tasks = view.tasks.get(record.task.service, ())
+        if any(task.readiness is TaskReadiness.READY for task in service_tasks):
+            return False
+
     # Count from the task's creation plus the duration of its image pull, or from `failures_count_from` if later.
     pull_s = status.pull_s if status else 0
     counted_from = max(record.task.created_at + pull_s, failures_count_from)

@@ -5,6 +5,7 @@ The emptied slots (replicas) get their new tasks once the old ones are gone (see
 
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import Service, StopCode
+from swarmlet.model.spec import ServiceMode
 from swarmlet.model.volume_claims import Replica
 from swarmlet.workloads.controllers.services import eviction, rollout
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget
@@ -96,6 +97,10 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
     if view.eligibility.misplacement_reason(plan.service.id, spec, old_task.task.node):
         return False  # this node does not suit the new spec, so the new task will run on another one
 
+    is_node_damaged = old_task.node is not None and old_task.node.is_damaged_for(spec.template)
+    if is_node_damaged and _can_leave_node(view, plan):
+        return False  # the scheduler will put the new task on another node
+
     node_name = view.node_name(old_task.task.node)
     if pull_error:
         plan.blocked_reason = f"{node_name} can't pull the new image: {pull_error}"
@@ -104,15 +109,23 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
     plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
 
     # A failing pull fails the rollout after the same grace period as a failing task. That counts from the rollout's
-    # start, or from `failures_count_from` if it has been resumed since.
+    # start, or from `failures_count_from` if it has been resumed since. A damaged node says nothing about the release.
     is_already_rolled_back = progress.rollback_transaction is not None
-    if pull_error and not is_already_rolled_back:
+    if pull_error and not is_node_damaged and not is_already_rolled_back:
         counted_from = max(progress.rollout.started_at, progress.rollout.failures_count_from)
         grace_ends_at = counted_from + spec.rollout.failure_grace_period_s
         view.schedule_reconcile(grace_ends_at)
         if view.now >= grace_ends_at:
             progress.fail_permanently(plan.blocked_reason)
     return True
+
+
+def _can_leave_node(view: ClusterView, plan: ServicePlan) -> bool:
+    """Return whether a service's replica may be replaced on another node, and some node accepts it."""
+    spec = plan.service.spec
+    is_pinned = view.eligibility.is_pinned_by_data(plan.service.id)
+    is_tied_to_node = is_pinned or spec.mode is ServiceMode.GLOBAL or bool(spec.template.pod)
+    return not is_tied_to_node and eviction.has_eligible_node(view, [plan.service])
 
 
 def _services_on_same_node(view: ClusterView, plan: ServicePlan) -> list[Service]:

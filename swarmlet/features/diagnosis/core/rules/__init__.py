@@ -12,6 +12,7 @@ from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.objects import Task
 
 TASK_RULES = (
+    setup.EngineDamagedRule(),
     setup.BadImageRule(), resources.MemoryLeakRule(), resources.OutOfMemoryRule(), *resources.LIMIT_RULES,
     setup.RawSocketsRule(), *setup.MESSAGE_RULES,
     network.ForbiddenCallRule(), network.ConnectionLimitRule(), network.DependencyAbsentRule(),

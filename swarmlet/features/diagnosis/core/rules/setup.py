@@ -35,12 +35,29 @@ PULL_ADVICE = {
     r"can't be reached|no such host|connection refused|time(d )?out|did not respond": (
         "check the registry's name in `image`, and that the nodes can reach it"
     ),
+    r"Podman could not store it": "check Podman on this node, or build and push the image again if every node fails",
 }
 """Advice by the message of a failed pull. The first match applies."""
 NEEDS_RAW_SOCKETS = re.compile(
     r"(?i)\b(ar|f)?ping6?(:| eperm)|\b(traceroute|tcpdump|nmap|icmp|net_raw|sock_raw|af_packet|raw socket)"
 )
 """Matches an error of ping (also arping, fping and ping6), or the name of another tool or feature with raw sockets."""
+
+
+class EngineDamagedRule(TaskDiagnosisRule):
+    """Diagnosis rule for a task that its node has failed to start through the node's own fault."""
+
+    cause = RootCause.ENGINE_DAMAGED
+    command = "swarmlet status"
+    advice = "the node repairs what it can; if this lasts, check Podman on that host or reset its images"
+
+    def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
+        """Return a root-cause hypothesis if the task's node has measured a fault of its container engine."""
+        status = case.task.status
+        if status is None or not status.is_engine_damaged:
+            return None
+        summary = f"can't start, because Podman on {case.task.node} is damaged"
+        return self.build_hypothesis(case, EvidenceStrength.CONFIRMED, summary, quote(status.message))
 
 
 class BadImageRule(TaskDiagnosisRule):
