@@ -34,6 +34,8 @@ class EngineDamageMonitor:
         self._images = images
         self._error_by_image: dict[str, str] = {}
         self._storage_problems: tuple[str, ...] = ()
+        self.fault_count = 0
+        """The operations on tasks that have failed through the engine's fault, including those that were repaired."""
 
     @property
     def image_hashes(self) -> tuple[str, ...]:

@@ -239,7 +239,7 @@ class NodeReconciler:
     @property
     def counters(self) -> dict[str, int]:
         """Counters exported as metrics."""
-        return {"networks_repaired": self._engine_monitor.networks_repaired}
+        return {"networks_repaired": self._engine_monitor.networks_repaired, "engine_faults": self.damage.fault_count}
 
     def task_logs(self, task: TaskId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
         """Stream a task's logs, including a finished task that is still retained.

@@ -22,6 +22,7 @@ TINY_OPTIONS = {
     "machines": "--rounds 1 --hosts 1",
     "proxy": "--rounds 1 --seconds 1",
     "start": "--rounds 1",
+    "syncs": "--rounds 1 --megabytes 5",
     "rehearsal": "--rounds 1 --database-megabytes 10",
     "undo": "--rounds 1 --upload-megabytes 20 --database-megabytes 10",
     "volumes": "--rounds 1 --megabytes 10 --files 1000 --btrfs-megabytes 10",

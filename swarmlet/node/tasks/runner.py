@@ -369,6 +369,7 @@ class TaskRunner:
                 self._context.images.invalidate(error.image)
             if isinstance(error, EngineDamaged):
                 self._context.images.invalidate(self._local_image_name)
+                self._context.damage.fault_count += 1
             return events.OperationFailed(type(error), str(error))
         except TimeoutError:
             name = _call_name(operation)

@@ -19,7 +19,13 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.image_cache import BUILD_CACHE_LABEL
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.node.runtime import lease_files
-from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, ContainerSpec, EngineDamaged
+from swarmlet.node.runtime.interface import (
+    ContainerFailed,
+    ContainerId,
+    ContainerRuntimeError,
+    ContainerSpec,
+    EngineDamaged,
+)
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from swarmlet.node.runtime.podman.storage import EngineStorage
 from tests.node.runtime import podman_service
@@ -134,6 +140,11 @@ class Host:
         command = ["podman", "--remote", "--url", self.service.url, *arguments]
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
 
+    def run(self, *command: str) -> None:
+        """Run a command in Podman's private mount namespace."""
+        assert self.service.holder is not None
+        subprocess.run(["nsenter", f"--target={self.service.holder.pid}", "--mount", *command], check=True)
+
     def list_names(self) -> list[str]:
         return [name for image in self.get("/images/json") for name in image.get("Names") or ()]
 
@@ -215,7 +226,7 @@ async def test_layers_without_an_image_are_removed_after_a_cut(host: Host, monke
         async for chunk in read(digest):
             yield chunk
 
-    with monkeypatch.context() as patch, pytest.raises(Exception, match="."):
+    with monkeypatch.context() as patch, pytest.raises(ContainerRuntimeError):
         patch.setattr(host.source, "_read", read_until_cut)
         await host.pull(host.publish(a_layer("libraries"), a_layer("assets"), last_layer))
     await host.reboot()
@@ -267,9 +278,15 @@ async def test_damaged_layer_is_replaced_although_other_releases_share_it(host: 
     old, new = (host.publish(a_layer("libraries"), a_layer(version)) for version in ("v1", "v2"))
     await host.read_output(await host.start(a_spec(old, "echo done")))
     host.empty_files(f"{host.layer_of('libraries')}/{damaged_file}")
-    if damaged_file == "diff/libraries":  # nothing shows this until a program is missing
+    if damaged_file == "diff/libraries":  # nothing shows this until a program crashes
+        container = await host.start(a_spec(new, "echo starting; test -s /libraries"))
+        await host.read_output(container)
+        await host.runtime.list()
+        await host.runtime.start(container)
+        await host.read_output(container, 2)
+        await host.runtime.list()
         with pytest.raises(EngineDamaged, match="pulled again"):
-            await host.start(a_spec(new, "", entrypoint=("/libraries",)))
+            await host.runtime.start(container)
 
     assert await host.read_file(new, "libraries", repairs_max=2) == "libraries"
     assert await host.read_file(old, "libraries", repairs_max=2) == "libraries"
@@ -309,18 +326,16 @@ async def test_start_that_the_service_itself_prevents_removes_nothing(host: Host
 
 async def test_broken_oci_runtime_is_the_fault_of_the_node(host: Host) -> None:
     image = host.publish()
-    assert host.service.holder is not None
-    enter = ["nsenter", f"--target={host.service.holder.pid}", "--mount"]
     runc = shutil.which("runc") or "runc"
     broken = host.disk.path / "runc"
     shutil.copy(runc, host.disk.path / "real-runc")
     broken.write_text(f'#!/bin/sh\ncase "$*" in *create*) exit 1;; esac\nexec {host.disk.path}/real-runc "$@"\n')
     broken.chmod(0o755)
-    subprocess.run([*enter, "mount", "--bind", broken, runc], check=True)
+    host.run("mount", "--bind", str(broken), runc)
 
     with pytest.raises(EngineDamaged, match="even an empty container"):
         await host.start(a_spec(image, "true"))
 
-    subprocess.run([*enter, "umount", runc], check=True)
+    host.run("umount", runc)
     await host.runtime.check_engine(image)
     assert host.source.pull_count == 1

@@ -17,6 +17,7 @@ from swarmlet.cluster.store import Store, check_transaction, encode_transaction
 from swarmlet.model.exclusive import NO_LEASES, ExclusiveTaskLeases
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
+from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import (
@@ -367,6 +368,8 @@ class FakeCluster:
             self.publish(task, Phase.STOPPING if phase in HAS_A_CONTAINER_THAT_RUNS else Phase.STOPPED)
         elif phase in (None, Phase.PENDING) and self.nodes[task.node].node_problems.disk_failed:
             self.publish(task, Phase.PENDING, message="no space left on device", never_ready=True)
+        elif image_name_hash(task.template.image) in self.nodes[task.node].node_problems.damaged_images:
+            self.publish(task, Phase.PENDING, message="Podman is damaged", is_engine_damaged=True, never_ready=True)
         elif phase in (None, Phase.PENDING):
             self.publish(task, Phase.STARTING if self.provision(task) else Phase.PENDING)
         elif task.template.image in self.bad_images:

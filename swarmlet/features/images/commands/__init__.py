@@ -72,7 +72,7 @@ def pull(
         typer.Option(
             "--node",
             metavar="NODE",
-            help="Also copy it to this node's registry store, from which its Podman pulls. Repeatable.",
+            help="Also copy its files to this node, which unpacks them when a task needs them. Repeatable.",
             autocompletion=complete_names(LIST_NODES),
         ),
     ] = None,

@@ -28,6 +28,7 @@ from swarmlet.features.images.schema import images as schema
 from swarmlet.features.images.schema.images import ImageLoadRequest, ImagePullReply, ImagePullRequest
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.platforms import list_architectures
+from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import LOAD_REPOSITORY, ImageTag, is_pushed
 from swarmlet.model.service.placement import normalize_architecture
@@ -90,6 +91,11 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
                     if node != agent.node_id:
                         await agent.get(ImageServices).distributor.copy_to(node, image.repository, digest)
                     del sizes[digest]
+
+    # A copy of the files does not repair the node's Podman, so the reply must not suggest that all is well there.
+    for observed in filter(None, map(agent.membership.observed.nodes.get, sorted(nodes))):
+        if image_name_hash(resolved.name) in observed.node_problems.damaged_images:
+            warnings.append(f"{observed.name} can't run it, because its Podman is damaged: see 'swarmlet status'")
 
     pending_bytes = 0
     for sizes in pending_by_node.values():

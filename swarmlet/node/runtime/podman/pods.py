@@ -88,11 +88,6 @@ class PodManager:
             self._may_have_empty_pods = True
             log.info("empty_pod_removal_failed", pod=pod_id, reason=str(refused))
 
-    async def find_infra_container(self, pod_id: str) -> str:
-        """Return the id of a pod's infra container, or "" if the pod is gone. Raises `EngineRefused`."""
-        pod = await self._inspect(pod_id)
-        return pod.infra if pod else ""
-
     async def remove_empty_pods(self) -> None:
         """Remove empty pods, once at startup and again after a failed removal.
 

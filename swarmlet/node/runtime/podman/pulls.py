@@ -30,8 +30,8 @@ from swarmlet.node.runtime.podman.check_image import pack_busybox
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.image_journal import ImageJournal
+from swarmlet.node.runtime.podman.image_repairs import ImageRepairer
 from swarmlet.node.runtime.podman.pulled_images import PulledImages
-from swarmlet.node.runtime.podman.repairs import EngineRepairer
 from swarmlet.node.runtime.podman.responses import PullProgressLine, parse_response
 from swarmlet.node.runtime.podman.signed_images import verify_once
 from swarmlet.node.runtime.podman.streams import read_json_lines
@@ -50,7 +50,7 @@ class ImagePuller:
         engine: PodmanEngine,
         pulled: PulledImages,
         journal: ImageJournal,
-        repairer: EngineRepairer,
+        repairer: ImageRepairer,
         state_dir: Path,
     ) -> None:
         self._engine = engine

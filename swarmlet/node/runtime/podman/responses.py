@@ -123,6 +123,7 @@ class ContainerSummary(PodmanResponse):
     image: str = ""
     image_id: str = Field("", alias="ImageID")
     pod: str = ""
+    is_infra: bool = False
 
 
 class _Mount(PodmanResponse):

@@ -35,7 +35,6 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ContainerState,
     ContainerUsage,
-    EngineDamaged,
     ExecResult,
     HostResourcesExhausted,
     ImageCache,
@@ -55,6 +54,7 @@ from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
 from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
 from swarmlet.node.runtime.podman.confinement import lower_limits, move_writable_layer
+from swarmlet.node.runtime.podman.container_repairs import ContainerRepairer
 from swarmlet.node.runtime.podman.container_spec import (
     add_to_pod,
     bridge_settings,
@@ -75,6 +75,7 @@ from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import LeaseGuard
 from swarmlet.node.runtime.podman.image_checks import check_created_container
 from swarmlet.node.runtime.podman.image_journal import ImageJournal
+from swarmlet.node.runtime.podman.image_repairs import ImageRepairer
 from swarmlet.node.runtime.podman.listing import LIST_TIMEOUT_S, ContainerLister
 from swarmlet.node.runtime.podman.logs import container_log
 from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
@@ -83,7 +84,6 @@ from swarmlet.node.runtime.podman.observer import ContainerObserver
 from swarmlet.node.runtime.podman.pods import PodManager
 from swarmlet.node.runtime.podman.pulled_images import PulledImages
 from swarmlet.node.runtime.podman.pulls import ImagePuller
-from swarmlet.node.runtime.podman.repairs import EngineRepairer
 from swarmlet.node.runtime.podman.responses import ContainerSummary
 from swarmlet.node.runtime.podman.state_cache import (
     ContainerObservation,
@@ -131,11 +131,11 @@ class PodmanRuntime:
         self._engine = PodmanEngine(socket_url, workers, state_dir)
         self._image_names = short_names.ImageNameCache(self._engine)
         self._storage = EngineStorage(self._engine)
-        self._detector = DamageDetector(self._engine, self._storage, f"{cluster}/{node_id}", state_dir)
+        detector = DamageDetector(self._engine, self._storage, f"{cluster}/{node_id}", state_dir)
         pulled = PulledImages(self._engine, state_dir / "pulled-images.json")
         journal = ImageJournal(self._storage, state_dir / "image-journal.json")
-        self._repairer = EngineRepairer(
-            self._engine, self._storage, journal, pulled, self._detector, self._is_ours, self.remove
+        self._repairer = ImageRepairer(
+            self._engine, self._storage, journal, pulled, detector, self._is_ours, self.remove
         )
         self.puller = ImagePuller(self._engine, pulled, journal, self._repairer, state_dir)
         self._execs = ExecRunner(self._engine)
@@ -146,6 +146,9 @@ class PodmanRuntime:
         self._fences = NetworkFences(self._leases, state_dir / "fences.json")
 
         self._pods = PodManager(self._engine, cluster, node_id)
+        self._container_repairer = ContainerRepairer(
+            self._engine, self._pods, detector, self._repairer, self._is_ours, self.remove
+        )
         self._volumes = EngineVolumes(self._engine, f"{cluster}/{node_id}")
         self._directories = DirectorySetup(self._engine, f"{cluster}/{node_id}")
         self._host: EngineHost | None = None
@@ -358,40 +361,11 @@ class PodmanRuntime:
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
-                await self._repair_refused_container(container_id)
+                await self._container_repairer.check_after_refusal(container_id)
             if failure := parse_exec_failure(str(refused)):
                 _exit_code, reason = failure
                 raise ContainerFailed(reason) from None
             raise
-
-    async def _repair_refused_container(self, container_id: ContainerId) -> None:
-        """Find out whether the node is to blame for a refused start, and raise `EngineDamaged` if so."""
-        summaries = await self._engine.list_containers([], container_id)
-        if not summaries or parse_container_state(summaries[0].state) is ContainerState.RUNNING:
-            return
-        [summary] = summaries
-        error = await self._detector.examine_container(container_id)
-        doomed_ids = [container_id]
-        infra_id = await self._pods.find_infra_container(summary.pod) if summary.pod else ""
-        if infra_id and (infra_error := await self._detector.examine_container(infra_id)):
-            # A pod is made again only after its last member has gone.
-            error = infra_error
-            members = [member for member in await self._engine.list_containers([]) if member.pod == summary.pod]
-            stopped = [
-                member for member in members if parse_container_state(member.state) is not ContainerState.RUNNING
-            ]
-            doomed_ids = [ContainerId(member.id) for member in stopped if self._is_ours(member.labels)]
-        if not error:
-            await self._repairer.check_after_refusal(summary.image_id)
-            return
-
-        log.warning("podman.container_damaged", container=container_id, reason=error)
-        for doomed_id in doomed_ids:
-            await self.remove(doomed_id)
-        if summary.pod:
-            await self._pods.on_container_removed(summary.pod)
-        await self._repairer.check_image(summary.image_id)
-        raise EngineDamaged(f"Its container was damaged, and is created again. Podman reported: {error}")
 
     async def _start(self, container_id: ContainerId, staged_targets: Collection[str]) -> None:
         """Start a container, checking its image and making it durable before the first run."""
@@ -409,6 +383,7 @@ class PodmanRuntime:
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
 
+        await self._container_repairer.check_before_restart(observation)
         if observation.started_at is None:
             inspected = await check_created_container(self._engine, container_id)
             await move_writable_layer(inspected)
@@ -469,6 +444,7 @@ class PodmanRuntime:
         """Kill and remove a container, and its pod if that becomes empty."""
         # The observation names the container's pod. It is saved now, because the cache forgets a removed container.
         observation = self._observer.state_cache.last_observation(container_id)
+        self._container_repairer.forget(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)

@@ -52,6 +52,7 @@ MEASUREMENTS: dict[str, dict[str, Any]] = {
 MEASURED_ELSEWHERE = ("dependency-full", "upstream-timeout", "clock-skew")
 
 FAULTS = [
+    ("engine-damaged", a_task("pending", {"message": "Its container was damaged.", "is_engine_damaged": True})),
     (
         "bad-image",
         a_task(

@@ -1,4 +1,4 @@
-"""Remove damaged images and containers from Podman, so that the node makes them again.
+"""Remove damaged images from Podman, so that the node pulls them again.
 
 - Only swarmlet's own are removed: images that it has pulled or built, and task containers that are not running. Any
   other damaged image is reported.
@@ -39,8 +39,8 @@ VERDICT_TTL_S = 600.0
 log = structlog.get_logger()
 
 
-class EngineRepairer:
-    """Repairer of one Podman service. Its methods raise runtime errors."""
+class ImageRepairer:
+    """Repairer of the images of one Podman service. Its methods raise runtime errors."""
 
     def __init__(
         self,
@@ -84,10 +84,10 @@ class EngineRepairer:
             for image in images:
                 if image.id not in self._journal.suspect_ids:
                     continue
-                if await self._detector.examine_image(image.id):
-                    problems.append(_describe_unremovable_image(image))
-                else:
+                if not await self._detector.examine_image(image.id):
                     self._journal.suspect_ids.discard(image.id)
+                elif not await self._remove_with_containers(image, await self._engine.list_containers([])):
+                    problems.append(_describe_unremovable_image(image))
             await self._journal.checkpoint()
         return problems
 
@@ -184,15 +184,13 @@ class EngineRepairer:
     async def _discard(self, image_id: str, diff_ids: Sequence[str], error: str) -> EngineDamaged:
         """Remove a damaged image and the other holders of its layers. Return the error for the caller to raise."""
         log.warning("podman.image_damaged", image=image_id, reason=error)
+        has_recurred = image_id in self._discarded_ids
         self._discarded_ids.add(image_id)
-        self._intact_at.pop(image_id, None)
         containers = await self._engine.list_containers([])
         remaining_images = []
-        for image in await self._storage.list_images():
-            users = [container for container in containers if container.image_id == image.id]
-            if image.id != image_id and not await self._may_hold_damage(image, diff_ids, is_used=bool(users)):
-                continue
-            if not await self._remove_with_containers(image, users):
+        for image in await self._find_holders(image_id, diff_ids, containers, has_recurred=has_recurred):
+            self._intact_at.pop(image.id, None)
+            if not await self._remove_with_containers(image, containers):
                 self._journal.suspect_ids.add(image.id)
                 remaining_images.append(image)
         await self._remove_unused_layers(diff_ids)
@@ -201,24 +199,38 @@ class EngineRepairer:
             return EngineDamaged(_describe_unremovable_image(remaining_images[0]))
         return EngineDamaged(f"Podman's copy of the image was damaged, and is pulled again. Podman reported: {error}")
 
-    async def _may_hold_damage(self, image: Image, diff_ids: Sequence[str], *, is_used: bool) -> bool:
-        """Return whether an image must go too, so that a damaged image with these layers can be pulled afresh."""
-        if await self._detector.examine_image_briefly(image.id):
-            return True
-        try:
-            own_diff_ids = (await self._engine.inspect_image(image.id)).diff_ids
-        except EngineRefused:
-            return False  # it has just been removed
-        if set(own_diff_ids).isdisjoint(diff_ids):
-            return False
-        # An unused image of swarmlet's is only a cache. There can be hundreds, which are too many to examine.
-        is_cache = self._is_own(image) and not is_used
-        return is_cache or bool(await self._detector.examine_image(image.id))
+    async def _find_holders(
+        self, damaged_id: str, diff_ids: Sequence[str], containers: Sequence[ContainerSummary], *, has_recurred: bool
+    ) -> list[Image]:
+        """Return the images that must go so that a damaged image with these layers can be pulled afresh."""
+        holders = []
+        shared_counts: list[tuple[Image, int]] = []
+        for image in await self._storage.list_images():
+            if image.id == damaged_id or await self._detector.examine_image_briefly(image.id):
+                holders.append(image)
+                continue
+            with suppress(EngineRefused):  # it has just been removed
+                other_diff_ids = (await self._engine.inspect_image(image.id)).diff_ids
+                shared_counts.append((image, len(set(other_diff_ids).intersection(diff_ids))))
 
-    async def _remove_with_containers(self, image: Image, users: Sequence[ContainerSummary]) -> bool:
+        used_ids = {container.image_id for container in containers}
+        shared_count_max = max((count for _image, count in shared_counts), default=0)
+        for image, shared_count in shared_counts:
+            if not shared_count:
+                continue
+            # An unused image of swarmlet's is only a cache. There can be hundreds, which are too many to examine.
+            is_cache = self._is_own(image) and image.id not in used_ids
+            # If a fresh pull is damaged too, it has reused the bad layer. An image can hold that layer and still work.
+            has_all_reused_layers = has_recurred and shared_count == shared_count_max
+            if is_cache or has_all_reused_layers or await self._detector.examine_image(image.id):
+                holders.append(image)
+        return holders
+
+    async def _remove_with_containers(self, image: Image, containers: Sequence[ContainerSummary]) -> bool:
         """Remove a damaged image if it and its containers are swarmlet's and none runs. Return whether it is gone."""
         if not self._is_own(image):
             return False
+        users = [container for container in containers if container.image_id == image.id]
         for container in users:
             if not self._is_task(container.labels) or parse_container_state(container.state) is ContainerState.RUNNING:
                 return False
