@@ -13,7 +13,11 @@ from lab.tasks import containers, deploy
 
 WITHIN_S = 90.0
 HOST = "shop.example"
-SERVE = "echo started >>/data/starts; busybox sync /data/starts; cat /run/secrets/word >/data/word; exec httpd -f -p 8080 -h /data"
+SERVE = """
+echo started >>/data/starts; busybox sync /data/starts
+cat /run/secrets/word >/data/word
+exec httpd -f -p 8080 -h /data
+"""
 
 
 def deploy_shop(lab: Cluster, agent: Agent) -> None:

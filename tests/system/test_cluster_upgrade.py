@@ -58,7 +58,7 @@ def first() -> Release:
 @pytest.fixture(scope="module")
 def servers(first: Release) -> Iterator[list[Server]]:
     try:
-        with server_lab() as lab:
+        with server_lab(can_lose_power=True) as lab:
             servers = [lab.create(preinstalled=True) for _ in range(3)]
             for server in servers:
                 shutil.copy(first.path, server.path("/root/first.tar"))

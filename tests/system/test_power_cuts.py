@@ -47,9 +47,7 @@ def test_services_return_and_nothing_acknowledged_is_lost(host_count: int) -> No
         lab.use_default_node_wait()
         lab.start(timeout_s=60)
 
-        counts = PowerCuts(lab, list_workloads(lab), SEED, Timeline()).run(CUT_COUNT)
-
-        print(f"seed {SEED}: {counts.total()} cuts without a violation: {dict(counts)}")
+        PowerCuts(lab, list_workloads(lab), SEED, Timeline()).run(CUT_COUNT)
 
 
 @pytest.mark.parametrize(("module", "replacements"), REMOVED_SYNCS.values(), ids=REMOVED_SYNCS)

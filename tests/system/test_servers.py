@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab import distribution, image
+from lab.hosts import BOOT_ID
 from lab.servers import PASSWORD, USER, ServerLab, prepare_root, server_lab
 
 pytestmark = pytest.mark.full
@@ -18,7 +19,7 @@ def lab() -> Iterator[ServerLab]:
         prepare_root("bookworm", preinstalled=False)
     except distribution.CantBeHad as reason:
         pytest.skip(str(reason))
-    with server_lab() as created:
+    with server_lab(can_lose_power=True) as created:
         yield created
 
 
@@ -38,8 +39,12 @@ def test_fresh_server_installs_podman_runs_a_container_and_leaves_nothing(lab: S
 
     server.run("apt-get update; apt-get install -y podman runc netavark iptables")
     server.load_image()
+    boot_id = server.run(f"cat /{BOOT_ID}")
+    server.run("echo rows >/root/synced; sync /root/synced; echo rows >/root/unsynced")
     server.power_off()
     server.power_on()
+    assert server.run("cat /root/synced /root/unsynced", check=False) == "rows"
+    assert server.run(f"podman run {image.NAME} cat /{BOOT_ID}") == server.run(f"cat /{BOOT_ID}") != boot_id
     limit = "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes"
     assert server.run(f"podman run --memory 64m {image.NAME} sh -c '{limit}'") == str(64 << 20)
     server.run(f"podman run --detach {image.NAME} sleep 1000")

@@ -187,7 +187,7 @@ def reader() -> Iterator[Reader]:
         if reason := conda_tools.why_unavailable(tool):
             pytest.skip(reason)
     try:
-        with server_lab(sites=SITES) as lab, ExitStack() as cleanup:
+        with server_lab(sites=SITES, can_lose_power=True) as lab, ExitStack() as cleanup:
             assert isinstance(lab.network, Internet)
             lab.network.shape(Link(rtt_ms=50))
             yield Reader(lab, cleanup)

@@ -13,7 +13,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 import uuid
 from collections.abc import Iterator
@@ -22,7 +21,7 @@ from pathlib import Path
 
 from lab import image
 from lab.bridge import filter_bridges
-from lab.loop_disk import LoopDisk, why_no_loop_disks
+from lab.loop_disk import LoopDisk, create_system_disk
 from lab.network import Network
 from lab.outbound import ALLOW_LOOPBACK
 from lab.workers import LOOPBACK_NETWORK
@@ -56,7 +55,21 @@ EMPTY_AT_BOOT = ("/run/containers", "/run/netns", "/run/runc")
 """Directories with engines' in-memory container state, which must be private to a host and empty after a boot."""
 MOUNT_EMPTY = " && ".join(f"mkdir -p {folder} && mount -t tmpfs tmpfs {folder}" for folder in EMPTY_AT_BOOT)
 BOOT_ID = "proc/sys/kernel/random/boot_id"
-DISK_MIB = 32 * 1024
+BOOT_ID_HOOK = json.dumps(
+    {
+        "version": "1.0.0",
+        "hook": {
+            "path": "/bin/mount",
+            "args": f"mount --no-mtab --no-canonicalize --bind /{BOOT_ID} {BOOT_ID}".split(),
+        },
+        "when": {"always": True},
+        "stages": ["createContainer"],
+    }
+)
+"""Gives containers their host's boot id, which lease guards read. runc refuses such a mount, but a hook may add it.
+
+At this stage the hook runs in the container's mount namespace, with the future root as its working directory.
+"""
 DROP_TABLE = "swarmlet_lab"
 CONTAINERS_CONF = """\
 [containers]
@@ -194,11 +207,8 @@ class NamespaceHost(Host):
         self.sync()
 
     def _add_first_disk(self) -> None:
-        if reason := why_no_loop_disks():
-            print(f"warning: the power cuts of {self.name} only kill its processes: {reason}", file=sys.stderr)
-            return
-        self.files = self.directory / "disk"
-        self.disks.append(LoopDisk(self.workspace, self.files, DISK_MIB))
+        if disk := create_system_disk(self.workspace, self.directory / "disk"):
+            self.files, self.disks = disk.path, [disk]
 
     def _take_image(self, archive: Path) -> None:
         """Load the same image as all other hosts. Separate imports would create different images."""
@@ -378,13 +388,8 @@ class NamespaceHost(Host):
         boot_id = self.directory / "boot_id"
         boot_id.write_text(f"{uuid.uuid4()}\n")
         boot_id.chmod(0o444)
-        # A lease guard reads the id in its container. runc refuses mounts in /proc, but a hook may add one: it runs in
-        # the container's mount namespace, with the future root as its working directory.
-        mount = ["mount", "--no-mtab", "--no-canonicalize", "--bind", str(boot_id), BOOT_ID]
-        hook = {"path": shutil.which("mount"), "args": mount}
-        definition = {"version": "1.0.0", "hook": hook, "when": {"always": True}, "stages": ["createContainer"]}
         (self.directory / "hooks").mkdir(exist_ok=True)
-        (self.directory / "hooks/boot_id.json").write_text(json.dumps(definition))
+        (self.directory / "hooks/boot_id.json").write_text(BOOT_ID_HOOK)
         # A user namespace may mount /proc only if it can already see one in which nothing is covered.
         uncovered = "/run/containers/proc"
         return [f"mount --bind {boot_id} /{BOOT_ID}", f"mkdir {uncovered}", f"mount -t proc proc {uncovered}"]

@@ -11,6 +11,7 @@ import fcntl
 import os
 import shutil
 import struct
+import sys
 import time
 from functools import cache
 from pathlib import Path
@@ -21,7 +22,7 @@ EXT4_IOC_SHUTDOWN = 0x8004587D
 WITHOUT_JOURNAL_FLUSH = struct.pack("I", 2)
 """EXT4_GOING_FLAGS_NOLOGFLUSH."""
 FORMAT_OPTIONS = ("-q", "-m0", "-b4096", "-Jsize=16", "-Elazy_itable_init=1,lazy_journal_init=1,nodiscard")
-PROBE_MIB = 64
+PROBE_MIB, SYSTEM_MIB = 64, 32 * 1024
 
 
 class LoopDisk:
@@ -80,6 +81,14 @@ class LoopDisk:
                 raise
             return True
         return False
+
+
+def create_system_disk(workspace: Workspace, path: Path) -> LoopDisk | None:
+    """Create the disk for a host's files. Where that is impossible, print a warning and return None."""
+    if reason := why_no_loop_disks():
+        print(f"warning: {path} will lose nothing in a power cut: {reason}", file=sys.stderr)
+        return None
+    return LoopDisk(workspace, path, SYSTEM_MIB)
 
 
 @cache

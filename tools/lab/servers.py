@@ -10,6 +10,8 @@ mirror; the servers need none.
 
 A server cannot change this machine by accident: /sys and /proc/sys (except `net`) are read-only, it sees only its own
 cgroups, and it lacks the capabilities for the clock and for kernel modules. It is not a security boundary.
+
+In a lab with `can_lose_power`, a server's files are on a `LoopDisk`, and it has a new boot id after every boot.
 """
 
 import os
@@ -25,8 +27,9 @@ from pathlib import Path
 
 from lab import distribution, image
 from lab.cluster import eventually
-from lab.hosts import CONTAINERS_CONF
+from lab.hosts import BOOT_ID, BOOT_ID_HOOK, CONTAINERS_CONF
 from lab.internet import Internet, Site
+from lab.loop_disk import create_system_disk
 from lab.network import Network
 from lab.workspace import Workspace, remove_cgroup_tree, run
 
@@ -38,6 +41,8 @@ MIRRORED_PACKAGES = (
     "busybox-static e2fsprogs git"
 )
 BOOT_DEADLINE_S = 120.0
+LOOP_DEVICES_MAX = 64
+"""The kernel adds devices when all are in use, but their files do not appear in a server's /dev."""
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 DROP_CAPABILITIES = "setpriv --bounding-set=-sys_time,-sys_module,-sys_rawio,-syslog,-wake_alarm,-audit_read"
 MASKED_UNITS = (
@@ -89,16 +94,18 @@ exec "$@"
 # `volatile` skips fsync. Podman's storage is outside the overlay, because overlays cannot be stacked for writing.
 BOOT = f"""
 cd "$DIRECTORY"; rm -rf work; mkdir -p work root containers
-mount -t overlay -o "lowerdir=$LOWER,upperdir=upper,workdir=work,volatile" overlay root
+mount -t overlay -o "lowerdir=$LOWER,upperdir=upper,workdir=work$VOLATILE" overlay root
 cd root
 mkdir -p var/lib/containers; mount --bind ../containers var/lib/containers
 for folder in run dev; do mount -t tmpfs -o mode=755 tmpfs $folder; done
 mkdir dev/net dev/pts dev/shm run/old
 for device in null zero full random urandom tty net/tun; do cp -a /dev/$device dev/$device; chmod 666 dev/$device; done
-cp -a /dev/loop* /dev/btrfs-control dev/ || true
+cp -a /dev/loop-control /dev/btrfs-control dev/ || true
+for minor in $(seq 0 {LOOP_DEVICES_MAX - 1}); do mknod -m 660 dev/loop$minor b 7 $minor; done
 mount -t devpts -o newinstance,ptmxmode=666,mode=620,gid=5 devpts dev/pts; ln -s pts/ptmx dev/ptmx
 mount -t proc proc proc
 mount --bind proc/sys/net proc/sys/net; mount --rbind proc/sys proc/sys; mount -o remount,bind,ro proc/sys
+[ -n "$VOLATILE" ] || {{ cat proc/sys/kernel/random/uuid >run/boot_id; mount --bind -o ro run/boot_id {BOOT_ID}; }}
 [ ! -e proc/sysrq-trigger ] || mount --bind -o ro proc/sysrq-trigger proc/sysrq-trigger
 mount -t sysfs sysfs sys; mount -o remount,bind,ro sys
 mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
@@ -113,7 +120,9 @@ exec {DROP_CAPABILITIES} env -i container=lab /lib/systemd/systemd --unit=multi-
 class Server:
     """A server, which `ServerLab.create` has booted."""
 
-    def __init__(self, workspace: Workspace, network: Network, index: int, name: str, lower: Path) -> None:
+    def __init__(
+        self, workspace: Workspace, network: Network, index: int, name: str, lower: Path, *, can_lose_power: bool
+    ) -> None:
         self.name, self.address = name, network.address(index)
         self.link = f"{network.tag}v{index}"
         """This machine's end of the server's network link."""
@@ -123,6 +132,8 @@ class Server:
         group = f"{workspace.path.name}-{index}"
         self.cgroups = [Path(line.split()[0], group) for line in self._hierarchies.splitlines()]
         self._outside: subprocess.Popen[bytes] | None = None
+        self._can_lose_power, self._has_lost_power = can_lose_power, False
+        self._disk = create_system_disk(workspace, self.directory) if can_lose_power else None
 
     def run(self, commands: str, check: bool = True, timeout_s: float = 300.0) -> str:
         """Run shell commands as root and return their standard output. Raises `ChildProcessError` if one fails."""
@@ -152,14 +163,19 @@ class Server:
                 shutil.copy(inside, saved)
         if names:
             self.run(f"podman tag {image.NAME} {' '.join(names)}")
+        self._sync()  # no registry has this image, so a node could not repair it
 
     def power_on(self) -> None:
         """Boot the server and wait until systemd has started its units."""
+        if self._has_lost_power and not self._can_lose_power:
+            raise RuntimeError(f"{self.name} has kept its unsynced writes: create its lab with can_lose_power=True")
+        self._sync()
         for group in self.cgroups:
             self._workspace.create_cgroup(group)
         variables = {
             "DIRECTORY": self.directory,
             "LOWER": self._lower,
+            "VOLATILE": "" if self._can_lose_power else ",volatile",
             "HIERARCHIES": self._hierarchies,
             "LAB_PID": os.getpid(),
             "LINK": self.link,
@@ -171,7 +187,7 @@ class Server:
             *("unshare", "--net", "sh", "-ec", CONNECT, "connect"),
             *("unshare", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child", "sh", "-ec", BOOT),
         ]
-        log = self.directory / "boot.log"
+        log = self.directory.with_suffix(".log")
         outside = self._outside = self._workspace.spawn(argv, log)
         # Not by a command: until the root is changed, that would run among this machine's own files.
         eventually(
@@ -185,7 +201,12 @@ class Server:
         self.run("systemctl is-system-running --wait || systemctl is-active ssh", timeout_s=BOOT_DEADLINE_S)
 
     def power_off(self) -> None:
-        """Kill all of the server's processes. Its files stay for `power_on`."""
+        """Cut the power, unless the server has shut itself down. Its synced files stay for `power_on`."""
+        is_running = self._outside is not None and self._outside.poll() is None
+        self._has_lost_power |= is_running
+        if is_running and self._disk is not None:
+            run("ip", "link", "set", self.link, "down", check=False)  # or its peers would see it fail
+            self._disk.cut_power()
         if self._outside is not None:
             with suppress(OSError):  # it has shut itself down
                 os.kill(self._init_pid(), signal.SIGKILL)
@@ -197,6 +218,19 @@ class Server:
         run("ip", "link", "del", self.link, check=False)
         for group in self.cgroups:
             remove_cgroup_tree(group)
+        if is_running and self._disk is not None:
+            self._disk.unmount()
+            self._disk.remount()
+
+    def delete_files(self) -> None:
+        if self._disk is None:
+            shutil.rmtree(self.directory)
+        else:
+            self._disk.unmount()
+
+    def _sync(self) -> None:
+        if self._disk is not None:
+            self._disk.sync()
 
     def _runs_systemd(self) -> bool:
         return all(self.path(file).exists() for file in ("/etc/dpkg/dpkg.cfg.d/lab", "/run/dbus/system_bus_socket"))
@@ -218,11 +252,14 @@ _IMAGE_LOCK = threading.Lock()
 class ServerLab:
     """Servers, and the ssh configuration that reaches them. Threads may create and destroy servers."""
 
-    def __init__(self, workspace: Workspace, release: str, sites: Sequence[Site] = ()) -> None:
+    def __init__(
+        self, workspace: Workspace, release: str, sites: Sequence[Site] = (), *, can_lose_power: bool = False
+    ) -> None:
         """With `sites`, servers are created at those places on an emulated internet instead of on one bridge."""
         self.workspace, self.release = workspace, release
         self.network = Internet(workspace, sites) if sites else Network(workspace)
         self.servers: list[Server] = []
+        self._can_lose_power = can_lose_power
         self._indexes = iter(range(1, 254))
         folder = workspace.path / "ssh"
         (folder / "bin").mkdir(parents=True)
@@ -247,7 +284,8 @@ class ServerLab:
         """Boot a new server at a new address. With `preinstalled`, it already has `MIRRORED_PACKAGES`."""
         index = next(self._indexes)
         lower = prepare_root(self.release, preinstalled)
-        server = Server(self.workspace, self.network, index, name or f"server{index}", lower)
+        name = name or f"server{index}"
+        server = Server(self.workspace, self.network, index, name, lower, can_lose_power=self._can_lose_power)
         self._write_files(server)
         self.servers.append(server)
         server.power_on()
@@ -257,7 +295,7 @@ class ServerLab:
         """Power a server off and delete its files."""
         server.power_off()
         self.servers.remove(server)
-        shutil.rmtree(server.directory)
+        server.delete_files()
 
     def _write_files(self, server: Server) -> None:
         root = server.directory / "upper"
@@ -271,6 +309,8 @@ class ServerLab:
             "etc/ssh/sshd_config.d/lab.conf": "AuthorizedKeysFile /etc/ssh/authorized_keys .ssh/authorized_keys\n",
             "etc/systemd/system.conf.d/lab.conf": "[Manager]\nShowStatus=no\n",
         }
+        if self._can_lose_power:
+            files["usr/share/containers/oci/hooks.d/boot_id.json"] = BOOT_ID_HOOK
         for name, text in files.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text)
@@ -284,13 +324,15 @@ class ServerLab:
 
 
 @contextmanager
-def server_lab(release: str = "bookworm", sites: Sequence[Site] = ()) -> Iterator[ServerLab]:
+def server_lab(
+    release: str = "bookworm", sites: Sequence[Site] = (), *, can_lose_power: bool = False
+) -> Iterator[ServerLab]:
     """Yield a lab without servers, and remove everything afterwards. Raises `distribution.CantBeHad`."""
     prepare_root(release, preinstalled=False)
     with ExitStack() as cleanup:
         workspace = Workspace.create()
         cleanup.callback(workspace.close)
-        lab = ServerLab(workspace, release, sites)
+        lab = ServerLab(workspace, release, sites, can_lose_power=can_lose_power)
         try:
             yield lab
         finally:

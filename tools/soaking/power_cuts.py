@@ -259,13 +259,13 @@ class Database(Workload):
         newest_row = max(list(self._ledger.commits))
         self._undone = [(since, inf)]
         reply = session.agent.request("POST", "/v1/stacks/shop/restore", {"id": point["id"], "again": True})
-        self._deployment = reply["deployment"]
+        self._deployment = reply["number"]
         session.wait_for_deployment("shop", self._deployment)
         self._undone, self._undone_row = [(since, time.time())], newest_row
 
     def backup(self, session: Session) -> None:
         session.agent.cli("backup", "shop", "--repository=vault")
-        self._new_backup = session.agent.get("/v1/stack-backups/shop")["latest"]
+        self._new_backup = session.agent.get("/v1/stack-backups/shop")["sets"][-1]["id"]
 
     def move(self, session: Session) -> None:
         agents = self._cluster.agents
@@ -318,8 +318,8 @@ class PowerCuts:
         self._owners = {operation: workload for workload in workloads for operation in workload.list_operations()}
         self._durations_s: dict[Operation, float] = {}
 
-    def run(self, cut_count: int) -> Counter[str]:
-        """Run every operation undisturbed, then cut them in turn. Return the number of cuts by operation."""
+    def run(self, cut_count: int) -> None:
+        """Run every operation undisturbed, then cut them in turn."""
         self.run_undisturbed()
         operations = self._rng.sample(list(self._owners), len(self._owners))
         counts: Counter[str] = Counter()
@@ -327,7 +327,7 @@ class PowerCuts:
             self.cut(operation, self._rng.uniform(*SHARES))
             counts[operation.__name__] += 1
         self.run_undisturbed()  # the last cuts may have left damage that only the next operation meets
-        return counts
+        self._timeline.tell(f"{cut_count} cuts without a violation: {dict(counts)}")
 
     def run_undisturbed(self) -> None:
         """Run every operation once, and measure it."""
