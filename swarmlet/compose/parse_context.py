@@ -17,6 +17,7 @@ from typing import TypeVar
 from swarmlet.compose.yaml_nodes import MappingEntry, Node, SourceLocation
 from swarmlet.errors import SwarmletError, escape_unprintable, quote_for_message
 from swarmlet.model.bundles import Bundle, BundleRequest, PathKind
+from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.volumes import VolumeOptions
 
 T = TypeVar("T")
@@ -249,6 +250,8 @@ class ComposeInputs:
     """The contents of config and secret files in base64, by path."""
     executables: Mapping[str, bool] = field(default_factory=dict)
     """Whether each config or secret file is executable, by path."""
+    owners: Mapping[str, FileOwnership] = field(default_factory=dict)
+    """The config and secret files that were made private to another user or group than the project's, by path."""
     paths: Mapping[str, PathKind] = field(default_factory=dict)
     """The file type (file, directory, missing, …) of each relative path that a service mounts."""
     bundles: Mapping[str, Bundle] = field(default_factory=dict, repr=False)
@@ -258,7 +261,10 @@ class ComposeInputs:
     folder: str = ""
     """The absolute directory of the first Compose file. If empty (unknown), relative host paths are rejected."""
     built: Mapping[str, str] = field(default_factory=dict)
-    """The digests of the images of services with `build`, by service. Without one, a service gets its newest build."""
+    """The digests of the images of services with `build`, by service. Without one, a service gets its newest build.
+
+    `NO_BUILD_DIGEST` makes a service run its `image` instead.
+    """
     proxy: str | None = None
     """The user's own reverse proxy that publishes the cluster's HTTP ports. Proxy labels are left to that proxy.
 
@@ -276,6 +282,7 @@ class DeclaredFile:
     """The name under which the cluster stores it."""
     content_base64: str = field(default="", repr=False)
     is_executable: bool = False
+    ownership: FileOwnership | None = None
 
 
 @dataclass(frozen=True, slots=True)

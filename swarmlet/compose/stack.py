@@ -53,6 +53,7 @@ from swarmlet.compose.yaml_nodes import MappingEntry, Node, SourceLocation, get_
 from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 from swarmlet.model.image_reference import qualify_as_docker
+from swarmlet.model.images import NO_BUILD_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service.container import PullPolicy
@@ -364,7 +365,8 @@ def _list_builds(services: Services) -> dict[str, BuildSpec]:
     for name, service in services.items():
         fields = service.fields
         if fields.build:
-            builds[name] = fields.build.to_build_spec(name, fields.platform, service.spec.template.image)
+            spec = fields.build.to_build_spec(name, fields.platform, service.spec.template.image)
+            builds[name] = replace(spec, prefers_image=fields.prefers_pull())
     return builds
 
 
@@ -378,8 +380,7 @@ def _use_built_images(services: Services, context: ParseContext) -> tuple[Servic
     result = dict(services)
     for name, service in services.items():
         builder = name if name in builds else builder_by_image.get(qualify_as_docker(service.spec.template.image))
-        if builder:
-            digest = context.inputs.built.get(builder)
+        if builder and (digest := context.inputs.built.get(builder)) != NO_BUILD_DIGEST:
             image = f"{builds[builder].repository}:{BUILT_TAG}" + (f"@{digest}" if digest else "")
             # Override `pull_policy`. Compose files set `never` or `build` to use a locally built image, but a node can
             # get this image only by pulling it from the cluster's registry.

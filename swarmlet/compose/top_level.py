@@ -394,8 +394,11 @@ class ConfigOrSecretFields(ExternalResourceFields):
         if content is None:
             return None
         file = self.node_for_key("file")
-        is_executable = file is not None and self.parse_context.inputs.executables.get(string(file), False)
-        return DeclaredFile(stack_scoped_name, content, is_executable)
+        if file is None:
+            return DeclaredFile(stack_scoped_name, content)
+        inputs = self.parse_context.inputs
+        path = string(file)
+        return DeclaredFile(stack_scoped_name, content, inputs.executables.get(path, False), inputs.owners.get(path))
 
     def read_content(self) -> str | None:
         """Return the content in base64, or None if it is invalid or not available yet.

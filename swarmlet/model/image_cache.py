@@ -14,6 +14,8 @@ _DEFAULT_PREFIXES = ("docker.io/library/", "docker.io/", "localhost/")
 """Prefixes that container engines add to names without a registry."""
 LOOPBACK_REPOSITORY = "swarmlet-pull"
 """The repository under which Podman pulls from its agent. The image is then renamed."""
+DISK_USED_MAX = 0.85
+"""The share of a disk above which unused images and builds are removed early, as in Kubernetes."""
 _DIGEST_TAG = ":swarmlet-sha256-"
 
 

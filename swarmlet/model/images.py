@@ -38,6 +38,8 @@ SYSTEM_NAMESPACE = f"{CLUSTER_REGISTRY}/swarmlet.system"
 """Holds the cluster's own artifacts. No stack name contains a dot."""
 UNBUILT_DIGEST = "sha256:" + "0" * 64
 """In a dry run, a placeholder for the digest of an image that the real deploy would build."""
+NO_BUILD_DIGEST = "sha256:" + "f" * 64
+"""In place of a build's digest, says that a service with `build` runs its `image`, which a registry has."""
 LOAD_REPOSITORY = f"{SYSTEM_NAMESPACE}/load"
 """The repository to which a client uploads the blobs of an image archive.
 

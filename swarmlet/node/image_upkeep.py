@@ -5,21 +5,24 @@ their new tasks start sooner.
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 
 import structlog
 
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.model.ids import NodeId, stack_of
-from swarmlet.model.image_cache import image_name_hash, pin_image_digest
+from swarmlet.model.image_cache import digest_tag_name, image_name_hash, pin_image_digest
+from swarmlet.model.images import is_pushed
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.coalesced_calls import SharedImagePuller
-from swarmlet.node.runtime.interface import ContainerRuntimeError, Runtime, log_and_suppress_errors
+from swarmlet.node.runtime.interface import ContainerRuntimeError, ImageCleanup, Runtime, log_and_suppress_errors
 from swarmlet.node.settings import NodeSettings
 
 ERROR_CHARS_MAX = 300
 IMAGE_CLEANUP_INTERVAL_S = 300.0
+REGISTRY_CHECK_INTERVAL_S = 30.0
 
 log = structlog.get_logger()
 
@@ -112,9 +115,24 @@ def needed_images(state: ClusterState, node: NodeId) -> set[str]:
     return names
 
 
+def list_stored_images(state: ClusterState) -> frozenset[str]:
+    """Return the images that were pushed to the cluster's registry and are still there, by `digest_tag_name`."""
+    names: set[str] = set()
+    for repository, manifests in state.image_manifests.items():
+        if is_pushed(repository):
+            names.update(digest_tag_name(repository, digest) for digest in manifests)
+    return frozenset(names)
+
+
 async def remove_unused_images(runtime: Runtime, node: NodeId, state: Callable[[], ClusterState]) -> None:
-    """Periodically remove the pulled images that nothing needs, until cancelled."""
+    """Remove the pulled images that nothing needs: periodically, and after the registry has deleted any image."""
+    due_at = time.monotonic() + IMAGE_CLEANUP_INTERVAL_S
+    stored_names = list_stored_images(state())
     while True:
-        await asyncio.sleep(IMAGE_CLEANUP_INTERVAL_S)
-        with log_and_suppress_errors("image_collection_failed"):
-            await runtime.remove_unused_images(lambda: needed_images(state(), node))
+        await asyncio.sleep(REGISTRY_CHECK_INTERVAL_S)
+        earlier_names = stored_names
+        stored_names = list_stored_images(state())
+        if time.monotonic() >= due_at or earlier_names - stored_names:
+            due_at = time.monotonic() + IMAGE_CLEANUP_INTERVAL_S
+            with log_and_suppress_errors("image_collection_failed"):
+                await runtime.remove_unused_images(lambda: needed_images(state(), node), ImageCleanup(stored_names))

@@ -65,6 +65,8 @@ REVIEWED = {
     "identity.trusted": (Rpc, MEMBER),
     "image.copy": (StreamRpc, VOTER),
     "image.has-local": (Rpc, VOTER),
+    "image.pressure": (Rpc, MEMBER),
+    "image.prune": (Rpc, VOTER),
     "image.read": (StreamRpc, MEMBER),
     "image.release": (Rpc, MEMBER),
     "image.resolve": (Rpc, MEMBER),

@@ -63,7 +63,7 @@ ALLOWED = (
     (r"(PUT|DELETE) services/.*/one-offs/.*", "admin", "own"),
     (r"POST stacks/.*/builds", "admin", "no"),
     (r"POST stacks/.*/clones", "admin", "own"),
-    (r"GET stacks/.*/(export/.*|source|env/values|deployments/.*/log)", "deployer", "own"),
+    (r"GET stacks/.*/(export/.*|source|env/values|image-availability|deployments/.*/log)", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),
     (r"GET (secrets|configs)/.*/value", "admin", "own"),

@@ -10,6 +10,7 @@ from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus, Origin, RiskKind
 from swarmlet.model.images import Digest
+from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.volumes import Delivery
 
 RiskId = Annotated[str, Field(max_length=400)]
@@ -84,6 +85,8 @@ class DeployRequest(DeploymentIntent):
     """The files of configs and secrets in base64, by path relative to `folder`."""
     executables: dict[str, bool] = Field(default_factory=dict)
     """Whether those files are executable."""
+    owners: dict[str, FileOwnership] = Field(default_factory=dict)
+    """The owner and permissions of those files that keep them in the container."""
     paths: dict[str, PathKind] = Field(default_factory=dict)
     """What the client found at each relative path that a service mounts, such as `./data`."""
     bundles: dict[str, Bundle] = Field(default_factory=dict, repr=False)
@@ -93,7 +96,10 @@ class DeployRequest(DeploymentIntent):
     folder: str = ""
     """The Compose file's absolute directory on the client, against which relative host paths are resolved."""
     built: dict[str, Digest] = Field(default_factory=dict)
-    """The digests of the images that the client has built and pushed, by service. Default: the newest builds."""
+    """The digests of the images that the client has built and pushed, by service. Default: the newest builds.
+
+    A digest of 64 times `f` makes a service run its `image` instead of a build.
+    """
     encrypted: dict[str, EncryptedSecretValue] = Field(default_factory=dict, max_length=1_000, repr=False)
     """Encrypted values that replace `contents` and `variables`, by `secret/STACK:NAME` or `config/STACK:NAME`."""
     starts: bool = True

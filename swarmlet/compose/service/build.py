@@ -66,6 +66,8 @@ class BuildSpec:
     """The additional contexts, by the name that the Dockerfile uses."""
     image: str = field(default="", compare=False)
     """The service's `image` in full, by which other Dockerfiles can name this build."""
+    prefers_image: bool = field(default=False, compare=False)
+    """Whether a deploy builds only if no registry has `image`."""
 
 
 def _read_context(node: Node) -> str:

@@ -355,7 +355,7 @@ class FileMountFields(ComposeMapping):
     gid = key(integer(0, _ID_MAX), 0)
     """The group in the container, as a numeric string. Default: 0."""
     mode = key(file_mode, 0o444)
-    """Permissions, in octal. Default: 0444 (world-readable), or 0555 if the source is an executable file."""
+    """Permissions, in octal. Default: 0444, 0555 for an executable, or [the file's own](#configs-and-secrets)."""
 
     def to_file_mount(self, kind: str) -> FileMount | None:
         """Build the file mount, or return None if the content is unavailable.
@@ -377,6 +377,9 @@ class FileMountFields(ComposeMapping):
             content_base64=content.content_base64,
             secret=kind == "secrets",
         )
+        if content.ownership is not None and not any(map(self.has_key, ("uid", "gid", "mode"))):
+            ownership = content.ownership
+            return file.model_copy(update={"uid": ownership.uid, "gid": ownership.gid, "mode": ownership.mode})
         if content.is_executable and not self.has_key("mode"):
             return file.model_copy(update={"mode": 0o555})
         return file

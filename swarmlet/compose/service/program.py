@@ -276,7 +276,8 @@ class ImageAndCommandFields(ComposeMapping):
     """[When a deploy pulls the tag again](../guides/images.md#update-an-image): `missing` (the default), `always`,
     `never`, `daily`, `weekly`, `every_12h` or the like, or `refresh`.
 
-    `if_not_present` and `build` mean `missing`: a deploy always builds changed sources.
+    `if_not_present` means `missing`. With `build`, any policy but `build` and `never`
+    [prefers the published image](../guides/building.md#build-or-pull).
     """
     pull_refresh_after = key(_read_pull_interval, None)
     """The interval of `pull_policy: refresh`, such as `12h` or `1w`."""
@@ -319,6 +320,10 @@ class ImageAndCommandFields(ComposeMapping):
     def to_pull_policy(self) -> PullPolicy:
         """Return the policy for nodes. The periodic policies concern only deploys."""
         return PullPolicy(self.pull_policy) if self.pull_policy in ("always", "never") else PullPolicy.MISSING
+
+    def prefers_pull(self) -> bool:
+        """Return whether the file asks for `image` to be pulled, even if the service could be built."""
+        return self.has_key("image") and self.has_key("pull_policy") and self.pull_policy not in ("build", "never")
 
     def to_pull_refresh_s(self) -> float | None:
         """Return the interval of a periodic pull policy, and warn if `refresh` and its interval are not paired."""

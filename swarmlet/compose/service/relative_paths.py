@@ -31,10 +31,13 @@ from swarmlet.model.spec import FILE_NAME_PATTERN, Mount, MountKind
 from swarmlet.model.volume_claims import path_label
 
 RELATIVE_PATHS_MAX = 200
+INIT_SCRIPTS_PATTERN = re.compile(r"/docker-entrypoint[^/]*\.d(/|$)")
+"""Container directories whose scripts an entry point reads, and by convention never writes."""
 CONFIG_TARGET_PATTERN = re.compile(
-    r"(/usr/local)?/etc/(?!(dnsmasq\.d|gitlab|letsencrypt|openvpn|pihole|wireguard)(/|$))|/docker-entrypoint[^/]*\.d(/|$)"
+    r"(/usr/local)?/etc/(?!(dnsmasq\.d|gitlab|letsencrypt|openvpn|pihole|wireguard)(/|$))|"
+    + INIT_SCRIPTS_PATTERN.pattern
 )
-"""Container directories that hold configuration. The exceptions are known to hold state."""
+"""Container directories that usually hold configuration. The exceptions are known to hold state."""
 _UNUSABLE_REASONS = {
     PathKind.SPECIAL: "is a socket, pipe or device, which cannot be sent: write its absolute path on the node",
     PathKind.OUTSIDE: "is a link that leaves the project: write the path that it points to",
@@ -87,6 +90,7 @@ class RelativePaths:
                 path = parsed.mount.source
                 self._check_usable(parsed)
                 if path in self._data_directories:
+                    self._warn_if_configuration(parsed)
                     resolved.mounts[target] = self._mount_volume(service, parsed, path, target)
                 elif (file := self._mount_config(service, parsed)) is not None:
                     resolved.files.append(file)
@@ -102,8 +106,8 @@ class RelativePaths:
         writers = [use for use in uses if not use.mount.read_only]
         kind = self._file_types[path]
         if kind is PathKind.DIRECTORY:
-            # A mount at a typical configuration location, such as /etc, counts as written only with an explicit `:rw`.
-            return any(use.is_declared_writable or not CONFIG_TARGET_PATTERN.match(use.mount.target) for use in writers)
+            # This includes directories below /etc: entry points render templates there, and programs save settings.
+            return any(use.is_declared_writable or not INIT_SCRIPTS_PATTERN.match(use.mount.target) for use in writers)
         if kind is PathKind.EMPTY_DIRECTORY:
             return bool(writers)
         # A missing path counts only if the mount would create it as a directory.
@@ -132,6 +136,14 @@ class RelativePaths:
         if kind is not None and kind in _UNUSABLE_REASONS:
             raise compose_error_at(parsed.node, f"{path} {_UNUSABLE_REASONS[kind]}")
 
+    def _warn_if_configuration(self, parsed: ParsedMount) -> None:
+        """Warn if a directory that looks like configuration ties its service to a node, only because it lacks `:ro`."""
+        is_unmarked = not (parsed.mount.read_only or parsed.is_declared_writable)
+        has_files = self._file_types[parsed.mount.source] is PathKind.DIRECTORY
+        if is_unmarked and has_files and CONFIG_TARGET_PATTERN.match(parsed.mount.target):
+            problem = "is writable, so it becomes a volume, which keeps its services on one node"
+            self._context.warn(parsed.node, f"{problem}: write ':ro' if they only read it, or else ':rw'")
+
     def _mount_volume(self, service: str, parsed: ParsedMount, path: str, target: str) -> ParsedMount:
         """Return a mount of the named volume that replaces a data directory. The directory's files seed the volume."""
         context = self._context
@@ -159,8 +171,12 @@ class RelativePaths:
         target = parsed.mount.target
         kind = self._file_types[path]
         # `kind` is None if the client did not report the path. A path that it reports as missing is accepted if it only
-        # has to hold the mount points of data directories.
-        if kind is None or (kind is PathKind.MISSING and not self._list_data_directories_below(path)):
+        # has to hold the mount points of data directories, or if Docker would create it and it is meant as a directory.
+        is_missing = kind is PathKind.MISSING and not self._list_data_directories_below(path)
+        is_named_like_file = any(map(FILE_NAME_PATTERN.search, (path, target)))
+        if is_missing and parsed.mount.create_source and not is_named_like_file:
+            context.warn(parsed.node, f"{path} is missing, so an empty directory is mounted: create it")
+        elif kind is None or is_missing:
             message = f"{path} is missing, create it before you deploy"
             if context.deploying:
                 raise compose_error_at(parsed.node, message, MissingInput(InputKind.MOUNTED_PATH, path))

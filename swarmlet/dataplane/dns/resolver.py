@@ -21,7 +21,13 @@ from enum import Enum
 from dnslib import AAAA, EDNS0, PTR, QTYPE, RCODE, RR, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
 
 from swarmlet.dataplane.dns.outline import scan_dns_records
-from swarmlet.dataplane.protocol.directory import DOMAIN, ServiceDirectory, ServiceEntry, list_task_endpoints
+from swarmlet.dataplane.protocol.directory import (
+    DOMAIN,
+    SLOT_PREFIX,
+    ServiceDirectory,
+    ServiceEntry,
+    list_task_endpoints,
+)
 from swarmlet.dataplane.protocol.table import ANY_PORT, TCP, UDP, RoutedEndpoint, RoutesByPort
 
 TTL_S = 5
@@ -168,14 +174,15 @@ def _reverse_lookup(
     """Answer a reverse lookup of a service IP or task IP, as databases do for their clients."""
     service = directory.service_by_ip(address)
     slot_prefix = ""
-    # If the address is no service IP, look for a task that has it. A task's name is `SLOT.SERVICE`.
+    # If the address is no service IP, look for a task that has it. Its name is `task-SLOT.SERVICE`, because MySQL and
+    # MariaDB take `SLOT.SERVICE` for an address, and then warn and ignore the name.
     if service is None:
         for published, route in routes.items():
             slot = next((endpoint.slot for endpoint in route.endpoints if endpoint.own_address == address), 0)
             # Slots start at 1. The `ANY_PORT` route is the one that is keyed by the service IP.
             if slot and published.port == ANY_PORT:
                 service = directory.service_by_ip(published.host_address)
-                slot_prefix = f"{slot}."
+                slot_prefix = f"{SLOT_PREFIX}{slot}."
                 break
 
     if service is not None and directory.may_reach(client, service):

@@ -23,6 +23,7 @@ DOMAIN = "swarmlet.internal"
 
 NODE_SUFFIX = "node"
 ALL_TASKS = "tasks"
+SLOT_PREFIX = "task-"
 COMPOSE_CONTAINER = re.compile(r"(.+)([-_])([0-9]+)")
 """`STACK-SERVICE-1`, or `STACK_SERVICE_1` before Compose 2."""
 TASK_ID = re.compile(r"(?:.+\.)?([0-9a-f]{12})")
@@ -165,8 +166,10 @@ class ServiceDirectory:
     ) -> tuple[str, ServiceEntry | None]:
         """Resolve a name of tasks to a selector (`ALL_TASKS`, a slot or a task ID) and a service, which may be None."""
         name = _normalize_name(name)
-        # `tasks.SERVICE` or `SLOT.SERVICE`.
+        # `tasks.SERVICE`, `SLOT.SERVICE`, or `task-SLOT.SERVICE` in full, as a reverse lookup returns it.
         selector, _, rest = name.partition(".")
+        if "." in rest:
+            selector = selector.removeprefix(SLOT_PREFIX)
         if (selector == ALL_TASKS or selector.isdecimal()) and (service := self.resolve_service(rest, client)):
             return selector, service
 

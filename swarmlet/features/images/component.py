@@ -12,9 +12,11 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.images.building.node_builder import ImageBuilder
+from swarmlet.features.images.building.node_cache import NodeBuildCache
 from swarmlet.features.images.collector import build_collection_duty
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.images.distribution.repair import build_repair_duty
+from swarmlet.features.images.pruning import NodePruner
 from swarmlet.features.images.pulling.source import ImageSource
 from swarmlet.features.images.routes.builds import BUILD_RPC, serve_build
 from swarmlet.features.images.services import ImageServices
@@ -49,6 +51,8 @@ class ImagesComponent(AgentComponent):
         agent.provide(source, ImageProvider)
         distributor = self.services.distributor
         builder = _create_builder(config, runtime, distributor, source) if runtime.name == "podman" else None
+        self._build_cache = builder.cache if builder else None
+        agent.provide(NodePruner(cluster.consensus, cluster.network, runtime, self._build_cache))
         cluster.network.serve(BUILD_RPC, partial(serve_build, agent, builder))
         self._publish_pulls = partial(cluster.membership.publish, PULLS_KEY)
         self._membership = cluster.membership
@@ -59,11 +63,18 @@ class ImagesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.services.maintenance.run_sweeps, partial(self.services.pulls.run, self._publish_pulls)]
+        loops: list[Loop] = [
+            self.services.maintenance.run_sweeps,
+            partial(self.services.pulls.run, self._publish_pulls),
+        ]
+        if self._build_cache is not None:
+            loops.append(self._build_cache.run)
+        return loops
 
     @override
     def duties(self) -> list[LeaderDuty]:
-        return [build_collection_duty(self._membership), build_repair_duty(self.services.distributor)]
+        collection = build_collection_duty(self._membership, self.services.maintenance.has_reported_pressure)
+        return [collection, build_repair_duty(self.services.distributor)]
 
     @override
     def problems(self) -> list[str]:
@@ -90,4 +101,5 @@ def _create_builder(config: Config, runtime: Runtime, distributor: Distributor, 
     from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
     assert isinstance(runtime, PodmanRuntime)
-    return ImageBuilder(config, distributor, BuildInputs(runtime.engine, runtime.puller, source))
+    inputs = BuildInputs(runtime.engine, runtime.puller, source)
+    return ImageBuilder(config, distributor, inputs, NodeBuildCache(runtime.engine))

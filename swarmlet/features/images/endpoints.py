@@ -5,6 +5,7 @@ from swarmlet.api.queries import Query, StackQuery
 from swarmlet.api.schema import SESSION
 from swarmlet.features.images.building.core.messages import BuildRequest
 from swarmlet.features.images.schema.images import (
+    ImageAvailability,
     ImageDetails,
     ImageLoadRequest,
     ImagePruneReply,
@@ -40,10 +41,18 @@ PRUNE_IMAGES = Endpoint(
     body=ImagePruneRequest,
     reply=ImagePruneReply,
     dry_run=DryRun.PLAN,
+    timeout_s=60,
 )
 
 PULL_IMAGE = Endpoint(
     "POST /v1/images/pull", in_cluster(Permission.OPERATE), body=ImagePullRequest, reply=ImagePullReply, timeout_s=60
+)
+GET_IMAGE_AVAILABILITY = Endpoint(
+    "GET /v1/stacks/{stack}/image-availability",
+    in_stack(Permission.DEPLOY),
+    query=ImageQuery,
+    reply=ImageAvailability,
+    timeout_s=60,
 )
 LOAD_IMAGE = Endpoint("POST /v1/images/load", in_cluster(Permission.ADMINISTER), body=ImageLoadRequest, timeout_s=60)
 

@@ -160,6 +160,15 @@ class ImagePinner:
         await self._run_lookups({lookup}, is_dry_run=False)
         return self._apply(template, self._outcomes[lookup])
 
+    async def is_available(self, name: str) -> bool:
+        """Return whether a registry or the cluster's cache has an image that the stack may use. Records nothing."""
+        if ImageReference.parse(name) is None:
+            return False
+        if (lookup := self._plan_lookup(TaskTemplate(image=name, pull_policy=PullPolicy.ALWAYS))) is None:
+            return False
+        await self._run_lookups({lookup}, is_dry_run=True)
+        return self._outcomes[lookup].image is not None
+
     def build_pins(self, state: ClusterState, spec: StackSpec) -> Transaction:
         """Return the writes that remember the digests of the tags in the spec that `pin_stack` has returned."""
         if self._sources is None:

@@ -101,6 +101,7 @@ class Scanner:
                     # If another node has become the scanner, free the disk space of the local database.
                     if self._scanner_state.node not in (None, self._consensus.node_id):
                         await self.tools.remove_database()
+                        await self.tools.clean()  # a scan that a crash has interrupted leaves its files
                     await wait_for_event(changed, min(step.due_at - self._clocks.now(), IDLE_S) if step else IDLE_S)
                     await asyncio.sleep(PLANNING_PAUSE_S)
                     continue

@@ -84,6 +84,14 @@ class Device(FrozenModel):
         return not self.source.startswith("/")
 
 
+class FileOwnership(FrozenModel):
+    """The owner and permissions that a config's or secret's file has on the client, and keeps in the container."""
+
+    uid: int = Field(ge=0, lt=2**31)
+    gid: int = Field(ge=0, lt=2**31)
+    mode: FileMode
+
+
 class FileMount(FrozenModel):
     """A config or secret mounted as a read-only file or directory in the container."""
 

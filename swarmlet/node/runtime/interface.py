@@ -372,6 +372,16 @@ class NoSuchContainer(ContainerRuntimeError):
         super().__init__(f"there is no container {container_id[:12]}")
 
 
+class ImageCleanup(Struct, frozen=True):
+    """The conditions of one removal of unused images."""
+
+    stored: frozenset[str] = frozenset()
+    """The images that the cluster's own registry has, by `digest_tag_name`."""
+    unused_s_max: float | None = None
+    """The age that a user has asked for. By default it depends on how full the disk is."""
+    is_dry_run: bool = False
+
+
 class Runtime(Protocol):
     """The operations that a node needs from a container runtime."""
 
@@ -392,8 +402,8 @@ class Runtime(Protocol):
     async def ensure_signed_image(self, source: ImageProvider, image: str, key_pem: str) -> None:
         """Ensure that the image is present and its signature verified on this host. Raises `ImageUnavailable`."""
 
-    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
-        """Remove images that this runtime pulled, by age and disk pressure, except those that `needed` names."""
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]], cleanup: ImageCleanup) -> int:
+        """Remove old images that this runtime pulled, except those that `needed` names. Return their number."""
 
     async def describe_image(self, image: str) -> ImageDescription:
         """Return the HEALTHCHECK and the volumes of a local image."""

@@ -153,7 +153,7 @@ class SecretFiles(TaskDirectories):
             return resolve_uid_gid(user), stat.S_IRUSR | (file.mode & stat.S_IXUSR)
         if os.geteuid() != 0 and (file.uid, file.gid) != (0, 0):
             raise ContainerFailed(
-                f"only an agent running as root can set the owner of {file.target}: remove uid and gid"
+                f"only an agent running as root can set the owner of {file.target}: write 0 for uid and gid"
             )
         owner = (file.uid, file.gid) if os.geteuid() == 0 else None
         return owner, file.mode & 0o777

@@ -14,6 +14,7 @@ from swarmlet.model.deployments import DEPLOYMENTS, Deployment
 from swarmlet.model.frozen import FrozenModel, decode, encode
 from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, Redactor, is_reference
 from swarmlet.model.secrets import StateKey
+from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption import state_keys
@@ -54,6 +55,7 @@ class ProjectInputs(FrozenModel):
     # The remaining fields are copies of the `DeployRequest` fields with the same names.
     folder: str = ""
     executables: dict[str, bool] = Field(default_factory=dict)
+    owners: dict[str, FileOwnership] = Field(default_factory=dict)
     paths: dict[str, PathKind] = Field(default_factory=dict)
     bundles: dict[str, Bundle] = Field(default_factory=dict, repr=False)
     built: dict[str, str] = Field(default_factory=dict)

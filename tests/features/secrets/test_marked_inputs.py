@@ -50,7 +50,7 @@ UNMARKED_IN_REQUESTS = {
     ),
     "it is in one ciphertext with a marked field": (
         "RepositoryAccess Bundle BundleIndex Chunk DeployRequest.bundles DeployRequest.contents "
-        "DeployRequest.executables DeployRequest.paths Outline"
+        "DeployRequest.executables DeployRequest.owners DeployRequest.paths Outline"
     ),
     "a server must accept it; tests/model/test_texts.py covers its stored field": (
         "ClaimMappingRequest OidcClient OidcProviderRequest FollowRequest.forge_url FollowRequest.token"

@@ -31,6 +31,7 @@ from swarmlet.node.runtime.interface import (
     ExecResult,
     ExecTimedOut,
     ImageCache,
+    ImageCleanup,
     ImageDescription,
     ImageNotInRegistry,
     ImageUnavailable,
@@ -184,8 +185,8 @@ class FakeRuntime:
         self.images.add(image)
         return FETCHED
 
-    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
-        pass
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]], cleanup: ImageCleanup) -> int:
+        return 0
 
     async def describe_image(self, image: str) -> ImageDescription:
         self._called("describe_image", image)

@@ -24,6 +24,7 @@ from swarmlet.features.deployments.views import build_deployment_view
 from swarmlet.model.access import Permission
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.images import NO_BUILD_DIGEST
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
@@ -100,7 +101,7 @@ def get_source(snapshot: ClusterSnapshot, call: Call[None, SourceQuery]) -> Sour
         compose_files=list(project.compose_files),
         is_masked=visible_source.files != source.files,
         kept_paths=sorted({*project.secret_files.values(), *project.paths}),
-        kept_builds=sorted(project.built),
+        kept_builds=sorted(service for service, digest in project.built.items() if digest != NO_BUILD_DIGEST),
     )
 
 

@@ -27,6 +27,8 @@ class TemplateFacts(FrozenModel):
     configs: tuple[str, ...] = ()
     """Configs and secrets are listed by their paths in the container."""
     read_only_paths: tuple[str, ...] = ()
+    read_only_directories: tuple[str, ...] = ()
+    """The `configs` that are directories of the Compose project."""
     writable_paths: tuple[str, ...] = ()
     added_capabilities: tuple[str, ...] = ()
     probed_port: int | None = None
@@ -51,6 +53,7 @@ class TemplateFacts(FrozenModel):
             secrets=tuple(file.target for file in template.files if file.secret),
             configs=tuple(file.target for file in template.files if not file.secret),
             read_only_paths=("/", *read_only) if template.read_only else read_only,
+            read_only_directories=tuple(file.target for file in template.files if file.is_directory),
             writable_paths=tuple(mount.target for mount in template.mounts if not mount.read_only),
             added_capabilities=template.cap_add,
             probed_port=ports[0] if ports else None,

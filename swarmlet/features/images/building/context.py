@@ -76,7 +76,7 @@ class BuildContext:
         self.args = {name: value for name, value in values.items() if value is not None}
 
         # Read the Dockerfile and the ignore rules. An ignore file named after the Dockerfile takes precedence.
-        names = [spec.dockerfile] if spec.dockerfile else ["Dockerfile", "Containerfile"]
+        names = _list_dockerfile_names(spec)
         dockerfile = self._find_file(names) or self._root / names[0]
         self.dockerfile = spec.dockerfile_inline or dockerfile.read_text("utf-8-sig", "replace")
         ignore_file = self._find_file([f"{dockerfile}.dockerignore", *IGNORE_FILES])
@@ -212,3 +212,15 @@ class BuildContext:
                 with open_regular_file(path) as file:
                     digest = hashlib.file_digest(file, "sha256").hexdigest()
                 yield name, _ContextEntry(status, digest)
+
+
+def has_sources(spec: BuildSpec, folder: Path) -> bool:
+    """Return whether a build's Dockerfile is on this machine. `folder` is the directory of the Compose file."""
+    root = folder / Path(spec.context).expanduser()
+    if spec.dockerfile_inline:
+        return strict_paths.is_dir(root)
+    return any(strict_paths.is_file(root / name) for name in _list_dockerfile_names(spec))
+
+
+def _list_dockerfile_names(spec: BuildSpec) -> list[str]:
+    return [spec.dockerfile] if spec.dockerfile else ["Dockerfile", "Containerfile"]

@@ -5,21 +5,32 @@ import shutil
 import subprocess  # nosec B404 # runs the user's own container engine
 import tarfile
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import msgspec
+
 from swarmlet.errors import ActionFailed
+from swarmlet.features.images.building.cache_files import parse_images, parse_storage
 from swarmlet.features.images.building.context import BuildContext
+from swarmlet.features.images.building.core.cache import (
+    HOLD_REPOSITORY,
+    find_cache_garbage,
+    format_hold,
+    is_expired_hold,
+)
+from swarmlet.features.images.building.core.dockerfile import label_stages
 from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE
-from swarmlet.features.images.building.core.messages import PACKED_DOCKERFILE
+from swarmlet.features.images.building.core.messages import CACHE_LABEL, PACKED_DOCKERFILE
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.service.placement import split_platform
 from swarmlet.node.registries.short_names import LOCAL, is_short_name
 
 ENGINE_VARIABLE = "SWARMLET_BUILD_ENGINE"
 PROBE_TIMEOUT_S = 30.0
-PROBE_REPOSITORY = "localhost/swarmlet-base"
+QUERY_TIMEOUT_S = 300.0
 _PROBES = {
     "docker": ("version", "--format", "{{.Server.Os}}/{{.Server.Arch}}"),
     "podman": ("info", "--format", "{{.Version.OsArch}}"),
@@ -64,7 +75,7 @@ class LocalEngine:
         if needs_probe:
             with tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder:
                 Path(folder, "Dockerfile").write_text(f"FROM --platform={platform} {image}\n")
-                tag = self._make_tag(PROBE_REPOSITORY)
+                tag = self._make_tag()
                 self._run(["build", "--quiet", f"--tag={tag}", folder], show)
             if (actual := self._read_architecture(tag)) not in accepted_architectures:
                 raise ActionFailed(
@@ -75,6 +86,8 @@ class LocalEngine:
     def build(self, context: BuildContext, dockerfile: str, platform: str, show: Show) -> str:
         """Build an image, and return a unique tag or an id for it, which is valid until `close`."""
         spec = context.spec
+        _registry, stack, _name = spec.repository.split("/")
+        tag = self._make_tag()
         # The engine reads secrets from files. They go into shared memory if possible, so that they reach no disk.
         # Lenient check: any directory that cannot be written is unsuitable.
         tmpfs = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # nosec B108 # a private directory is made there
@@ -83,17 +96,16 @@ class LocalEngine:
             tempfile.TemporaryDirectory(prefix="swarmlet-build-", dir=tmpfs) as secrets_folder,
         ):
             # This tag protects the image, and with it the cache, from the engine's own pruning.
-            options = [f"--tag={spec.repository}:{platform.replace('/', '-')}", "--force-rm"]
+            options = [f"--tag={spec.repository}:{platform.replace('/', '-')}", f"--tag={tag}", "--force-rm"]
             options += [f"--build-arg={name}={value}" for name, value in context.args.items()]
             options += [f"--label={name}={value}" for name, value in spec.labels.items()]
             for index, (id_, secret) in enumerate(context.read_secrets().items()):
                 Path(secrets_folder, str(index)).write_bytes(secret)
                 options.append(f"--secret=id={id_},src={secrets_folder}/{index}")
 
-            # Podman writes the image's id to a file. Docker gets a unique tag instead, because its containerd store
-            # does not know the id that buildx reports (docker/buildx#3952).
+            # Podman writes the image's id to a file. With Docker the unique tag stands for it, because the containerd
+            # store does not know the id that buildx reports (docker/buildx#3952).
             id_file = Path(secrets_folder, "id")
-            tag = "" if self.is_podman else self._make_tag(spec.repository)
             conditional_options = {
                 f"--target={spec.target}": spec.target,
                 f"--platform={platform}": platform != self.platform,
@@ -101,13 +113,13 @@ class LocalEngine:
                 "--format=docker": self.is_podman,  # the OCI format has no HEALTHCHECK
                 "--layers": self.is_podman,
                 f"--iidfile={id_file}": self.is_podman,
-                f"--tag={tag}": tag,
+                f"--label={CACHE_LABEL}={stack}": not self.is_podman,  # BuildKit stores no images for steps
             }
             options += [option for option, is_set in conditional_options.items() if is_set]
 
-            _unpack(context, dockerfile, context_folder)
+            _unpack(context, label_stages(dockerfile, stack) if self.is_podman else dockerfile, context_folder)
             self._run(["build", *options, f"--file={context_folder}/{PACKED_DOCKERFILE}", context_folder], show)
-            return tag or id_file.read_text().strip().removeprefix("sha256:")
+            return id_file.read_text().strip().removeprefix("sha256:") if self.is_podman else tag
 
     @contextmanager
     def save(self, image: str, show: Show) -> Iterator[Path]:
@@ -118,13 +130,44 @@ class LocalEngine:
             yield archive
 
     def close(self) -> None:
-        """Remove the temporary tags."""
-        if self._temporary_tags:
-            self._query("rmi", *self._temporary_tags)
+        """Remove the temporary tags, and the earlier builds that the engine's cache no longer needs."""
+        if not self._temporary_tags:
+            return
+        # The builds' outcome does not depend on this, and the next build tries again.
+        with suppress(msgspec.DecodeError):
+            if self.is_podman:
+                self._query("rmi", "--no-prune", *self._temporary_tags)
+                self._collect_podman_cache()
+            else:
+                self._query("rmi", *self._temporary_tags)
+                self._collect_docker_images()
 
-    def _make_tag(self, repository: str) -> str:
-        """Return a new random tag, which `close` removes."""
-        self._temporary_tags.append(f"{repository}:{os.urandom(8).hex()}")
+    def _collect_podman_cache(self) -> None:
+        """Remove what a node's agent would remove from its Podman. This machine may have no agent."""
+        images = parse_images(self._query("images", "--all", "--format=json"))
+        storage = parse_storage(self._query("info", "--format=json"))
+        contents = storage.describe_contents(images, self._query("ps", "--all", "--external", "--format=json"))
+        # Host clock: it is compared with Podman's times.
+        garbage = find_cache_garbage(contents, time.time())
+        storage.remove_cache_mounts(garbage.mount_directories)
+        if garbage.containers:
+            self._query("rm", "--force", *garbage.containers)
+        if garbage.images:
+            self._query("rmi", "--no-prune", *garbage.list_image_references())
+
+    def _collect_docker_images(self) -> None:
+        """Remove the builds that have lost their tags. BuildKit's cache keeps the steps, under Docker's own limits."""
+        tags = self._query("images", "--format={{.Repository}}:{{.Tag}}", HOLD_REPOSITORY).split()
+        # Host clock: a command that was killed on this machine has left these tags.
+        expired_tags = [tag for tag in tags if is_expired_hold(tag, time.time())]
+        if expired_tags:
+            self._query("rmi", *expired_tags)
+        self._query("image", "prune", "--force", f"--filter=label={CACHE_LABEL}")
+
+    def _make_tag(self) -> str:
+        """Return a new random tag, which protects an image from collection until `close` removes it."""
+        # Host clock: the collectors of this machine read the tag.
+        self._temporary_tags.append(format_hold(time.time(), os.urandom(8).hex()))
         return self._temporary_tags[-1]
 
     def _read_architecture(self, image: str) -> str:
@@ -133,7 +176,12 @@ class LocalEngine:
 
     def _query(self, *arguments: str) -> str:
         """Return a command's output, which is empty if it fails."""
-        return subprocess.run([self.name, *arguments], capture_output=True, text=True, check=False).stdout.strip()  # nosec B603
+        command = [self.name, *arguments]
+        try:
+            finished = subprocess.run(command, capture_output=True, text=True, check=False, timeout=QUERY_TIMEOUT_S)  # nosec B603
+        except subprocess.TimeoutExpired:
+            return ""
+        return finished.stdout.strip()
 
     def _run(self, arguments: list[str], show: Show) -> None:
         """Run an engine command, and pass each line of its output to `show`. Raises `ActionFailed`."""

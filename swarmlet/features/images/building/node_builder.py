@@ -11,6 +11,7 @@ import platform
 import re
 import signal
 import tarfile
+import time
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -20,14 +21,15 @@ from typing import TYPE_CHECKING
 import aiohttp
 
 from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.features.images.building.core.cache import format_hold
 from swarmlet.features.images.building.core.messages import (
-    CACHE_LABEL,
     NODE_ARG,
     PACKED_DOCKERFILE,
     PACKED_SECRET,
     BuildRequest,
     BuiltImage,
 )
+from swarmlet.features.images.building.node_cache import NodeBuildCache
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.model.images import MANIFEST_BYTES_MAX, ImageDescriptor
 from swarmlet.model.service.placement import normalize_architecture
@@ -38,10 +40,8 @@ if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.streams import EngineStreams
 
 BUILD_TIMEOUT_S = 3600.0
-PRUNE_TIMEOUT_S = 30.0
 BUILDS_WAITING_MAX = 8
 LAYERS_REMEMBERED_MAX = 1024
-CACHE_AGE_MAX = "168h"
 CPU_PERIOD_US = 100_000
 READ_BYTES = 1024 * 1024
 COMPRESSION_LEVEL = 3
@@ -52,7 +52,8 @@ Show = Callable[[str], Awaitable[None]]
 class ImageBuilder:
     """Runs builds on this node, one at a time."""
 
-    def __init__(self, config: Config, distributor: Distributor, inputs: "BuildInputs") -> None:
+    def __init__(self, config: Config, distributor: Distributor, inputs: "BuildInputs", cache: NodeBuildCache) -> None:
+        self.cache = cache
         self._config = config
         self._distributor = distributor
         self._inputs = inputs
@@ -77,16 +78,20 @@ class ImageBuilder:
             if self._lock.locked():
                 await show(f"waiting for another build on {self._config.name}\n")
             async with self._lock, asyncio.timeout(BUILD_TIMEOUT_S) as deadline:
-                await _prune_cache(engine)
+                await self.cache.try_collect()
+                # Host clock: the collectors of this machine read the tag.
+                hold = format_hold(time.time(), os.urandom(8).hex())
                 try:
-                    image_id = await self._run(engine, request, context, show)
+                    image_id = await self._run(engine, request, hold, context, show)
                 except BaseException:
                     await asyncio.to_thread(_kill_steps, self._distributor.calls.node_id)
                     raise
-                if not request.is_stored:  # an additional build context, which stays in this node's Podman
+                if not request.is_stored:  # an additional build context, which keeps its hold for the next build
                     return BuiltImage(id=image_id)
                 async with engine.export_image(image_id) as archive:
-                    return await self._store_image(repository, image_id, archive)
+                    image = await self._store_image(repository, image_id, archive)
+                await self._inputs.release_hold(image_id, hold)
+                return image
         except TimeoutError:
             problem = f"it took more than {BUILD_TIMEOUT_S:g} s" if deadline.expired() else "a transfer stalled"
             raise self._failure(f"{problem}: try again, or build on your machine") from None
@@ -97,9 +102,9 @@ class ImageBuilder:
             await engine.close()
 
     async def _run(
-        self, engine: "EngineStreams", request: BuildRequest, context: AsyncIterator[bytes], show: Show
+        self, engine: "EngineStreams", request: BuildRequest, hold: str, context: AsyncIterator[bytes], show: Show
     ) -> str:
-        """Run the build and return the image's id, which is the last line of its output."""
+        """Run the build, tag the image with `hold`, and return its id, which is the last line of the output."""
         image_id = ""
         base_images = {}
         for name in request.images:
@@ -107,8 +112,9 @@ class ImageBuilder:
             base_images[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
 
         network = await self._inputs.ensure_network()
+        parameters = self._encode_build_parameters(request, base_images, network) | {"t": hold}
         # Podman streams one JSON object per line, with either build output (`stream`) or an `error`.
-        async with engine.build(self._encode_build_parameters(request, base_images, network), context) as output:
+        async with engine.build(parameters, context) as output:
             while line := await output.readline():
                 message = json.loads(line)
                 if error := message.get("error"):
@@ -216,13 +222,6 @@ def _kill_steps(node: str) -> None:
         with suppress(OSError):
             if marker in (process / "environ").read_bytes().split(b"\0"):
                 os.kill(int(process.name), signal.SIGKILL)
-
-
-async def _prune_cache(engine: "EngineStreams") -> None:
-    """Delete the old images that earlier builds have left in Podman as their cache."""
-    with suppress(SwarmletError, TimeoutError):  # the next build tries again
-        async with asyncio.timeout(PRUNE_TIMEOUT_S), engine.prune_images(CACHE_LABEL, CACHE_AGE_MAX) as report:
-            await report.read()
 
 
 async def _read_member(archive: aiohttp.StreamReader, size_bytes: int) -> AsyncIterator[bytes]:

@@ -2,6 +2,9 @@
 
 The roots are the tags of pushed repositories, the images in use, and everything recent. Marking follows indexes and
 referrers. Pushes and deploys continue meanwhile: see the invariants in `model.images`.
+
+An image no longer counts as recent once it is *superseded*: a service that runs images of its repository has had
+a whole history of revisions since. So frequent deploys do not store a day's worth of images.
 """
 
 from collections.abc import Iterator
@@ -19,6 +22,7 @@ from swarmlet.features.images.catalog.queries import (
 )
 from swarmlet.model import objects
 from swarmlet.model.deployments import DEPLOYMENTS
+from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import (
     IMAGE_BLOBS,
     IMAGE_MANIFESTS,
@@ -33,6 +37,7 @@ from swarmlet.model.revisions import HISTORY
 from swarmlet.model.secrets import SECRET_VALUES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Operation, RevisionPrecondition, Transaction, put
+from swarmlet.workloads.controllers.services.revision_history import HISTORY_MAX
 
 HOUR_S = 3600.0
 BATCH_OPERATIONS_MAX = 500
@@ -90,7 +95,8 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
     # Mark everything that the roots reach.
     live_manifests: set[ManifestKey] = set()
     live_digests: set[str] = set()
-    for manifest in walk_manifests(state, _find_roots(state, now, retention), with_referrers=True):
+    superseded_before = _find_superseded_times(state)
+    for manifest in walk_manifests(state, _find_roots(state, now, retention, superseded_before), with_referrers=True):
         live_manifests.add((manifest.repository, manifest.digest))
         live_digests.update(digests_of(manifest))
 
@@ -103,15 +109,20 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
     for pin in state.tables[IMAGE_PINS].objects.values():
         if (pin.value.repository, pin.value.digest) not in live_manifests:
             steps.append((Delete(pin.key), (pin.unchanged_precondition,)))
+    # The uploads for a superseded image end with it. A later upload of the same blob belongs to another push.
+    finished_uploads: set[tuple[str, str]] = set()
+    for manifest in manifests:
+        finished_uploads.update((manifest.repository, digest) for digest in digests_of(manifest))
     blobs = []
     for digest, stored in state.image_blobs.items():
         blob = stored.value
         # A recent upload keeps a blob alive. Expired uploads are removed from a surviving blob's record.
-        recent_uploads = {
-            repository: uploaded_at
-            for repository, uploaded_at in blob.uploads.items()
-            if now - uploaded_at < _upload_retention_s(repository, retention)
-        }
+        recent_uploads = {}
+        for repository, uploaded_at in blob.uploads.items():
+            is_finished = (repository, digest) in finished_uploads
+            is_superseded = is_finished and uploaded_at < superseded_before.get(repository, 0.0)
+            if now - uploaded_at < _upload_retention_s(repository, retention) and not is_superseded:
+                recent_uploads[repository] = uploaded_at
         if not recent_uploads and digest not in live_digests:
             blobs.append(blob)
             steps.append((Delete(blob.key), (stored.unchanged_precondition,)))
@@ -140,7 +151,22 @@ def _upload_retention_s(repository: str, retention: Retention) -> float:
     return retention.upload_s if is_pushed(repository) else min(retention.upload_s, retention.cache_s)
 
 
-def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterator[ImageManifest]:
+def _find_superseded_times(state: ClusterState) -> dict[str, float]:
+    """Return for pushed repositories the time before which their images are superseded."""
+    times: dict[str, float] = {}
+    for history in state.history.values():
+        if len(history) < HISTORY_MAX:
+            continue
+        oldest = min((entry.value for entry in history.values()), key=lambda revision: revision.number)
+        image = ImageReference.parse(oldest.spec.template.image)
+        if image is not None and is_pushed(image.repository):
+            times[image.repository] = max(oldest.started_at, times.get(image.repository, 0.0))
+    return times
+
+
+def _find_roots(
+    state: ClusterState, now: float, retention: Retention, superseded_before: dict[str, float]
+) -> Iterator[ImageManifest]:
     """Yield the manifests that marking starts from: those that are in use, tagged or recent."""
     for repository, digest in images_in_use(state):
         yield state.image_manifests[repository][digest].value
@@ -163,7 +189,7 @@ def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterat
             uploaded_at = content.value.uploads.get(repository, 0.0) if content else 0.0
             touched_at = max(stored.value.created_at, uploaded_at)
             retention_s = retention.upload_s if is_pushed_repository else retention.cache_s
-            if now - touched_at < retention_s:
+            if now - touched_at < retention_s and touched_at >= superseded_before.get(repository, 0.0):
                 yield stored.value
 
 

@@ -128,11 +128,15 @@ def prune(
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
-    """Delete untagged and cached images now, unless a service, a retained revision or a task uses them."""
+    """Delete untagged and cached images and old builds, unless a service, a retained revision or a task uses them."""
     request = ImagePruneRequest(older_than_s=parse_duration_s(older_than))
-    confirm("Delete the unused images that have no tag, and the unused cached ones?", yes)
+    confirm("Delete the unused images that have no tag, the unused cached ones and the nodes' build caches?", yes)
     reply = connect().call(PRUNE_IMAGES, body=request)
-    print_result(reply, f"{format_count(reply.manifests, 'manifest')} and {format_size(reply.size_bytes)} removed")
+    for warning in reply.warnings:
+        print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+    from_registry = f"{format_count(reply.manifests, 'manifest')} and {format_size(reply.size_bytes)}"
+    from_nodes = format_count(reply.node_images, "image")
+    print_result(reply, f"{from_registry} removed from the registry, and {from_nodes} from the nodes")
 
 
 app.command()(transfers.push)

@@ -37,6 +37,8 @@ COPY = StreamRpc("image.copy", BlobRequest, EMPTY, TrustLevel.VOTER, STALL_S)
 """Makes the node fetch a blob and sync it to disk. The node streams heartbeats until that is done."""
 RELEASE = Rpc("image.release", BlobRequest, EMPTY, TrustLevel.MEMBER, STALL_S)
 """Tells a voter that the caller has lost its own copy of a blob."""
+REPORT_PRESSURE = Rpc("image.pressure", EMPTY, EMPTY, TrustLevel.MEMBER, STALL_S)
+"""Tells the leader that the caller's disk for blobs is nearly full."""
 
 
 class BlobCalls:

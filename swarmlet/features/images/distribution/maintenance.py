@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from math import inf
 
 import structlog
 
@@ -16,8 +17,10 @@ from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.blob_errors import BlobMissing, DiskFull, StorageFailed
 from swarmlet.features.images.distribution import placement
-from swarmlet.features.images.distribution.calls import RELEASE, STALL_S
+from swarmlet.features.images.distribution.calls import RELEASE, REPORT_PRESSURE, STALL_S
 from swarmlet.features.images.distribution.distributor import Distributor
+from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import DISK_USED_MAX
 from swarmlet.model.images import IMAGE_BLOBS
 
 PAUSE_S = 0.5
@@ -31,8 +34,10 @@ The file is deleted at once if this node has seen its record being deleted.
 CACHE_S = 3600.0
 """How long an unused file is kept if other nodes are responsible for it."""
 CACHE_UNDER_PRESSURE_S = 60.0
-PRESSURE_FREE_FRACTION = 0.1
+PRESSURE_FREE_FRACTION = 1 - DISK_USED_MAX
 """The disk is under pressure when less than this fraction of it is free."""
+PRESSURE_REPORT_S = 3 * INTERVAL_S
+"""How long a node's report of disk pressure counts. Each of its sweeps repeats the report."""
 SCRUB_BYTES_PER_S = 256 << 10
 """The average rate at which files are read to detect corruption."""
 
@@ -54,6 +59,15 @@ class BlobMaintenance:
         self._unscrubbed: deque[str] = deque()
         """The digests that the current round of corruption checks has yet to read."""
         self._next_scrub_at = time.monotonic() + INTERVAL_S
+        self._pressure_reported_at = -inf
+        self._calls.network.serve(REPORT_PRESSURE, self._on_pressure_report)
+
+    def has_reported_pressure(self) -> bool:
+        """Return whether a node has recently told this one, as the leader, that its disk is nearly full."""
+        return time.monotonic() - self._pressure_reported_at < PRESSURE_REPORT_S
+
+    async def _on_pressure_report(self, _caller: NodeId, _request: None) -> None:
+        self._pressure_reported_at = time.monotonic()
 
     async def run_sweeps(self) -> None:
         """Sweep after each change of the files, blobs or nodes, and when it is due, until cancelled."""
@@ -138,6 +152,9 @@ class BlobMaintenance:
             log.warning("blob_copy_lost", digest=digest)
             leader = calls.consensus.leader_id or calls.node_id
             await calls.network.call(leader, RELEASE, calls.build_request(digest))
+        # Only the leader can delete the records that keep the remaining files.
+        if cache_retention_s == CACHE_UNDER_PRESSURE_S and calls.consensus.leader_id:
+            await calls.network.call(calls.consensus.leader_id, REPORT_PRESSURE, None)
         await self._scrub(assigned_digests - lost_digests)
         needs_periodic_sweep = last_use_by_digest or has_leftovers or self.problems
         return INTERVAL_S if needs_periodic_sweep else None

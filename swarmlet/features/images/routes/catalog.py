@@ -17,6 +17,7 @@ from swarmlet.features.images.catalog.changes import (
 )
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.endpoints import ImageQuery
+from swarmlet.features.images.pruning import NodePruner
 from swarmlet.features.images.schema import images as schema
 from swarmlet.features.images.schema.images import ImagePruneReply, ImagePruneRequest, ImageTagRequest
 from swarmlet.features.images.views import VisibleImages, qualify_target
@@ -76,8 +77,9 @@ async def remove_image(call: Call[None, ImageQuery]) -> WriteReply:
 
 @routes.handle(endpoints.PRUNE_IMAGES)
 async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
-    """Delete untagged and cached images that no service, retained revision or task uses."""
+    """Delete untagged and cached images that no service, retained revision or task uses, and the nodes' old builds."""
     agent = call.agent
+    pruner = agent.get(NodePruner)
     age_s = call.body.older_than_s
     await agent.consensus.read_barrier()
     now = call.now()
@@ -90,13 +92,20 @@ async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
 
     garbage = await asyncio.to_thread(find_garbage, agent.consensus.replica.state.copy(), now, retention)
     if call.is_dry_run:
-        summary = f"remove {len(garbage.manifests)} manifests and {format_size(garbage.size_bytes)}"
-        call.end_dry_run(summary, changes=bool(garbage.transactions))  # does not return
+        image_count, _ = await pruner.prune_all(age_s, is_dry_run=True)
+        summary = f"remove {len(garbage.manifests)} manifests and {format_size(garbage.size_bytes)} from the registry"
+        summary += f", and at least {image_count} images from the nodes"
+        call.end_dry_run(summary, changes=bool(garbage.transactions or image_count))  # does not return
     # The first plan only gives the number of batches. `build_next` plans each batch again.
     for _ in garbage.transactions:
         await call.commit(build_next)
+    image_count, warnings = await pruner.prune_all(age_s, is_dry_run=False)
     return schema.ImagePruneReply(
-        revision=call.revision, manifests=len(garbage.manifests), size_bytes=garbage.size_bytes
+        revision=call.revision,
+        manifests=len(garbage.manifests),
+        size_bytes=garbage.size_bytes,
+        node_images=image_count,
+        warnings=warnings,
     )
 
 

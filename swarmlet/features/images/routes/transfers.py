@@ -23,11 +23,13 @@ from swarmlet.features.images.catalog.queries import (
     require_manifest,
     walk_manifests,
 )
+from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.images.recording import record_images
 from swarmlet.features.images.schema import images as schema
 from swarmlet.features.images.schema.images import ImageLoadRequest, ImagePullReply, ImagePullRequest
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.platforms import list_architectures
+from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import LOAD_REPOSITORY, ImageTag, is_pushed
 from swarmlet.model.service.placement import normalize_architecture
@@ -41,6 +43,13 @@ All three must fit in the minute for which a worker waits for a forwarded reques
 """
 
 routes = Routes()
+
+
+@routes.handle(endpoints.GET_IMAGE_AVAILABILITY, by_voter=True)
+async def get_image_availability(call: Call[None, endpoints.ImageQuery]) -> schema.ImageAvailability:
+    """Return whether a deploy of the stack could pull an image, as an alternative to building it."""
+    pinner = ImagePinner(call.agent, call.principal, StackName(call.path["stack"]))
+    return schema.ImageAvailability(is_available=await pinner.is_available(call.query.name))
 
 
 @routes.handle(endpoints.PULL_IMAGE)

@@ -81,6 +81,15 @@ class ImagePruneReply(ApiModel):
     manifests: int
     size_bytes: int
     """The size of one copy. The nodes delete their files within minutes."""
+    node_images: int = 0
+    """The number of images that were removed from the nodes' container engines, including those of build steps."""
+    warnings: list[str] = []
+
+
+class ImageAvailability(ApiModel):
+    """The result of looking for an image, with the cluster's logins and within the stack's allowed registries."""
+
+    is_available: bool
 
 
 class ImagePullRequest(RequestModel):

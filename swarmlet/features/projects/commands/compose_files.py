@@ -8,6 +8,7 @@ decides whether a missing file is an error, since it may be declared optional.
 import base64
 import os
 import re
+import stat
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -35,6 +36,7 @@ from swarmlet.compose import (
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.ids import NAME_CHARACTERS_MAX
+from swarmlet.model.service.container import FileOwnership
 
 if TYPE_CHECKING:
     from swarmlet.client import ApiClient
@@ -167,6 +169,7 @@ def read_compose_files(
         files=CachingLookup(lambda name: read_text(locate(name)) if name == os.devnull or is_file(name) else None),
         contents=CachingLookup(lambda name: _read_base64(locate(name)) if is_file(name) else None),
         executables=CachingLookup(lambda name: os.access(locate(name), os.X_OK)),
+        owners=CachingLookup(lambda name: _read_ownership(locate(name), folder)),
         paths=CachingLookup(project.find_kind),
         bundles=CachingLookup(project.describe),
         profiles=frozenset(profiles or default_profiles),
@@ -274,6 +277,28 @@ def read_text(path: Path) -> str:
     """Return the text of a file, or of standard input for `-`. Raises `UnreadableFile`."""
     with _wrap_read_errors(path):
         return sys.stdin.read() if path == STANDARD_INPUT else path.read_bytes().decode()
+
+
+def _read_ownership(path: Path, folder: Path) -> FileOwnership | None:
+    """Return a file's owner and permissions if it was made private to a container's user or group, or else None.
+
+    Docker Compose keeps them for every file, and Docker Swarm for none. A file of the project's own user gets Swarm's
+    defaults, because that user's id means nothing in the cluster, and differs between the machines that deploy.
+    """
+    if sys.platform != "linux":  # Docker Desktop does not keep owners either
+        return None
+    try:
+        status = path.stat()
+        folder_status = folder.stat()
+    except OSError:
+        return None  # the parser reports a missing file when it reads the content
+    has_other_owner = status.st_uid not in (os.geteuid(), folder_status.st_uid)
+    has_other_group = status.st_gid not in (os.getegid(), folder_status.st_gid) and status.st_mode & stat.S_IRGRP
+    is_private = not status.st_mode & stat.S_IROTH
+    is_valid_in_container = max(status.st_uid, status.st_gid) < 2**31
+    if not (is_private and is_valid_in_container and (has_other_owner or has_other_group)):
+        return None
+    return FileOwnership(uid=status.st_uid, gid=status.st_gid, mode=status.st_mode & 0o777)
 
 
 def _read_base64(path: Path) -> str:

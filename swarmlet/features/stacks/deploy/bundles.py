@@ -113,6 +113,8 @@ class BundleWrites:
                 problem += "them, or write ':rw' to replace them with an empty volume"
             else:
                 self.warnings.append(f"{relative} was read-only and becomes the volume {path.volume}, on one node")
+        elif path.kind is PathKind.MISSING and self._has_read_only_files(name):
+            problem = f"{relative} is missing here, but its files are mounted now: restore them, or create it empty"
         if path.bundle.problem:
             problem = self._check_unsendable(name, path) or problem
         if problem:
@@ -240,6 +242,15 @@ class BundleWrites:
         for stored in self._state.services.values():
             if any(file.source == name for file in stored.value.spec.template.files):
                 return True
+        return False
+
+    def _has_read_only_files(self, name: str) -> bool:
+        """Return whether a service mounts a version of a bundle that has files, read-only."""
+        versions = list_bundle_versions(self._state, name)
+        for stored in self._state.services.values():
+            for file in stored.value.spec.template.files:
+                if file.source == name and self._count_files(versions.get(file.value)):
+                    return True
         return False
 
     def _count_files(self, value: SecretValue | None) -> int:

@@ -35,6 +35,7 @@ async def collect_files(
         files=request.files,
         contents=request.contents,
         executables=request.executables,
+        owners=request.owners,
         paths=request.paths,
         bundles=request.bundles,
         profiles=frozenset(request.profiles),

@@ -71,6 +71,7 @@ def complete_edit(
         "variables": source_variables | request.variables,
         "files": texts,  # a Compose file may extend another
         "executables": project.executables | request.executables,
+        "owners": project.owners | request.owners,
         "paths": project.paths | request.paths,
         "bundles": project.bundles | request.bundles,
         "built": project.built | request.built,

@@ -81,6 +81,7 @@ def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectI
         secret_variables={id_: source.variable for id_, source in sources if source.variable},
         folder=request.folder,
         executables=request.executables,
+        owners=request.owners,
         paths=request.paths,
         bundles={key: bundle.strip_for_storage() for key, bundle in request.bundles.items()},
         built=request.built,

@@ -16,7 +16,7 @@ from swarmlet.features.volumes.core.cluster import (
     node_name,
 )
 from swarmlet.features.volumes.core.operations import describe_operation, find_failures
-from swarmlet.model.ids import VolumeId
+from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.quantities import format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
@@ -247,8 +247,23 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
                 FaultKind.DISK_FULL if is_full else FaultKind.DISK_NEARLY_FULL,
                 f"the disk of volume {volume.name} on {node_name(inputs.state, node)} has only "
                 f"{format_size(free_bytes)} of {format_size(capacity_bytes)} free",
-                f"remove snapshots ('swarmlet volume ls --snapshots'), or run 'swarmlet volume move {volume.name}'",
+                _advise_on_space(inputs, volume, node, has_snapshots=bool(report.snapshots)),
             )
+
+
+def _advise_on_space(inputs: ReconcileInput, volume: Volume, node: NodeId, *, has_snapshots: bool) -> str:
+    """Return the ways to make room for a volume's copy, leaving out those that cannot apply to it."""
+    # Unused images are already removed automatically from a disk as full as this, so pruning them is no remedy.
+    remedies = []
+    if has_snapshots:
+        remedies.append("remove snapshots ('swarmlet volume ls --snapshots')")
+    if node == volume.node and len(inputs.state.nodes) > 1:
+        remedies.append(f"run 'swarmlet volume move {volume.name}'")
+    if volume.volume_class is VolumeClass.BTRFS:
+        remedies.append("enlarge the btrfs file system (volumes.pool_size)")
+    else:
+        remedies.append("delete other files on that disk ('swarmlet image ls' lists the tagged images, which stay)")
+    return ", or ".join(remedies)
 
 
 def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:

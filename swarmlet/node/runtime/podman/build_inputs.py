@@ -1,6 +1,7 @@
 """Provide a build's base images and network, so that a hostile image cannot reach the cloud's metadata service."""
 
 import os
+from contextlib import suppress
 
 from swarmlet.model.images import is_pushed
 from swarmlet.model.service.container import PullPolicy
@@ -8,6 +9,7 @@ from swarmlet.model.task_addresses import BUILD_BRIDGE
 from swarmlet.node.registries.short_names import LOCAL
 from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.pulls import ImagePuller
 
 BUILD_NETWORK = "swarmlet-build"
@@ -39,3 +41,8 @@ class BuildInputs:
         policy = PullPolicy.ALWAYS if must_pull else PullPolicy.MISSING
         name, _ = await self._puller.ensure_present(self._image_source, image, policy)
         return (await self._engine.inspect_image(name)).id
+
+    async def release_hold(self, image_id: str, hold: str) -> None:
+        """Remove the tag that has protected a build's result from collection. The image stays in the cache."""
+        with suppress(EngineRefused):  # the hold then expires
+            await self._engine.untag_image(image_id, hold)

@@ -26,7 +26,7 @@ from swarmlet._util import strict_paths
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, HostResourcesExhausted, RuntimeUnavailable
 from swarmlet.node.runtime.podman.client import socket_path_of
 from swarmlet.node.runtime.podman.client_pool import PodmanClientPool, RequestConcurrencyClass
-from swarmlet.node.runtime.podman.errors import RUNTIME_NAME
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 from swarmlet.node.runtime.podman.host_config import (
     SIGNALS_DENIED,
     TASK_PROFILE,
@@ -43,6 +43,7 @@ from swarmlet.node.runtime.podman.responses import (
     ExecInspection,
     Image,
     ImageDetails,
+    ImageRemoval,
     ListedNetwork,
     Pod,
     ResponseT,
@@ -300,9 +301,11 @@ class PodmanEngine:
         """Return whether an image is present locally."""
         return await self._exists("images", image)
 
-    async def list_images(self) -> list[Image]:
+    async def list_images(self, *, with_build_steps: bool = False) -> list[Image]:
         """List the local images."""
-        return await self._read("list images", lambda client: _validate_rows(Image, client.images.list()))
+        return await self._read(
+            "list images", lambda client: _validate_rows(Image, client.images.list(all=with_build_steps))
+        )
 
     async def inspect_image(self, image: str) -> ImageDetails:
         """Return a local image's details."""
@@ -328,8 +331,17 @@ class PodmanEngine:
 
     async def remove_image(self, image: str) -> None:
         """Remove a name, and the image with its last name. Podman refuses to remove an image that a container uses."""
-        path = f"/images/{quote(image, safe='')}"
-        await self._write("remove an image", lambda client: client.api.delete(path).raise_for_status())
+
+        def request(client: PodmanClient) -> ImageRemoval:
+            # Only this endpoint has `noprune`, without which Podman also removes unnamed parents, whoever made them.
+            response = client.api.delete("/images/remove", params={"images": image, "noprune": True})
+            response.raise_for_status()
+            return parse_response(ImageRemoval, response.content)
+
+        removal = await self._write("remove an image", request)
+        if removal.errors:
+            # The exit code is that of `podman rmi`: 1 for an unknown image.
+            raise EngineRefused(404 if removal.exit_code == 1 else 409, " ".join(removal.errors))
 
     async def _rename_image(self, verb: str, image_id: str, name: str) -> None:
         """Add or remove one of an image's names. `verb` is "tag" or "untag"."""

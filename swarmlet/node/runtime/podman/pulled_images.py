@@ -3,6 +3,7 @@
 - Only names that a pull added are removed, and Podman deletes an image with its last name. So an image that the host's
   operator has pulled, loaded or tagged is kept.
 - An image is kept while a container uses it or the cluster needs it. Its age counts from its last use.
+- A copy of an image that the cluster's own registry has deleted is removed at once.
 - Losing the record only leaves images behind.
 """
 
@@ -17,15 +18,15 @@ import msgspec
 import structlog
 
 from swarmlet._util.atomic_file import write_atomically
-from swarmlet.model.image_cache import image_name_hash
+from swarmlet.model.image_cache import DISK_USED_MAX, image_name_hash, is_digest_tag
+from swarmlet.model.images import is_pushed
+from swarmlet.node.runtime.interface import ImageCleanup
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
 
 UNUSED_S_MAX = 7 * 24 * 3600.0
 UNUSED_S_MIN = 600.0
 """Even under disk pressure, an image is kept long enough for the task, scan or build that it was pulled for."""
-DISK_USED_MAX = 0.85
-"""The share of Podman's disk above which unused images are removed early, as in Kubernetes."""
 
 log = structlog.get_logger()
 
@@ -64,28 +65,39 @@ class PulledImages:
             if key in pulled.keys:
                 pulled.used_at = time.time()
 
-    async def remove_unused(self, needed: Callable[[], Iterable[str]]) -> None:
-        """Remove old images, least recently used first, except the `needed` names. Raises runtime errors."""
+    async def remove_unused(self, needed: Callable[[], Iterable[str]], cleanup: ImageCleanup) -> int:
+        """Remove old images, least recently used first, and return their number. Raises runtime errors."""
         if not self._images:
-            return
+            return 0
+        started_at = time.time()
         needed_keys = set(map(image_name_hash, needed()))
-        pulled_ids = list(self._images)
-        local_images = {image.id: image for image in await self._engine.list_images()}
+        pulled_ids = sorted(self._images, key=lambda image_id: self._images[image_id].used_at)
+        local_images = {image.id: image for image in await self._engine.list_images(with_build_steps=True)}
+        base_ids = {image.parent_id for image in local_images.values()}
         storage_dir = (await self._engine.info()).storage_dir
-        for image_id in sorted(pulled_ids, key=lambda image_id: self._images[image_id].used_at):
-            record = self._images[image_id]
-            image = local_images.get(image_id)
+        removed_count = 0
+        for image_id in pulled_ids:
             # Images expire sooner on a nearly full disk. It is checked for each image, since removals free space.
             unused_s_max = UNUSED_S_MIN if await asyncio.to_thread(_is_nearly_full, storage_dir) else UNUSED_S_MAX
+            if cleanup.unused_s_max is not None:
+                unused_s_max = cleanup.unused_s_max
+            record = self._images.get(image_id)
+            image = local_images.get(image_id)
             # Forget an image that is gone, mark an image that is needed as used, and remove an expired image.
-            if image is None:
-                del self._images[image_id]
+            if record is None or image is None:
+                self._images.pop(image_id, None)
             elif image.containers or not needed_keys.isdisjoint(record.keys):
                 record.used_at = time.time()
-            elif time.time() - record.used_at > unused_s_max:
+            elif image_id in base_ids:
+                continue  # Podman would remove only its names, and nothing would then tell that it is ours
+            elif started_at - record.used_at > unused_s_max or _is_deleted(record, cleanup.stored, started_at):
                 pulled_names = [name for name in image.names if name in record.names]
-                await self._remove(image_id, pulled_names, all_names=image.names)
+                if not cleanup.is_dry_run:
+                    await self._remove(image_id, pulled_names, all_names=image.names)
+                if cleanup.is_dry_run or image_id not in self._images:
+                    removed_count += 1
         await self._save()
+        return removed_count
 
     async def _remove(self, image_id: str, pulled_names: list[str], all_names: Iterable[str]) -> None:
         """Remove the names that pulls gave to an image, and the image itself if it has no other names."""
@@ -101,7 +113,7 @@ class PulledImages:
             log.info("image_not_removed", image=image_id, reason=str(refused))
         else:
             log.info("unused_image_removed", image=image_id, names=pulled_names)
-            del self._images[image_id]
+            self._images.pop(image_id, None)
 
     async def _save(self) -> None:
         async with self._save_lock:
@@ -109,6 +121,13 @@ class PulledImages:
                 await asyncio.to_thread(write_atomically, self._file, msgspec.json.encode(self._images))
             except OSError as error:
                 log.warning("pulled_images_not_saved", reason=str(error))
+
+
+def _is_deleted(record: _PulledImage, stored_names: frozenset[str], listed_at: float) -> bool:
+    """Return whether an image came only from the cluster's own registry, which has deleted it since its last use."""
+    digest_names = {name for name in record.names if is_digest_tag(name.rpartition(":")[2])}
+    is_from_cluster = bool(digest_names) and all(map(is_pushed, digest_names))
+    return is_from_cluster and digest_names.isdisjoint(stored_names) and record.used_at < listed_at
 
 
 def _is_nearly_full(directory: str) -> bool:

@@ -195,6 +195,7 @@ class Image(PodmanResponse):
     """One entry in Podman's image list."""
 
     id: str = ""
+    parent_id: str = ""
     names: Sequence[str] = ()
     containers: int = 0
     """The number of containers that use it, running or not."""
@@ -212,6 +213,13 @@ class ImageDetails(PodmanResponse):
     repo_tags: Sequence[str] = ()
     repo_digests: Sequence[str] = ()
     health_check: Mapping[str, object] = Field({}, validation_alias=AliasChoices("Healthcheck", "HealthCheck"))
+
+
+class ImageRemoval(PodmanResponse):
+    """The result of removing an image."""
+
+    exit_code: int = 0
+    errors: Sequence[str] = ()
 
 
 class PullProgressLine(PodmanResponse):

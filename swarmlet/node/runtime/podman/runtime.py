@@ -38,6 +38,7 @@ from swarmlet.node.runtime.interface import (
     ExecResult,
     HostResourcesExhausted,
     ImageCache,
+    ImageCleanup,
     ImageDescription,
     ImageUnavailable,
     LogLine,
@@ -174,9 +175,9 @@ class PodmanRuntime:
         await self.puller.verify_signature(source, image, key_pem)
         await self.ensure_image(source, image)
 
-    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
-        """Remove images that this runtime pulled, by age and disk pressure, except those that `needed` names."""
-        await self.puller.pulled.remove_unused(needed)
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]], cleanup: ImageCleanup) -> int:
+        """Remove old images that this runtime pulled, except those that `needed` names. Return their number."""
+        return await self.puller.pulled.remove_unused(needed, cleanup)
 
     async def describe_image(self, image: str) -> ImageDescription:
         """Return the HEALTHCHECK and the volumes of a local image."""

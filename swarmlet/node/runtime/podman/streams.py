@@ -67,9 +67,17 @@ class EngineStreams:
         """Read an image as a Docker archive."""
         return self._open("GET", f"/images/{image}/get", {"format": "docker-archive"})
 
-    def prune_images(self, label: str, age: str) -> ResponseBody:
-        """Remove the unnamed, unused images that have a label and are older than a duration such as `24h`."""
-        return self._open("POST", "/images/prune", {"filters": json.dumps({"label": [label], "until": [age]})})
+    def list_all_images(self) -> ResponseBody:
+        """Read the JSON list of the images, including those of build steps."""
+        return self._open("GET", "/images/json", {"all": "true"})
+
+    def list_all_containers(self) -> ResponseBody:
+        """Read the JSON list of the containers, including those of builds."""
+        return self._open("GET", "/containers/json", {"all": "true", "external": "true"})
+
+    def describe_host(self) -> ResponseBody:
+        """Read the JSON that `podman info` prints."""
+        return self._open("GET", "/info", {})
 
     def start_exec(self, exec_id: str) -> ResponseBody:
         """Start a command that takes no input. Read its output with `read_output_frames`."""

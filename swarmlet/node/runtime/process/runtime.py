@@ -38,6 +38,7 @@ from swarmlet.node.runtime.interface import (
     EventKind,
     ExecResult,
     ImageCache,
+    ImageCleanup,
     ImageDescription,
     ImageUnavailable,
     LogLine,
@@ -114,8 +115,9 @@ class ProcessRuntime:
         """Raise `ImageUnavailable`, since this runtime cannot verify signatures."""
         raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
 
-    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]], cleanup: ImageCleanup) -> int:
         """Do nothing, since nothing is pulled."""
+        return 0
 
     async def describe_image(self, image: str) -> ImageDescription:
         """Return an empty description, since image directories have no HEALTHCHECK or VOLUME."""

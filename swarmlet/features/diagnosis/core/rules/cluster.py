@@ -111,7 +111,7 @@ def examine_node_disk_full(host: HostFacts) -> Hypothesis | None:
     if host.disk is None or not (fact := describe_full_disk(host.disk)):
         return None
     summary = DISK_RULE.summary
-    advice = "free space on that host (podman image prune)"
+    advice = "free space on that host (swarmlet image prune)"
     return Hypothesis(RootCause.DISK_FULL, EvidenceStrength.MEASURED, summary, (fact,), advice, "swarmlet doctor")
 
 

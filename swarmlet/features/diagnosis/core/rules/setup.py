@@ -147,9 +147,32 @@ def _check_config(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
 
 def _check_read_only(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
     """Confirm a "read-only file system" error if it names a path that the service mounts read-only."""
+    path = _find_read_only_path(case, clue)
+    return f"{path} is mounted read-only" if path else ""
+
+
+def _find_read_only_path(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
+    """Return the innermost read-only mount that an error names, or ""."""
     template = case.task.template
     paths = [path for path in (*template.read_only_paths, *template.configs, *template.secrets) if path in clue.text]
-    return f"{max(paths, key=len)} is mounted read-only" if paths else ""
+    return max(paths, key=len, default="")
+
+
+class ReadOnlyPathRule(MessageRule):
+    """Diagnosis rule for a write to a read-only path. Its advice depends on why the path is read-only."""
+
+    def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
+        """Return a root-cause hypothesis if the task's main error is a write to a path that is mounted read-only."""
+        if (hypothesis := super().examine(case)) is None:
+            return None
+        template = case.task.template
+        path = _find_read_only_path(case, case.clues[self.cause])
+        if path in template.read_only_directories:
+            return replace(hypothesis, advice="write `:rw` on that mount, which makes it a volume")
+        if path in (*template.configs, *template.secrets):
+            advice = "a single mounted file is always read-only: mount its directory, or have the program write a copy"
+            return replace(hypothesis, advice=advice)
+        return hypothesis
 
 
 class RawSocketsRule(TaskDiagnosisRule):
@@ -188,7 +211,7 @@ MESSAGE_RULES = (
     MessageRule(RootCause.WRONG_COMMAND, "has a command that its image can't run",
         "check `command` and `entrypoint`, a script's #! line and line endings, and a binary's CPU architecture",
         _check_exit),
-    MessageRule(RootCause.READ_ONLY_PATH, "writes to a path that is read-only",
+    ReadOnlyPathRule(RootCause.READ_ONLY_PATH, "writes to a path that is read-only",
         "mount a volume or a `tmpfs` at that path, or remove `read_only` or `:ro`", _check_read_only),
     MessageRule(RootCause.PERMISSION_DENIED, "lacks a permission",
         "grant it; for a file, match its owner and mode to `user`; for a capability, use `cap_add`", _check_exit),

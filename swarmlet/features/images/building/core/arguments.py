@@ -7,7 +7,7 @@ itself writes into `ENV`, a label or a file is left alone.
 import json
 from collections.abc import Iterable, Mapping
 
-from swarmlet.features.images.building.core.messages import CACHE_LABEL
+from swarmlet.features.images.building.core.messages import CACHE_LABEL, CACHE_MOUNTS_LABEL
 from swarmlet.model.redaction import HIDDEN, Redactor
 
 MASKED_CHARS_MIN = 6
@@ -37,7 +37,9 @@ def remove_arguments(content: bytes, args: Mapping[str, str]) -> bytes:
     config = json.loads(content)
     container_config = config.get("config") or {}
     labels = container_config.get("Labels") or {}
-    labels.pop(CACHE_LABEL, None)  # nodes prune images with this label, as part of their build cache
+    # These labels describe the engine's build cache, of which a pulled image is no part.
+    labels.pop(CACHE_LABEL, None)
+    labels.pop(CACHE_MOUNTS_LABEL, None)
 
     history = config.get("history") or []
     for step in history:

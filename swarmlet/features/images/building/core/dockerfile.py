@@ -6,7 +6,7 @@
 - Podman 4.3 needs absolute mount targets. Up to 5.4 it lacks `--link`, which is an optimization and is dropped.
 - Cache mounts are shared by all builds of an engine, so their ids get a scope.
 - Podman's API takes build arguments in the URL, which it logs. On a node they go into the `ARG`s instead.
-- A node's layer cache is shared too. A label at the start of each stage gives every stack its own.
+- The layer cache is shared too. A label at the start of each stage gives every stack its own, and marks it for `cache`.
 
 This is not a security boundary: instructions that are not understood pass unchanged.
 """
@@ -20,7 +20,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from swarmlet.errors import ActionFailed
-from swarmlet.features.images.building.core.messages import CACHE_LABEL, NODE_ARG
+from swarmlet.features.images.building.core.messages import CACHE_LABEL, CACHE_MOUNTS_LABEL, NODE_ARG
 
 CACHE_KEY_ARG = "SWARMLET_CACHE_KEY"
 UNSAFE_TRIGGER = "has ONBUILD with ADD, --from or --mount, which a node does not run: build on your machine"
@@ -167,8 +167,30 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
             parts.append(command + heredocs)
         if keyword == "FROM":
             # `NODE_ARG` marks the processes of the build, so that the node can end them.
-            parts.append(f"LABEL {CACHE_LABEL}={stack}\nARG {NODE_ARG}\n")
+            parts.append(f"ARG {NODE_ARG}\n")
             parts += map(declare, filter(_PROXY_ARG.fullmatch, args))  # proxy arguments apply without an `ARG`
+    return label_stages("".join(parts), stack)
+
+
+def label_stages(dockerfile: str, stack: str) -> str:
+    """Return the result of `adapt_to_podman` with the labels of the build cache at the start of each stage."""
+    instructions = list(split_instructions(dockerfile))
+    cache_mounts = set()
+    for instruction in instructions:
+        for flag in instruction.flags:
+            options = _parse_mount(flag)
+            if options.get("type") == "cache" and "id" in options:
+                owner = [options[key] if options.get(key, "").isdecimal() else "0" for key in ("uid", "gid")]
+                cache_mounts.add(":".join((options["id"], *owner)))
+
+    label = f"LABEL {CACHE_LABEL}={stack}"
+    if cache_mounts:
+        label += f" {CACHE_MOUNTS_LABEL}={','.join(sorted(cache_mounts))}"
+    parts = []
+    for instruction in instructions:
+        parts.append(instruction.command + instruction.heredocs)
+        if instruction.keyword == "FROM":
+            parts.append(f"{label}\n")
     return "".join(parts)
 
 

@@ -16,7 +16,9 @@ from swarmlet.model.images import ImageDescriptor
 PACKED_DOCKERFILE = "Containerfile"
 PACKED_SECRET = ".swarmlet-secret-{}"
 CACHE_LABEL = "io.swarmlet.build-cache"
-"""Marks the images that builds leave in a node's Podman. Its value is the stack."""
+"""Marks the images that builds leave in an engine. Its value is the stack."""
+CACHE_MOUNTS_LABEL = "io.swarmlet.build-cache-mounts"
+"""Lists the cache mounts of an image's build, each as `ID:UID:GID`."""
 NODE_ARG = "SWARMLET_BUILD_NODE"
 """Marks the processes of a build, so that the node can end them."""
 

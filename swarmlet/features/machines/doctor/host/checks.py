@@ -92,7 +92,7 @@ def check_disk_space(check: str, disk: DiskFacts, relocation_hint: str) -> list[
     free = format_size(disk.free_bytes)
     message = f"{disk.path} has {free} free"
     problems = []
-    fix = f"free up space (`podman image prune --all` removes unused images), or {relocation_hint} to a larger disk"
+    fix = f"free up space (`swarmlet image prune` removes unused images), or {relocation_hint} to a larger disk"
     low_threshold_bytes = max(LOW_BYTES, min(AMPLE_BYTES, disk.size_bytes * LOW_SHARE))
     if disk.free_bytes < low_threshold_bytes:
         problems.append(CheckProblem("failure" if disk.free_bytes < FULL_BYTES else "warning", message, fix))

@@ -12,7 +12,7 @@ from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient
 from swarmlet.compose import ComposeInputs, check_stack, parse_stack
 from swarmlet.errors import escape_unprintable
-from swarmlet.model.images import UNBUILT_DIGEST
+from swarmlet.model.images import NO_BUILD_DIGEST, UNBUILT_DIGEST
 
 RemoteOption = Annotated[
     bool, typer.Option("--remote", help="Build on a node, not with this machine's Docker or Podman.")
@@ -53,7 +53,10 @@ def with_built_images(
 
     builder = StackBuilder(client, parsed, given, progress, record, is_remote=is_remote, is_dry_run=is_dry_run)
     with builder.cleanup, nullcontext() if is_dry_run else progress.live():
-        built = {service: builder.update(service) for service in parsed.builds}
+        pulled_services = [service for service in parsed.builds if builder.choose_pull(service)]
+        built = {}
+        for service in parsed.builds:
+            built[service] = NO_BUILD_DIGEST if service in pulled_services else builder.update(service)
     if unbuilt := [service for service, digest in built.items() if digest == UNBUILT_DIGEST]:
         contexts = dict.fromkeys(parsed.builds[service].context for service in unbuilt)
         print(escape_unprintable(f"{', '.join(unbuilt)}: would be built from {', '.join(contexts)}"), file=sys.stderr)

@@ -26,7 +26,7 @@ from swarmlet.compose import BUILT_TAG, BuildSpec, ComposeInputs, ParsedStack
 from swarmlet.compose.parse_context import SecretSource
 from swarmlet.compose.service.build import IMAGE_CONTEXT, SERVICE_CONTEXT
 from swarmlet.errors import ActionFailed, escape_unprintable
-from swarmlet.features.images.building.context import BuildContext
+from swarmlet.features.images.building.context import BuildContext, has_sources
 from swarmlet.features.images.building.core.arguments import MASKED_CHARS_MIN
 from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE, explain_output
 from swarmlet.features.images.building.core.messages import BuiltImage
@@ -41,7 +41,7 @@ from swarmlet.features.images.client.built import (
 )
 from swarmlet.features.images.client.protocol import Descriptor, Progress, Repository
 from swarmlet.features.images.commands.progress import shorten_digest, show_layer_progress
-from swarmlet.features.images.endpoints import GET_IMAGE, LIST_IMAGES, ImageQuery
+from swarmlet.features.images.endpoints import GET_IMAGE, GET_IMAGE_AVAILABILITY, LIST_IMAGES, ImageQuery
 from swarmlet.features.images.schema.images import ImageView
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.nodes.schema.cluster import StatusView
@@ -106,6 +106,8 @@ class StackBuilder:
         self._variables = load_variables(self._folder, {**fetch_stored_variables(client, parsed.name), **os.environ})
         self._forced_services: set[str] = set()
         """The services that are built even if their sources are unchanged."""
+        self._pulled_services: set[str] = set()
+        """The services that run their `image` instead of a build."""
         self._digests: dict[str, str] = {}
         """The image digest of each service. "" marks a service that is in progress, which reveals a cycle of bases."""
         self._contexts: dict[str, BuildContext] = {}
@@ -121,6 +123,29 @@ class StackBuilder:
         """Make `update` build a service's image from `spec`, even if its sources are unchanged."""
         self._specs[service] = spec
         self._forced_services.add(service)
+
+    def choose_pull(self, service: str) -> bool:
+        """Decide and return whether a service runs its published `image`. Call this before any `update`.
+
+        As in Compose, an image that cannot be pulled is built. Unlike there, sources win by default, or a deploy would
+        silently ignore edits to them.
+        """
+        spec = self._specs[service]
+        if not spec.image:
+            return False
+        with _name_service_in_errors(service):
+            # A service that has been built before must not turn into a stranger's image of the same name.
+            is_compose_file_only = not has_sources(spec, self._folder) and BUILT_TAG not in self._list_tags(spec)
+        if not (spec.prefers_image or is_compose_file_only):
+            return False
+        reply = self._client.call(GET_IMAGE_AVAILABILITY, self._stack, query=ImageQuery(name=spec.image))
+        if not reply.is_available:
+            self._print_line(f"{service}: {spec.image} cannot be pulled, so it is built")
+            return False
+        reason = "its pull_policy prefers that" if spec.prefers_image else "its sources are not here"
+        self._show_status(service, f"using {spec.image} without a build, because {reason}", is_done=True)
+        self._pulled_services.add(service)
+        return True
 
     def update(self, service: str) -> str:
         """Return the digest of a service's image. If its sources have changed, first build its bases and the image.
@@ -205,7 +230,8 @@ class StackBuilder:
         image = qualify_as_docker(source.removeprefix(IMAGE_CONTEXT))
         if source.startswith(IMAGE_CONTEXT) and image != spec.image:
             for service, service_spec in self._specs.items():
-                if image in (service_spec.image, f"{service_spec.repository}:{BUILT_TAG}"):
+                is_built = service not in self._pulled_services
+                if is_built and image in (service_spec.image, f"{service_spec.repository}:{BUILT_TAG}"):
                     return SERVICE_CONTEXT + service
         return source
 
