@@ -32,6 +32,7 @@ from swarmlet.node.runtime.interface import (
     ExecResult,
     ExecTimedOut,
     ImageCache,
+    ImageCleanup,
     ImageDescription,
     ImageNotInRegistry,
     ImageUnavailable,
@@ -195,8 +196,8 @@ class FakeRuntime:
     async def maintain_storage(self) -> tuple[str, ...]:
         return ()
 
-    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
-        pass
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]], cleanup: ImageCleanup) -> int:
+        return 0
 
     async def describe_image(self, image: str) -> ImageDescription:
         self._called("describe_image", image)

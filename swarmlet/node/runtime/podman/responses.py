@@ -198,6 +198,7 @@ class Image(PodmanResponse):
     """One entry in Podman's image list."""
 
     id: str = ""
+    parent_id: str = ""
     names: Sequence[str] = ()
     labels: Mapping[str, str] = {}
     containers: int = 0
@@ -220,6 +221,13 @@ class ImageDetails(PodmanResponse):
     size: int = 0
     """In bytes, unpacked."""
     health_check: Mapping[str, object] = Field({}, validation_alias=AliasChoices("Healthcheck", "HealthCheck"))
+
+
+class ImageRemoval(PodmanResponse):
+    """The result of removing an image."""
+
+    exit_code: int = 0
+    errors: Sequence[str] = ()
 
 
 class PullProgressLine(PodmanResponse):
