@@ -17,7 +17,9 @@ LOOPBACK_REPOSITORY = "swarmlet-pull"
 DISK_USED_MAX = 0.85
 """The share of a disk above which unused images and builds are removed early, as in Kubernetes."""
 BUILD_CACHE_LABEL = "io.swarmlet.build-cache"
-"""Marks the images that builds leave in a node's Podman. Its value is the stack."""
+"""Marks the images that builds leave in an engine. Its value is the stack."""
+BUILD_HOLD_REPOSITORY = "localhost/swarmlet-build"
+"""The repository of the tags with which a build protects its images from collection."""
 _DIGEST_TAG = ":swarmlet-sha256-"
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from swarmlet.model.ids import NodeId, stack_of
+from swarmlet.model.ids import NodeId, StackName, stack_of
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -100,7 +100,7 @@ class EngineDamageMonitor:
             self.withdraw(template.image)
 
 
-def _list_templates(state: ClusterState, node: NodeId) -> list[tuple[str, TaskTemplate]]:
+def _list_templates(state: ClusterState, node: NodeId) -> list[tuple[StackName, TaskTemplate]]:
     templates = [(stack_of(task.service), task.template) for task in state.tasks_on(node)]
     for service_id, stored in state.services.items():
         templates.append((stack_of(service_id), stored.value.spec.template))

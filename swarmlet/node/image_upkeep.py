@@ -18,7 +18,13 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.coalesced_calls import SharedImagePuller
 from swarmlet.node.engine_damage import EngineDamageMonitor
-from swarmlet.node.runtime.interface import ContainerRuntimeError, EngineDamaged, ImageCleanup, Runtime, log_and_suppress_errors
+from swarmlet.node.runtime.interface import (
+    ContainerRuntimeError,
+    EngineDamaged,
+    ImageCleanup,
+    Runtime,
+    log_and_suppress_errors,
+)
 from swarmlet.node.settings import NodeSettings
 
 ERROR_CHARS_MAX = 300

@@ -307,6 +307,18 @@ async def test_damaged_image_that_someone_else_holds_is_reported_and_kept(host: 
     host.podman("image" if holder == "tag" else "container", "exists", "theirs")
 
 
+async def test_documented_reset_removes_damaged_images_and_the_node_pulls_them_again(host: Host) -> None:
+    image = host.publish(a_layer("app"))
+    await host.read_output(await host.start(a_spec(image, "echo done")))
+    host.empty_files("*/lower")
+
+    host.podman("rm", "--force", "--filter", "label=io.swarmlet.task")
+    host.podman("image", "prune", "--all", "--external", "--force")
+
+    assert not host.list_names()
+    assert await host.read_file(image, "app") == "app"
+
+
 async def test_start_that_the_service_itself_prevents_removes_nothing(host: Host, tmp_path: Path) -> None:
     source = tmp_path / "files"
     source.mkdir()

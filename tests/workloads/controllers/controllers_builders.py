@@ -17,8 +17,8 @@ from swarmlet.cluster.store import Store, check_transaction, encode_transaction
 from swarmlet.model.exclusive import NO_LEASES, ExclusiveTaskLeases
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
-from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import (
     Address,

@@ -102,7 +102,7 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
                     del sizes[digest]
 
     # A copy of the files does not repair the node's Podman, so the reply must not suggest that all is well there.
-    for observed in filter(None, map(agent.membership.observed.nodes.get, sorted(nodes))):
+    for observed in filter(None, map(agent.take_snapshot().observed.nodes.get, sorted(nodes))):
         if image_name_hash(resolved.name) in observed.node_problems.damaged_images:
             warnings.append(f"{observed.name} can't run it, because its Podman is damaged: see 'swarmlet status'")
 

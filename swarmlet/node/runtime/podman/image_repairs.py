@@ -19,7 +19,7 @@ from contextlib import suppress
 
 import structlog
 
-from swarmlet.model.image_cache import BUILD_CACHE_LABEL, is_loopback_name
+from swarmlet.model.image_cache import BUILD_CACHE_LABEL, BUILD_HOLD_REPOSITORY, is_loopback_name
 from swarmlet.model.images import is_pushed
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, EngineDamaged, raise_if_resources_exhausted
 from swarmlet.node.runtime.podman.damage import DamageDetector
@@ -162,13 +162,12 @@ class ImageRepairer:
             elif image.id in journal.layers_by_pull:
                 await self._remove_loopback_names(image)
 
-        # A power cut also leaves the working container of a build, which holds the build's images.
         containers = await self._engine.list_containers([]) if unsynced_images else []
         used_ids = {container.image_id for container in containers}
         for image in unsynced_images:
             if not self._is_own(image) or image.id in used_ids:
                 journal.suspect_ids.add(image.id)
-            elif await self._remove_image(image, with_build_containers=BUILD_CACHE_LABEL in image.labels):
+            elif await self._remove_image(image):
                 log.warning("podman.unsynced_image_removed", image=image.id, names=image.names)
 
         for image_id, diff_ids in journal.layers_by_pull.items():
@@ -236,15 +235,16 @@ class ImageRepairer:
                 return False
         for container in users:
             await self._remove_task_container(ContainerId(container.id))
-        return await self._remove_image(image, with_build_containers=False)
+        return await self._remove_image(image)
 
-    async def _remove_image(self, image: Image, *, with_build_containers: bool) -> bool:
-        """Remove an image with all its names, and return whether it is gone. Otherwise it becomes a suspect."""
+    async def _remove_image(self, image: Image) -> bool:
+        """Remove an image that no container uses, and return whether it is gone. Otherwise it becomes a suspect."""
         try:
             # Without force, Podman removes an image by its id only if it has at most one name.
             for name in image.names[1:]:
                 await self._engine.remove_image(name)
-            await self._engine.remove_image(image.id, force=with_build_containers)
+            # An interrupted build leaves its working container, which Podman does not list among the others.
+            await self._engine.remove_image(image.id, force=BUILD_CACHE_LABEL in image.labels)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             log.warning("podman.image_not_removed", image=image.id, reason=str(refused))
@@ -274,13 +274,18 @@ class ImageRepairer:
         """Return whether swarmlet has caused an image to exist, and nobody else has given it a name."""
         names = [name for name in image.names if not is_loopback_name(name)]
         if BUILD_CACHE_LABEL in image.labels:
-            return all(map(is_pushed, names))
+            return all(map(_is_build_name, names))
         if names and all(name.startswith(PAUSE_REPOSITORY) for name in names):
             return True
         pulled_names = self._pulled.names_of(image.id)
         has_loopback_name = len(names) < len(image.names)
         is_pulled = bool(pulled_names) or has_loopback_name or image.id in self._journal.layers_by_pull
         return is_pulled and pulled_names.issuperset(names)
+
+
+def _is_build_name(name: str) -> bool:
+    """Return whether a name is a build's result, its hold, or the one that Podman gives to a step as it commits it."""
+    return is_pushed(name) or name.startswith(f"{BUILD_HOLD_REPOSITORY}:") or name.endswith("-tmp:latest")
 
 
 def _describe_unremovable_image(image: Image) -> str:

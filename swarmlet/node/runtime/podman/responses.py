@@ -238,13 +238,6 @@ class PullProgressLine(PodmanResponse):
     """The image's id, on the last line."""
 
 
-class ImageRemoval(PodmanResponse):
-    """The result of removing an image."""
-
-    exit_code: int = 0
-    errors: Sequence[str] = ()
-
-
 class EngineVolume(PodmanResponse):
     """An inspected or listed Podman volume."""
 

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Struct
 
 from swarmlet.features.images.building.core.messages import CACHE_LABEL, CACHE_MOUNTS_LABEL
-from swarmlet.model.image_cache import DISK_USED_MAX
+from swarmlet.model.image_cache import BUILD_HOLD_REPOSITORY, DISK_USED_MAX
 from swarmlet.model.images import CLUSTER_REGISTRY
 
 AGE_S_MAX = 7 * 24 * 3600.0
@@ -29,7 +29,7 @@ HOLD_S = 3600.0
 """Also the age at which a build's container counts as abandoned, if space is needed."""
 ABANDONED_S = 24 * 3600.0
 """The age at which a build's container counts as abandoned otherwise."""
-HOLD_REPOSITORY = "localhost/swarmlet-build"
+HOLD_REPOSITORY = BUILD_HOLD_REPOSITORY
 _HOLD = re.compile(rf"{HOLD_REPOSITORY}:until-(\d{{1,12}})-[0-9a-f]+")
 _NEWEST_BUILD = re.compile(rf"{re.escape(CLUSTER_REGISTRY)}/[^/]+/[^/]+:linux-[\w-]+")
 """Matches the tag of a service's newest local build for one platform."""

@@ -9,14 +9,14 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.image_cache import BUILD_CACHE_LABEL
 from swarmlet.model.image_reference import REFERENCE_CHARS_MAX
 from swarmlet.model.images import ImageDescriptor
 
 # Names in the packed context. Podman's remote client sends an ignored Dockerfile only under a standard name.
 PACKED_DOCKERFILE = "Containerfile"
 PACKED_SECRET = ".swarmlet-secret-{}"
-CACHE_LABEL = "io.swarmlet.build-cache"
-"""Marks the images that builds leave in an engine. Its value is the stack."""
+CACHE_LABEL = BUILD_CACHE_LABEL
 CACHE_MOUNTS_LABEL = "io.swarmlet.build-cache-mounts"
 """Lists the cache mounts of an image's build, each as `ID:UID:GID`."""
 NODE_ARG = "SWARMLET_BUILD_NODE"
