@@ -29,10 +29,11 @@ from swarmlet.features.images.schema import images as schema
 from swarmlet.features.images.schema.images import ImageLoadRequest, ImagePullReply, ImagePullRequest
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.platforms import list_architectures
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import LOAD_REPOSITORY, ImageTag, is_pushed
+from swarmlet.model.observed import ObservedState
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
@@ -101,16 +102,21 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
                         await agent.get(ImageServices).distributor.copy_to(node, image.repository, digest)
                     del sizes[digest]
 
-    # A copy of the files does not repair the node's Podman, so the reply must not suggest that all is well there.
-    for observed in filter(None, map(agent.take_snapshot().observed.nodes.get, sorted(nodes))):
-        if image_name_hash(resolved.name) in observed.node_problems.damaged_images:
-            warnings.append(f"{observed.name} can't run it, because its Podman is damaged: see 'swarmlet status'")
-
+    warnings += _describe_damaged_nodes(agent.take_snapshot().observed, nodes, resolved.name)
     pending_bytes = 0
     for sizes in pending_by_node.values():
         # An empty file counts too, because zero tells the client that the pull is complete.
         pending_bytes += sum(max(size_bytes, 1) for size_bytes in sizes.values())
     return schema.ImagePullReply(image=resolved.name, pending_bytes=pending_bytes, warnings=warnings)
+
+
+def _describe_damaged_nodes(observed: ObservedState, nodes: set[NodeId], image: str) -> list[str]:
+    """Return a warning for each node that cannot run an image. A copy of its files does not repair a node's Podman."""
+    warnings = []
+    for node in observed.nodes.values():
+        if node.id in nodes and image_name_hash(image) in node.node_problems.damaged_images:
+            warnings.append(f"{node.name} can't run it, because its Podman is damaged: see 'swarmlet status'")
+    return warnings
 
 
 @routes.handle(endpoints.LOAD_IMAGE)

@@ -381,6 +381,8 @@ class RolloutProgress(Struct):
                 return  # a node that has not reported yet may have capacity
             if observed.id in nodes_with_tasks and observed.find_pull(service.spec.template.image):
                 return  # the image is being pulled, and the node itself fails a pull that stalls
+        if any(rollout.may_wait_for_repair(self.view, record, service.spec.template) for record in tasks):
+            return
 
         # Any step of the rollout and any change of a task counts as progress.
         last_progress_at = max(self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at)
