@@ -192,6 +192,7 @@ class NamespaceHost(Host):
         self._can_lose_power, self._has_lost_power, self._has_dead_disks = can_lose_power, False, False
         if can_lose_power:
             self._add_first_disk()
+            (self.files / "copies").mkdir()
         self.srv = self.files / "srv"
         """The host's `/srv`, as seen from outside."""
         self.srv.mkdir()
@@ -407,7 +408,7 @@ class NamespaceHost(Host):
     def start_engine(self) -> None:
         conf = self.directory / "containers.conf"
         # An interrupted pull leaves its files behind, by default in this machine's /var/tmp.
-        power_settings = f'hooks_dir = ["{self.directory}/hooks"]\nimage_copy_tmp_dir = "storage"\n'
+        power_settings = f'hooks_dir = ["{self.directory}/hooks"]\nimage_copy_tmp_dir = "{self.files}/copies"\n'
         conf.write_text(CONTAINERS_CONF + (power_settings if self._can_lose_power else ""))
         self.socket.unlink(missing_ok=True)
         self._service = self.start(
