@@ -81,8 +81,8 @@ AREAS = {
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks tutorial",
-    "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "
-    "upstream upstream_parity",
+    "images": "blob_transfer builds built_applications disk_growth image_backups image_commands image_faults pulls "
+    "registry upstream upstream_parity",
     "ingress": "certificates ingress",
     "kubernetes": "migration",
     "logs": "log_archive logs",

@@ -366,7 +366,9 @@ def _list_builds(services: Services) -> dict[str, BuildSpec]:
         fields = service.fields
         if fields.build:
             spec = fields.build.to_build_spec(name, fields.platform, service.spec.template.image)
-            builds[name] = replace(spec, prefers_image=fields.prefers_pull())
+            builds[name] = replace(
+                spec, has_own_image_name=fields.has_key("image"), prefers_image=fields.prefers_pull()
+            )
     return builds
 
 

@@ -317,6 +317,25 @@ def test_build_arguments_come_from_stored_variables(project: Project) -> None:
     assert project.read_image()[1]["out"] == b"bare interpolated\n"
 
 
+@pytest.mark.parametrize("project", DOCKER_ENGINES, indirect=True)
+def test_docker_keeps_only_the_newest_build_and_the_tagged_ones(project: Project) -> None:
+    def docker(*arguments: str) -> list[str]:
+        return run("sh", "-c", shlex.join(("docker", *arguments)), env=project.environment).split()
+
+    def build(text: str) -> set[str]:
+        project.put("page", text)
+        project.build()
+        return set(docker("images", "--all", "--quiet"))
+
+    project.write("COPY page /www/page")
+    build("tagged")
+    docker("tag", f"swarmlet.internal/{project.stack}/web:{project.platforms()[0].replace('/', '-')}", "mine:1")
+    ids_before = build("replaced")
+
+    assert len(build("newest")) == len(ids_before) and docker("images", "--quiet", "mine:1")
+    assert b"build-cache" not in project.read_image()[0]
+
+
 def test_stacks_share_no_cache_on_a_node(hosts_lab: Cluster, project: Project, tmp_path: Path) -> None:
     other = Project(hosts_lab, tmp_path, "node")
     for stack in (project, other):

@@ -93,6 +93,21 @@ def test_storage(project: Comparison) -> None:
     assert_only_explained_differences(project)
 
 
+def test_inputs(project: Comparison, lab: Lab) -> None:
+    for version in "12":
+        lab.images.push(f"published:{version}", version)
+    for directory in project.directories:
+        os.chown(directory / "server.key", 999, 999)
+        (directory / "server.key").chmod(0o600)
+
+    project.deploy(forces_build=False)
+
+    services = ("without-sources", "prefers-pull", "unpublished")
+    assert [project.observed["deploy"][service, "var VERSION"] for service in services] == ["1", "2", "built"]
+    assert project.observed["deploy"]["private-key", "owner /run/secrets/key"] == "999:999 600"
+    assert_only_explained_differences(project)
+
+
 def test_network(project: Comparison) -> None:
     project.deploy()
 

@@ -66,6 +66,8 @@ class BuildSpec:
     """The additional contexts, by the name that the Dockerfile uses."""
     image: str = field(default="", compare=False)
     """The service's `image` in full, by which other Dockerfiles can name this build."""
+    has_own_image_name: bool = field(default=False, compare=False)
+    """Whether the Compose file sets `image`. Otherwise that is Compose's default name, which no registry has."""
     prefers_image: bool = field(default=False, compare=False)
     """Whether a deploy builds only if no registry has `image`."""
 

@@ -323,7 +323,7 @@ class ImageAndCommandFields(ComposeMapping):
 
     def prefers_pull(self) -> bool:
         """Return whether the file asks for `image` to be pulled, even if the service could be built."""
-        return self.has_key("image") and self.has_key("pull_policy") and self.pull_policy not in ("build", "never")
+        return self.has_key("pull_policy") and self.pull_policy not in ("build", "never")
 
     def to_pull_refresh_s(self) -> float | None:
         """Return the interval of a periodic pull policy, and warn if `refresh` and its interval are not paired."""

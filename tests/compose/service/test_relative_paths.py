@@ -39,7 +39,8 @@ def create_sparse_file(path: Path, size_bytes: int) -> None:
         ("./full:/etc/letsencrypt", True),
         ("./full:/etc/app:rw", True),
         ("./full:/data:ro", False),
-        ("./full:/etc/app", False),
+        ("./full:/etc/app", True),
+        ("./missing:/html:ro", False),
         ("./full:/docker-entrypoint-initdb.d", False),
         ("./full/a.conf:/a.conf", False),
     ],
@@ -50,11 +51,12 @@ def test_path_is_classified(tmp_path: Path, mount: str, is_volume: bool) -> None
     spec = parsed.services["s0"]
     assert (len(spec.template.mounts), len(spec.template.files)) == ((1, 0) if is_volume else (0, 1))
     assert (spec.rollout.update.order is UpdateOrder.STOP_FIRST) is is_volume
-    assert bool(parsed.warnings) is (not is_volume and not mount.endswith(":ro"))
+    is_unexpectedly_read_only = not is_volume and not mount.endswith(":ro")
+    assert bool(parsed.warnings) is (is_unexpectedly_read_only or mount in ("./full:/etc/app", "./missing:/html:ro"))
 
 
-@pytest.mark.parametrize("mount", ["./html:/html:ro", "./nginx.conf:/etc/nginx/nginx.conf"])
-def test_missing_configuration_is_an_error(tmp_path: Path, mount: str) -> None:
+@pytest.mark.parametrize("mount", ["./index.html:/index.html:ro", "./nginx.conf:/etc/nginx/nginx.conf"])
+def test_missing_file_is_an_error(tmp_path: Path, mount: str) -> None:
     with pytest.raises(ComposeError, match="is missing, create it"):
         parse_project(tmp_path, mount)
 

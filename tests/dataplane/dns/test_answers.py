@@ -40,6 +40,7 @@ def test_service_name_resolves_to_its_service_ip() -> None:
         ("tasks.db", ["10.210.1.2", "10.210.2.2"]),
         ("tasks.db.shop.swarmlet.internal", ["10.210.1.2", "10.210.2.2"]),
         ("2.db", ["10.210.2.2"]),
+        ("task-2.db.shop.swarmlet.internal", ["10.210.2.2"]),
         ("tasks.shop_db", ["10.210.1.2", "10.210.2.2"]),
         ("shop-db-2", ["10.210.2.2"]),
         ("shop_db_1", ["10.210.1.2"]),
@@ -219,14 +220,14 @@ def test_ptr_lookup_resolves_only_reachable_services() -> None:
 @pytest.mark.parametrize(
     ("reverse", "name"),
     [
-        ("2.1.210.10", "1.db.shop.swarmlet.internal."),
-        ("2.2.210.10", "2.db.shop.swarmlet.internal."),
+        ("2.1.210.10", "task-1.db.shop.swarmlet.internal."),
+        ("2.2.210.10", "task-2.db.shop.swarmlet.internal."),
         ("1.1.210.10", None),
         ("8.0.211.10", None),
     ],
 )
 def test_ptr_queries_for_cluster_ranges_are_not_forwarded(reverse: str, name: str | None) -> None:
-    """Databases do a blocking reverse lookup for each client."""
+    """Databases do a blocking reverse lookup for each client. MariaDB rejects a name that starts like an address."""
     directory = ServiceDirectory((WEB, DB), ranges=(IPv4Network("10.210.0.0/16"), IPv4Network("10.211.0.0/16")))
     question = DNSRecord.question(f"{reverse}.in-addr.arpa", "PTR").pack()
 

@@ -229,6 +229,17 @@ def test_missing_data_is_the_only_finding_for_a_task_that_cannot_start() -> None
     assert diagnosed(cluster) == ["volume-missing: the data of volume web_data is missing on n2"]
 
 
+def test_advice_on_a_full_disk_names_snapshots_only_if_there_are_any() -> None:
+    cluster = running()
+    report(cluster, free_bytes=1 << 20, capacity_bytes=1 << 30)
+    assert "snapshots" not in volume_problems(snapshot_of(cluster), ADMIN)[0]
+
+    snapshots = [{"name": "before", "created_at": 0, "epoch": 1}]
+    report(cluster, free_bytes=1 << 20, capacity_bytes=1 << 30, snapshots=snapshots)
+
+    assert "remove snapshots" in volume_problems(snapshot_of(cluster), ADMIN)[0]
+
+
 def test_a_full_disk_and_an_operation_are_diagnosed() -> None:
     cluster = running()
     report(cluster, free_bytes=1 << 20, capacity_bytes=1 << 30)

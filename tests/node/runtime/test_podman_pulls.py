@@ -11,6 +11,7 @@ import aiohttp
 import pytest
 
 from lab.scanners import pack_layer
+from lab.workspace import run
 from swarmlet.features.images.blob_errors import BlobUnavailable
 from swarmlet.features.images.catalog.manifests import compute_digest, parse_manifest
 from swarmlet.features.images.pulling.endpoint import PullEndpoint
@@ -21,7 +22,7 @@ from swarmlet.model.image_cache import digest_tag_name, image_name_hash
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import ImageManifest
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.node.runtime.interface import ContainerFailed, ImageUnavailable
+from swarmlet.node.runtime.interface import ContainerFailed, ImageCleanup, ImageUnavailable
 from swarmlet.node.runtime.podman import pulled_images, pulls
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from tests.node.runtime import podman_service
@@ -221,16 +222,39 @@ async def test_only_old_unused_images_that_swarmlet_pulled_are_removed(
         params = {"repo": "localhost/operator", "tag": "1"}
         client.api.post(f"/images/{image_id(engine, tagged)}/tag", params=params).raise_for_status()
     monkeypatch.setattr(pulled_images, "DISK_USED_MAX", 0.0)
-    await runtime.remove_unused_images(list)
+    cleanup = ImageCleanup(stored=frozenset(digest_tag_name(WEB, name.partition("@")[2]) for name in names))
+    await runtime.remove_unused_images(list, cleanup)
     assert await has(runtime, unused), "it is new"
 
     monkeypatch.setattr(pulled_images, "UNUSED_S_MIN", 0.0)
     restarted = PodmanRuntime(engine.url, "test", NodeId("00000000000000aa"), tmp_path)
-    await restarted.remove_unused_images(lambda: [needed.replace(":1@", ":2@")])
+    await restarted.remove_unused_images(lambda: [needed.replace(":1@", ":2@")], cleanup)
     await restarted.close()
 
     kept = [name for name in (*names, by_tag, "localhost/operator:1") if await has(runtime, name)]
     assert kept == [needed, used, "localhost/operator:1"]
+
+
+@pytest.mark.engine
+@pytest.mark.full
+async def test_image_goes_with_its_copy_in_the_registry_unless_it_is_a_base(
+    engine: PodmanService, runtime: PodmanRuntime, source: MemoryImages, tmp_path: Path
+) -> None:
+    digests = [source.add() for _ in range(3)]
+    stored, deleted, base = names = [f"{WEB}@{digest}" for digest in digests]
+    names.append(upstream := f"registry.example/web@{source.add()}")
+    for name in names:
+        await runtime.ensure_image(source, name)
+    (tmp_path / "Dockerfile").write_text(f"FROM {image_id(engine, base)}\nENV A=1\n")
+    await asyncio.to_thread(run, "podman", "--remote", "--url", engine.url, "build", str(tmp_path))
+    stored_names = frozenset({digest_tag_name(WEB, digests[0])})
+
+    assert await runtime.remove_unused_images(list, ImageCleanup(stored_names, is_dry_run=True)) == 1
+    assert await has(runtime, deleted)
+    await runtime.remove_unused_images(list, ImageCleanup(stored_names))
+
+    assert [name for name in names if await has(runtime, name)] == [stored, base, upstream]
+    assert await runtime.remove_unused_images(list, ImageCleanup(stored_names, unused_s_max=0)) == 2
 
 
 @pytest.mark.engine

@@ -56,9 +56,10 @@ class Comparison:
         for directory in self.directories:
             (directory / "compose.override.yaml").write_text(json.dumps(names))
 
-    def deploy(self, *options: str, step: str = "deploy") -> None:
-        """Deploy the project. `options` are for `swarmlet deploy`."""
-        self.warnings += self._step(step, ["up", "--detach", "--build"], ["deploy", *options]).stderr
+    def deploy(self, *options: str, step: str = "deploy", forces_build: bool = True) -> None:
+        """Deploy the project. `options` are for `swarmlet deploy`, and `forces_build` is for Compose."""
+        reference = ["up", "--detach", "--build"] if forces_build else ["up", "--detach"]
+        self.warnings += self._step(step, reference, ["deploy", *options]).stderr
 
     def edit(self) -> None:
         """Edit the project and deploy it again."""

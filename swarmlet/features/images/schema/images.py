@@ -83,7 +83,7 @@ class ImagePruneReply(ApiModel):
     """The size of one copy. The nodes delete their files within minutes."""
     node_images: int = 0
     """The number of images that were removed from the nodes' container engines, including those of build steps."""
-    warnings: list[str] = []
+    warnings: list[str] = Field(default_factory=list)
 
 
 class ImageAvailability(ApiModel):

@@ -156,6 +156,22 @@ def test_node_observations_identify_the_cause(cause: str, task: TaskFacts) -> No
 
 
 @pytest.mark.parametrize(
+    ("template", "advice"),
+    [
+        ({"read_only_paths": ["/etc/app"]}, "remove `read_only` or `:ro`"),
+        ({"configs": ["/etc/app"], "read_only_directories": ["/etc/app"]}, "write `:rw`"),
+        ({"configs": ["/etc/app/a.conf"]}, "mount its directory"),
+    ],
+)
+def test_advice_for_a_read_only_path_depends_on_its_mount(template: dict[str, Any], advice: str) -> None:
+    task = a_crashing_task("can't create /etc/app/a.conf: Read-only file system", task={"template": template})
+
+    (finding,) = findings_for(a_service("web", task))
+
+    assert advice in repr(finding)
+
+
+@pytest.mark.parametrize(
     ("reason", "advice"),
     [
         ("manifest unknown", "correct the name and tag"),

@@ -18,6 +18,7 @@ from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, Imag
 from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
 from swarmlet.model.transaction import Delete, Put, RevisionPrecondition, Transaction, build_write
+from swarmlet.workloads.controllers.services.revision_history import HISTORY_MAX
 from tests.features.images.oci_builders import BANK, CONFIG, NGINX, WEB, Catalog, a_manifest, a_service, an_index
 from tests.tiers import scaled
 
@@ -62,6 +63,29 @@ def test_moved_tag_frees_only_what_the_new_image_does_not_share() -> None:
     assert collect(catalog, Retention().upload_s - 1).transactions == ()
     assert {blob.digest for blob in collect(catalog, 1).blobs} == {old.digest, compute_digest(b"old")}
     assert is_complete(catalog, new) and collect(catalog).transactions == ()
+
+
+def test_image_goes_before_its_day_is_over_once_it_has_left_a_full_history() -> None:
+    catalog = Catalog()
+    assert catalog.submit(catalog.build_upload(WEB, b"of a slow push"))
+    dropped, pushed_again, *retained = images = [
+        catalog.push_image(WEB, b"%d" % index) for index in range(HISTORY_MAX + 2)
+    ]
+    for number, image in enumerate(retained, 1):
+        assert collect(catalog, 1).transactions == ()
+        service = a_service(f"{WEB}:1@{image.digest}")
+        revision = Revision(
+            service=service.id, number=number, revision=service.revision, spec=service.spec, started_at=catalog.now
+        )
+        catalog.submit(build_write(revision, None))
+    images.append(catalog.push_image(WEB, b"not deployed yet"))
+    catalog.submit(catalog.build_upload(WEB, b"1"))
+
+    found = collect(catalog, 1)
+
+    assert {manifest.digest for manifest in found.manifests} == {dropped.digest, pushed_again.digest}
+    assert {blob.digest for blob in found.blobs} == {dropped.digest, pushed_again.digest, compute_digest(b"0")}
+    assert all(is_complete(catalog, image) for image in images[2:])
 
 
 def test_referrers_live_as_long_as_their_subject() -> None:

@@ -49,8 +49,11 @@ from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.seeds import find_desired_seed
 from tests.api.api_builders import NODE, TOKEN, a_single_node_agent, an_api, cli_environment
 from tests.features.deployments.deployment_builders import plan_again
+from tests.features.images.registry.registry_builders import Registry
 from tests.features.projects.test_origins import git
 from tests.features.volumes.trees import read_tree
+
+PUBLISHED = "swarmlet.internal/shop/published:1"
 
 
 @dataclass
@@ -510,7 +513,7 @@ async def test_large_directory_is_ignored_with_a_warning_only_if_it_was_imported
 
 
 async def test_volume_does_not_become_read_only_because_the_directory_gets_files(project: Project) -> None:
-    project.mount("./conf:/etc/app")
+    project.mount("./conf:/docker-entrypoint.d")
     await project.deploy()
     await project.provision()
     project.write("conf/app.ini", b"")
@@ -518,7 +521,7 @@ async def test_volume_does_not_become_read_only_because_the_directory_gets_files
     status, output = await project.run("deploy", "--detach")
     assert status == 1 and "write ':rw' to keep it" in output
 
-    project.mount("./conf:/etc/app:ro")
+    project.mount("./conf:/docker-entrypoint.d:ro")
     status, output = await project.run("deploy", "--detach")
     assert status == 3 and "is sent read-only, in place of the volume" in output
     (claim,) = claims_of(project.state, project.service, 1)
@@ -529,7 +532,7 @@ async def test_volume_does_not_become_read_only_because_the_directory_gets_files
 
 
 async def test_read_only_path_does_not_become_a_volume_because_it_is_missing(project: Project) -> None:
-    project.mount("./conf:/etc/app")
+    project.mount("./conf:/docker-entrypoint.d")
     project.write("conf/app.ini", b"")
     await project.deploy()
     shutil.rmtree(project.folder / "conf")
@@ -537,9 +540,75 @@ async def test_read_only_path_does_not_become_a_volume_because_it_is_missing(pro
     status, output = await project.run("deploy", "--detach")
     assert status == 1 and "./conf is missing here, but its files are mounted now" in output
 
-    project.mount("./conf:/etc/app:rw")
+    project.mount("./conf:/docker-entrypoint.d:rw")
     status, output = await project.run("deploy", "--detach")
     assert status == 0 and "was read-only and becomes the volume" in output
+
+
+async def test_missing_read_only_directory_is_mounted_empty_unless_that_hides_files(project: Project) -> None:
+    project.mount("./html:/html:ro")
+    for _ in range(2):
+        status, output = await project.run("deploy", "--detach")
+        assert status == 0 and "./html is missing, so an empty directory is mounted" in output
+    project.write("html/index.html", b"")
+    await project.deploy()
+    shutil.rmtree(project.folder / "html")
+
+    status, output = await project.run("deploy", "--detach")
+
+    assert status == 1 and "./html is missing here, but its files are mounted now" in output
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("on_disk", "keys", "mounted"),
+    [
+        ((999, 999, 0o600), {}, (999, 999, 0o600)),
+        ((0, 999, 0o640), {}, (0, 999, 0o640)),
+        ((999, 999, 0o600), {"uid": "70"}, (70, 0, 0o444)),
+        ((999, 999, 0o644), {}, (0, 0, 0o444)),
+        ((0, 0, 0o600), {}, (0, 0, 0o444)),
+    ],
+)
+async def test_secret_that_is_private_to_another_user_keeps_its_owner_and_mode(
+    project: Project, on_disk: tuple[int, int, int], keys: dict[str, str], mounted: tuple[int, int, int]
+) -> None:
+    web = {"image": "web", "secrets": [{"source": "key", **keys}]}
+    project.write("compose.yaml", json.dumps({"services": {"web": web}, "secrets": {"key": {"file": "key"}}}).encode())
+    project.write("key", b"private")
+    uid, gid, mode = on_disk
+    os.chown(project.folder / "key", uid, gid)
+    (project.folder / "key").chmod(mode)
+
+    (file,) = (await project.deploy()).spec.template.files
+
+    assert (file.uid, file.gid, file.mode) == mounted
+
+
+@pytest.mark.parametrize(
+    ("keys", "has_sources", "is_pulled"),
+    [
+        ({"image": PUBLISHED}, False, True),
+        ({"image": PUBLISHED, "pull_policy": "always"}, True, True),
+        ({"image": PUBLISHED}, True, False),
+        ({"image": PUBLISHED, "pull_policy": "build"}, True, False),
+        ({"image": f"{PUBLISHED}-absent", "pull_policy": "missing"}, True, False),
+    ],
+)
+async def test_service_with_image_and_build_is_pulled_if_asked_or_without_sources(
+    project: Project, keys: dict[str, str], has_sources: bool, is_pulled: bool
+) -> None:
+    await Registry(project.api, TOKEN).push_image("shop/published", b"layer", "1")
+    project.write("compose.yaml", json.dumps({"services": {"web": {"build": "app", **keys}}}).encode())
+    if has_sources:
+        project.write("app/Dockerfile", b"FROM scratch")
+
+    status, output = await project.run("plan")
+
+    assert status == 0, output
+    assert ("would be built" not in output) is is_pulled
+    if is_pulled:
+        assert (await project.deploy()).spec.template.image.startswith(f"{PUBLISHED}@")
 
 
 async def test_configs_of_a_task_are_limited_together(project: Project) -> None:

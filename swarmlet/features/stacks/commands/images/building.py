@@ -131,7 +131,7 @@ class StackBuilder:
         silently ignore edits to them.
         """
         spec = self._specs[service]
-        if not spec.image:
+        if not spec.has_own_image_name:
             return False
         with _name_service_in_errors(service):
             # A service that has been built before must not turn into a stranger's image of the same name.

@@ -1,0 +1,2 @@
+FROM docker.io/parity/probe:1
+ENV VERSION=built
