@@ -29,13 +29,15 @@ NEWEST = "swarmlet.internal/shop/web:linux-amd64"
 
 
 @pytest.fixture
-def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PodmanService]:
+def service(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[PodmanService]:
     """A Podman service, and a `podman` on the path that shares its storage, as on a server."""
     if reason := podman_service.missing():
         pytest.skip(reason)
     (tmp_path / "tmp").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))  # where Podman keeps cache mounts
-    with podman_service.podman_service(tmp_path / "engine") as started:
+    with podman_service.podman_service(tmp_path_factory.mktemp("cache")) as started:
         command = shlex.join(started.local_podman()).replace(" podman ", f" {shutil.which('podman')} ")
         script = f'[ "$1" = build ] && shift && set -- build --network=none "$@"\nexec {command} "$@"\n'
         (tmp_path / "podman").write_text(f"#!/bin/sh\n{script}")
