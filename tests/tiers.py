@@ -72,7 +72,7 @@ AREAS = {
     # Features.
     "access": "access audit",
     "alerts": "alerts",
-    "backups": "backup_matrix backup_protection image_backups recovery saved_deployments sealed_backups "
+    "backups": "backup_matrix backup_protection disasters image_backups recovery saved_deployments sealed_backups "
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",

@@ -76,6 +76,15 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         # A node that has just joined has a role before the leader has added it to `state.nodes`.
         return node in self.state.nodes or (is_reachable and self.state.role_of(node) is not None)
 
+    def is_unaccounted_for(self, node: NodeId) -> bool:
+        """Return whether a node is recorded as up, although this node has never heard from it or finds it dead.
+
+        That lasts until a leader declares it down, which takes a while after a start, and forever without a quorum.
+        """
+        stored = self.state.nodes.get(node)
+        is_recorded_as_up = stored is not None and stored.value.status is NodeStatus.UP
+        return is_recorded_as_up and self.observed.liveness(node) in (None, Liveness.DEAD)
+
     @property
     def voters(self) -> frozenset[NodeId]:
         """The ids of the Raft voters, including the leader."""

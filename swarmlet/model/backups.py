@@ -10,7 +10,7 @@ Invariants:
 """
 
 from enum import StrEnum
-from typing import Self
+from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
@@ -46,6 +46,9 @@ KEPT_MAX = 100
 """The most backups that one retention rule may keep."""
 BACKUPS_MAX = 500
 """The most backups in one volume's record."""
+COPIES_MAX = 16
+"""The most copies of one backup that a record lists. A run makes at most three."""
+DATABASE_IDS_MAX = 16
 ERROR_CHARACTERS_MAX = 600
 HOOK_CHARACTERS_MAX = 4096
 """The longest dump or load command that a user may write."""
@@ -170,13 +173,17 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
 
     It is 0 if that copy is up to date.
     """
+    state_changed_at: float = 0.0
+    """Since when that copy lacks a deployment, a secret or a similar change; 0 if it lacks none."""
+    saved_changes: PublicName = ""
+    """Identifies the last such change that it has."""
     state_saved_at: float = 0.0
     state_failed_at: float = 0.0
     state_error: EncryptedText = ""
 
     @property
     def is_on_nodes(self) -> bool:
-        """Whether the repository is on the nodes' disks: on another node than the volume, or in a local directory."""
+        """Whether the repository is on the nodes' disks: on those that the cluster chooses, or in a local directory."""
         return self.url == NODES_URL or self.url.startswith("/")
 
 
@@ -187,6 +194,10 @@ class Manifest(FrozenModel):
     file_count: int = Field(ge=0, lt=2**63)
     size_bytes: int = Field(ge=0, lt=2**63)
     is_sparse: bool = False
+    database_ids: tuple[Annotated[PublicName, Field(max_length=16)], ...] = Field(
+        default=(), max_length=DATABASE_IDS_MAX
+    )
+    """The digests of the identifiers that the databases among the files got when they were initialized."""
 
 
 class RestoreTest(FrozenModel):
@@ -205,7 +216,7 @@ class Backup(FrozenModel):
     """One complete backup of a volume."""
 
     id: PublicName = Field(pattern=r"^[0-9a-f]{8}$")
-    """The short id of its restic snapshot."""
+    """The same for all its copies."""
     set_id: PublicName = Field(max_length=16)
     """Shared by the backups of several volumes that were taken together. `set_size` is their number."""
     set_size: int = Field(default=1, ge=1, le=10_000)
@@ -217,15 +228,22 @@ class Backup(FrozenModel):
     volume_id: VolumeId = Field(max_length=128)
     """The volume that was backed up. With it, retention spares the backups of an earlier volume of the same name."""
     repository: PublicName
-    node: NodeId = NO_NODE
-    """The node that stores it, if the repository is on the cluster's nodes."""
+    copies: dict[NodeId, Annotated[PublicName, Field(pattern=r"^[0-9a-f]{8}$")]] = Field(
+        default_factory=dict, max_length=COPIES_MAX
+    )
+    """The short id of its restic snapshot, by the node that stores it. The key for S3 and SFTP is `NO_NODE`."""
     is_on_volumes_disk: bool = False
-    """The backup is on the same file system as that node's volumes."""
+    """Each copy is on the same file system as its node's volumes."""
     pause_s: float = Field(default=0.0, ge=0, lt=2**34)
     """For how long the services were frozen."""
     warning: EncryptedText = Field(default="", max_length=ERROR_CHARACTERS_MAX)
     """Why the backup may lack the services' data, although it was stored successfully."""
     test: RestoreTest | None = None
+
+    @property
+    def nodes(self) -> list[NodeId]:
+        """The sorted nodes that store a copy."""
+        return sorted(self.copies.keys() - {NO_NODE})
 
     @property
     def doubt(self) -> str:
@@ -275,7 +293,8 @@ class BackupRun(FrozenModel):
     node: NodeId
     """The node that holds the volume, and runs the backup."""
     repository: PublicName
-    repository_node: NodeId = NO_NODE
+    repository_nodes: tuple[NodeId, ...] = (NO_NODE,)
+    """The nodes that get a copy. Only a failure on the first makes the run fail."""
     method: BackupMethod
     is_automatic: bool = False
     """The method was chosen automatically, so a dump must first prove that it covers all of the volume's files."""
@@ -289,6 +308,8 @@ class BackupRun(FrozenModel):
     """The stored backup that the node has reported. It is recorded once all parts have one."""
     vanished: tuple[PublicName, ...] = ()
     """The ids of the volume's earlier backups that the node did not find beside it."""
+    copy_error: EncryptedText = ""
+    """Why the stored backup has fewer copies than planned."""
     is_tested: bool = False
     """A test restore will follow this backup."""
     is_requested: bool = False
@@ -352,6 +373,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     finished_at: float = 0.0
     error: EncryptedText = ""
     """Why the last attempt failed."""
+    copy_error: EncryptedText = ""
+    """Why the newest backup has fewer copies than planned."""
     dump_error: EncryptedText = ""
     """Why the last automatic dump was replaced by a backup of the files."""
     unusable_dumps_of: VolumeId = VolumeId("")

@@ -147,6 +147,8 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
 
     A database cannot recover from a copy that was taken before that, during its first start.
     """
+    is_empty: bool = False
+    """The primary's last measurement found nothing in it. False if it has data, or has not been measured."""
     service: ServiceId = ServiceId("")
     """The service that an anonymous volume belongs to; empty for all other volumes."""
     slot: int = 0
@@ -318,6 +320,8 @@ class CopyReport(FrozenModel):
     """The node has files of that epoch that tasks have mounted, not only snapshots or a replica."""
     used_bytes: int | None = None
     """None until measured. Refreshed rarely, like `free_bytes`."""
+    is_empty: bool | None = None
+    """Whether that measurement found no file or directory in it; None until measured."""
     free_bytes: int | None = None
     """Free space of the file system that holds the copy."""
     capacity_bytes: int | None = None

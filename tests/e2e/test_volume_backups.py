@@ -1,8 +1,6 @@
 """Backups of volumes without tasks, on three real agents with real restic."""
 
 import asyncio
-import hashlib
-import hmac
 import json
 import os
 import shutil
@@ -19,7 +17,7 @@ from lab.cluster import cluster, eventually
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backups import upkeep
 from swarmlet.features.backups.calls import GRANT_RPC, GrantRequest
-from swarmlet.features.backups.core.access import volume_path
+from swarmlet.features.backups.core.access import derive_password, volume_path
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.cluster import is_lost
@@ -66,7 +64,7 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
         assert "stored on node" in await cli(trio, "backup", "--volume", NAME)
 
         record = records_of(trio.inputs.state)[NAME].value
-        assert record.backups[0].node != trio.node(0)
+        assert record.backups[0].nodes == sorted([trio.node(1), trio.node(2)])
         assert record.backups[0].test is not None and not record.backups[0].doubt
         assert "repository password default" in " ".join(trio.agents[2].context.problems())
         assert record.backups[0].id in await cli(trio, "volume", "inspect", NAME)
@@ -113,9 +111,37 @@ async def set_policy(trio: Trio, policy: BackupPolicy) -> None:
     assert (await trio.agents[2].context.consensus.submit(step)).succeeded
 
 
-def repository_of(trio: Trio, backup: Backup) -> Path:
-    (holder,) = (index for index in range(3) if trio.node(index) == backup.node)
+def repository_on(trio: Trio, holder: int) -> Path:
     return trio.directory_of(holder) / REPOSITORIES_DIR / "default" / volume_path(record_of(trio))
+
+
+def list_snapshot_files(trio: Trio, backup: Backup, *holders: int) -> list[Path]:
+    files = []
+    for holder in holders:
+        files += repository_on(trio, holder).glob(f"snapshots/{backup.copies[trio.node(holder)]}*")
+    return files
+
+
+def truncate_packs(trio: Trio, holder: int) -> None:
+    for pack in repository_on(trio, holder).glob("data/*/*"):
+        pack.chmod(0o600)
+        os.truncate(pack, pack.stat().st_size // 2)
+
+
+@pytest.mark.full
+async def test_one_damaged_copy_fails_neither_a_restore_nor_the_next_backup(tmp_path: Path) -> None:
+    async with three_agents(tmp_path) as trio:
+        await import_rows(trio, b"monday")
+        backup = await back_up(trio)
+        first_read, other = sorted((1, 2), key=trio.node)
+        (trio.data(0) / "rows").write_bytes(b"tuesday")
+        list_snapshot_files(trio, backup, first_read)[0].unlink()
+
+        assert await restore_rows(trio, backup.id, primary=0) == b"monday"
+
+        shutil.rmtree(repository_on(trio, other) / "keys")
+        assert "lacks a copy: on node" in await cli(trio, "backup", "--volume", NAME)
+        assert record_of(trio).backups[-1].nodes == [trio.node(first_read)]
 
 
 @pytest.mark.full
@@ -135,15 +161,14 @@ async def test_a_planted_empty_truncated_mismatched_or_damaged_backup_fails_its_
         good = await back_up(trio)
 
         for planted in (empty, truncated, mismatched, good):
-            backups = (good.model_copy(update={"id": planted.id}),)
+            backups = (good.model_copy(update={"copies": planted.copies}),)
             step = records_of(trio.inputs.state)[NAME].build_update(backups=backups)
             assert (await trio.agents[2].context.consensus.submit(step)).succeeded
             result = await cli(trio, *test, f"--backup={good.set_id}", fails=planted != good)
             assert ("matches its source" if planted == good else "differs from its source") in result
 
-        for pack in repository_of(trio, good).glob("data/*/*"):
-            pack.chmod(0o600)
-            os.truncate(pack, pack.stat().st_size // 2)
+        truncate_packs(trio, 1)
+        truncate_packs(trio, 2)
         assert "the test restore of backup" in await cli(trio, *test, f"--backup={good.set_id}", fails=True)
         assert "its test restore failed" in " ".join(trio.agents[2].context.problems())
 
@@ -157,11 +182,11 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, b"monday")
         kept, removed, lost = [await back_up(trio) for _ in range(3)]
-        snapshots = repository_of(trio, kept) / "snapshots"
 
         await cli(trio, "backup", "rm", STACK, removed.set_id, "--yes")
-        await until("its data is deleted", lambda: not list(snapshots.glob(f"{removed.id}*")))
-        next(snapshots.glob(f"{lost.id}*")).unlink()
+        await until("its data is deleted", lambda: not list_snapshot_files(trio, removed, 1, 2))
+        for file in list_snapshot_files(trio, lost, 1, 2):
+            file.unlink()
 
         problem = f"the repository no longer has its backup {lost.id}"
         await until("the loss is reported", lambda: problem in " ".join(trio.agents[2].context.problems()))
@@ -291,14 +316,14 @@ volumes:
         password.write_text(voter.cli("backup", "repository", "password", "default").stdout)
         volumes = Path(f"{voter.data_directory}-volumes")
         repository, path = volumes / "_backups/default", f"volumes/shop/{NAME}"
-        derived = hmac.new(password.read_bytes().strip(), path.encode(), hashlib.sha256).hexdigest()
+        derived = derive_password(password.read_text().strip(), path)
         listing = ["restic", "--no-cache", "-r", str(repository / path), "snapshots", "--json"]
 
-        def list_snapshots() -> list[str]:
+        def count_snapshots() -> int:
             listed = subprocess.check_output([*listing, "--no-lock"], env={**os.environ, "RESTIC_PASSWORD": derived})
-            return [snapshot["short_id"] for snapshot in json.loads(listed)]
+            return len(json.loads(listed))
 
-        eventually("the expired backups are deleted", lambda: list_snapshots() == backups(), 180, 1)
+        eventually("the expired backups are deleted", lambda: count_snapshots() == len(backups()), 180, 1)
 
         for agent in two.agents:
             agent.lose_host()

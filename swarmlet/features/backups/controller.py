@@ -3,6 +3,7 @@
 from base64 import b64encode
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 import swarmlet
@@ -25,12 +26,8 @@ from swarmlet.features.backups.core.methods import BackupFailed, policy_of, requ
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.core.restore_tests import build_test_result, select_next_test
 from swarmlet.features.backups.core.results import RunResult, build_result
-from swarmlet.features.backups.core.scheduler import (
-    RETRY_DELAY_S,
-    is_state_due,
-    plan_backups,
-    wants_default_repository,
-)
+from swarmlet.features.backups.core.saved_states import find_save_time, has_unnoticed_changes, summarize_changes
+from swarmlet.features.backups.core.scheduler import plan_backups, wants_default_repository
 from swarmlet.features.backups.keys import build_repository, decrypt_access, new_password
 from swarmlet.features.backups.repositories import derive_access, open_repository, save_images, save_state
 from swarmlet.features.backups.stack_copies import StackCopier
@@ -128,7 +125,7 @@ class BackupController:
         database = (
             self._decrypt_database(require_volume(state, volume_name), record) if run_or_backup.method.is_dump else None
         )
-        return Grant(access=derive_access(access, record), database=database)
+        return Grant(access=await derive_access(access, record), database=database)
 
     async def record_result(self, caller: NodeId, result: RunResult) -> None:
         """Commit the result of the calling node's backup run. The node resends the result until it sees the run end."""
@@ -190,7 +187,7 @@ class BackupController:
         state = self._state
         if wants_default_repository(state):
             access = RepositoryAccess(url=NODES_URL, password=new_password())
-            creation = build_repository(state, self._vault, DEFAULT_REPOSITORY, access, is_password_exported=False)
+            creation = await build_repository(state, self._vault, DEFAULT_REPOSITORY, access)
             return StepResult([creation])
         plan = plan_backups(self._inputs())
         return StepResult(plan.transactions, plan.wake_at, faults=plan.faults)
@@ -212,17 +209,25 @@ class BackupController:
         return StepResult()
 
     async def save_states(self, term: Term) -> StepResult:
-        """Save the cluster state in each repository whose copy is outdated, and daily in the default one."""
+        """Save the cluster state in each repository where that is due, and record which ones lack changes."""
+        transactions = []
+        wake_at = inf
         for stored in list(repositories_of(self._state).values()):
-            repository = stored.value
-            if is_state_due(repository, term.now()) and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
+            now = term.now()
+            save_at = find_save_time(self._state, stored.value, now)
+            if save_at <= now:
                 await self._save_and_record(term, stored)
-        return StepResult()
+                continue
+            wake_at = min(wake_at, save_at)
+            if has_unnoticed_changes(self._state, stored.value):
+                transactions.append(stored.build_update(state_changed_at=now))
+        return StepResult(transactions, wake_at)
 
     async def _save_and_record(self, term: Term, stored: Versioned[BackupRepository]) -> None:
         """Try to save the cluster state in a repository, and commit the outcome."""
         repository = stored.value
         started_at = term.now()
+        changes = summarize_changes(self._state)  # later changes are noticed in the next round
         failure_fields = dict[str, object]()
         try:
             await self._save_state(repository)
@@ -236,7 +241,13 @@ class BackupController:
             return  # the repository's settings changed during the attempt, so the failure is obsolete
         # A new backup changes the repository's record. If that happened during the save, the state is outdated again.
         outdated_at = 0.0 if current.revision == stored.revision else started_at  # 0 means up to date
-        success_fields = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
+        success_fields = {
+            "state_outdated_at": outdated_at,
+            "state_changed_at": 0.0,
+            "saved_changes": changes,
+            "state_error": "",
+            "state_saved_at": term.now(),
+        }
         outcome_fields = failure_fields or success_fields  # `failure_fields` is empty if the save has succeeded
         await term.commit(current.build_update(**outcome_fields))
 
@@ -265,7 +276,7 @@ class BackupController:
         set_ids = list_set_ids(state, repository.name)
         saved = SavedState(stacks, set_ids, lambda: encode_backup(header, store_view.snapshot_chunks()))
         if nodes := find_state_nodes(inputs, repository):
-            failures = [await self._store_state(repository.name, access, node, state, saved) for node in nodes]
+            failures = [await self._try_to_store_state(repository.name, access, node, state, saved) for node in nodes]
             failure = max(failures)  # any that is not empty
         elif set_ids:
             failure = "no node that stores its backups is available"
@@ -280,14 +291,19 @@ class BackupController:
         """Store a state in a repository on nodes that has no volume's backups. Return why no voter has all of it."""
         failures = []
         for voter in sorted(inputs.voters):
-            if not is_available(inputs, voter):
-                continue
-            # A directory need not exist on every voter.
-            try:
-                failures.append(await self._store_state(repository, access, voter, inputs.state, saved))
-            except SwarmletError as error:
-                failures.append(str(error))
-        return min(failures, default="no voter is available")  # empty if one has succeeded
+            if is_available(inputs, voter):
+                failures.append(await self._try_to_store_state(repository, access, voter, inputs.state, saved))
+        # One success is enough, since a directory need not exist on every voter.
+        return min(failures, default="no voter is available")
+
+    async def _try_to_store_state(
+        self, repository: str, access: RepositoryAccess, node: NodeId, state: ClusterState, saved: SavedState
+    ) -> str:
+        """Store a state on one node and return any error, so that the other nodes still get theirs."""
+        try:
+            return await self._store_state(repository, access, node, state, saved)
+        except SwarmletError as error:
+            return str(error)
 
     async def _store_state(
         self, repository: str, access: RepositoryAccess, node: NodeId, state: ClusterState, saved: SavedState

@@ -1,5 +1,6 @@
 """The encrypted credentials and main passwords of repositories. Only voters can read them."""
 
+import asyncio
 import secrets
 
 from swarmlet.cluster.pki.vault import Vault
@@ -22,15 +23,15 @@ def decrypt_access(state: ClusterState, vault: Vault, repository: BackupReposito
     return decode(RepositoryAccess, vault.decrypt(state, repository.access))
 
 
-def build_repository(
+async def build_repository(
     state: ClusterState, vault: Vault, name: str, access: RepositoryAccess, **flags: bool
 ) -> Transaction:
     """Return the transaction that creates a repository or replaces its location and credentials."""
+    password_id = await asyncio.to_thread(derive_password_id, access.password, name)
     data_key, encrypt = vault.prepare_encryption(state)
     stored = repositories_of(state).get(name)
     # Reset `state_failed_at`, so that a failed save of the cluster state is retried at once with the new settings.
     fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, **flags}
-    password_id = derive_password_id(access.password)
     fields["password_id"] = password_id
     # Remember the former location, where the existing backups stay if the repository moves to S3 or SFTP.
     if stored and stored.value.is_on_nodes:

@@ -58,38 +58,42 @@ async def open_repository(
         yield await stack.enter_async_context(open_restic(outbound, located))
 
 
-def open_volume_repository(
+@asynccontextmanager
+async def open_volume_repository(
     network: PeerNetwork,
     outbound: OutboundRules,
     access: RepositoryAccess,
     record: VolumeBackups,
     repository: str,
     node: NodeId,
-) -> AbstractAsyncContextManager[Restic]:
+) -> AsyncGenerator[Restic, None]:
     """Open a volume's restic repository. `access` has the main password."""
-    return open_repository(network, outbound, repository, derive_access(access, record), volume_path(record), node)
+    volume_access = await derive_access(access, record)
+    async with open_repository(network, outbound, repository, volume_access, volume_path(record), node) as restic:
+        yield restic
 
 
-def derive_access(access: RepositoryAccess, record: VolumeBackups) -> RepositoryAccess:
+async def derive_access(access: RepositoryAccess, record: VolumeBackups) -> RepositoryAccess:
     """Return an access with the password of a volume's restic repository in place of the main one."""
-    return access.model_copy(update={"password": derive_password(access.password, volume_path(record))})
+    password = await asyncio.to_thread(derive_password, access.password, volume_path(record))
+    return access.model_copy(update={"password": password})
 
 
 def format_backup_tag(backup: Backup) -> str:
     """Return the tag from which `list_backups` rebuilds a backup's record."""
-    fields = backup.model_dump_json(exclude={"id", "repository", "node", "test"})
+    fields = backup.model_dump_json(exclude={"repository", "copies", "test"})
     return f"{RECORD_TAG}={urlsafe_b64encode(fields.encode()).decode()}"
 
 
 async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Backup]:
-    """List the complete backups in a volume's restic repository, oldest first."""
+    """List the complete backups in a volume's restic repository, oldest first, each with only that copy."""
     backups = []
     for snapshot in await restic.list_snapshots():
         if COMPLETE not in snapshot.tags:
             continue
         with suppress(ValueError, TypeError):  # skip a snapshot that swarmlet did not create
             fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD_TAG)))
-            fields_not_in_tag = {"id": snapshot.id, "repository": repository, "node": node, "test": None}
+            fields_not_in_tag = {"repository": repository, "copies": {node: snapshot.id}, "test": None}
             backups.append(Backup.model_validate({**fields, **fields_not_in_tag}))
     return backups
 
@@ -100,7 +104,7 @@ async def add_unrecorded_backups(
     nodes: Sequence[NodeId],
     open_volume: Callable[[VolumeBackups, NodeId], AbstractAsyncContextManager[Restic]],
 ) -> list[VolumeBackups]:
-    """Return a saved state's records of one stack with the backups that were made after it was saved."""
+    """Return a saved state's records of one stack with the backups and copies that the repository has now."""
     listings = {}
     for record in records:
         for node in nodes:

@@ -15,7 +15,7 @@ import os
 import shutil
 import socket
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import datetime
 from functools import partial
@@ -196,6 +196,18 @@ class Restic:
         """Tag a snapshot as a finished backup. restic gives a snapshot a new id when its tags change."""
         await self.run("tag", *(f"--add={tag}" for tag in (COMPLETE, *tags)), snapshot)
 
+    async def copy_from(self, source: "Restic", snapshot: str) -> None:
+        """Copy a snapshot with its tags from another repository on a node. The copy gets a new id.
+
+        restic exits with 0 if it does not find the snapshot, so look for the copy afterwards.
+        """
+        variables = {"RESTIC_FROM_REPOSITORY": source._access.url, "RESTIC_FROM_PASSWORD": source._access.password}
+        try:
+            async with self._start(("copy", "--quiet", snapshot), LONG_TIMEOUT_S, variables) as (process, _):
+                await _read_bounded(process.stdout, ERROR_BYTES_MAX)
+        except BackupFailed as error:
+            raise BackupFailed(source._redact(str(error))) from None
+
     async def check(self) -> None:
         """Check that the repository has all the files that its snapshots refer to, without reading their data."""
         await self.run("check", "--no-lock", "--quiet", timeout_s=LONG_TIMEOUT_S)
@@ -307,7 +319,7 @@ class Restic:
 
     @asynccontextmanager
     async def _start(
-        self, arguments: Sequence[str], timeout_s: float
+        self, arguments: Sequence[str], timeout_s: float, variables: Mapping[str, str] | None = None
     ) -> AsyncIterator[tuple[ChildProcess, asyncio.Timeout]]:
         """Start restic, and check its exit status when the block ends. If the block fails, restic is killed."""
         command = f"restic {arguments[0]}"
@@ -316,7 +328,7 @@ class Restic:
 
         self._take_ssh_errors()  # discard the log of an earlier command
         argv = (*self._build_sandbox_prefix(), "restic", *self._options(), *arguments)
-        environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment}
+        environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment, **(variables or {})}
         async with start_child(argv, env=environment, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
             stderr_reader = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
             try:

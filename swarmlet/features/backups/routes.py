@@ -27,9 +27,9 @@ from swarmlet.features.backups.core.requests import (
     build_repository_removal,
     build_restore_as,
     build_test_request,
-    check_readable,
     refuse,
     require_backup,
+    require_readable_copy,
     require_repository,
 )
 from swarmlet.features.backups.keys import build_repository, decrypt_access, new_password
@@ -209,7 +209,7 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
     state = call.state
     request = call.body
     record, backup = require_backup(state, name, request.backup)
-    check_readable(agent.take_snapshot().reconcile_input, name, backup)
+    node = require_readable_copy(agent.take_snapshot().reconcile_input, name, backup)
 
     if backup.method.is_dump and request.path:
         raise web.HTTPBadRequest(text=f"backup {backup.id} is a dump, which has no paths: download all of it")
@@ -223,9 +223,9 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
 
     async def send(client: Channel) -> None:
         async with open_volume_repository(
-            call.request.app[NETWORK], agent.outbound, access, record, backup.repository, backup.node
+            call.request.app[NETWORK], agent.outbound, access, record, backup.repository, node
         ) as restic:
-            await restic.read_stream(backup.id, path, partial(send_output, client))
+            await restic.read_stream(backup.copies[node], path, partial(send_output, client))
 
     return await run_transfer(call, f"download of backup {backup.id} of {name}", send)
 
@@ -267,7 +267,8 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         # are then assumed to have been moved there.
         holds_backups = bool(stored and has_backups(state, name))
         if holds_backups:
-            if stored and derive_password_id(requested.password or former_password) != stored.value.password_id:
+            password_id = await asyncio.to_thread(derive_password_id, requested.password or former_password, name)
+            if stored and password_id != stored.value.password_id:
                 raise refuse(name, f"the backups in repository {name} need its present password: use another name")
             if stored and requested.url != stored.value.url and not requested.url.startswith(("s3:", "sftp:")):
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")
@@ -289,7 +290,7 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
             is_read_only = stored.value.is_read_only
         else:
             is_read_only = holds_saved_states  # at a new location, saved states belong to another cluster
-        return build_repository(
+        return await build_repository(
             state, agent.vault, name, access, is_password_exported=is_password_known_to_user, is_read_only=is_read_only
         )
 

@@ -165,6 +165,8 @@ class RepositoryView(ApiModel):
     """Another cluster may use it, so this one only restores from it until it takes over."""
     state_saved_at: float
     """When the cluster state was last saved in it; 0 if never."""
+    state_changed_at: float
+    """Since when that state lacks a deployment, a secret or a similar change; 0 if it lacks none."""
     state_error: str
 
 

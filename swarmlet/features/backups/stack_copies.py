@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backups.core.methods import BackupFailed, find_writers, policy_of
-from swarmlet.features.backups.core.requests import check_readable, refuse
+from swarmlet.features.backups.core.requests import refuse, require_readable_copy
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.core.cluster import find_refusals, is_available, may_hold_data
 from swarmlet.features.volumes.core.operations import start_operation
@@ -249,7 +249,7 @@ class StackCopier:
             new_name = counterpart.name
             is_backup = original in request.backups
             if is_backup:
-                check_readable(inputs, original, request.backups[original])
+                require_readable_copy(inputs, original, request.backups[original])
             if new_name in new_volumes:
                 other_original, _ = new_volumes[new_name]
                 raise BackupFailed(f"volumes {original} and {other_original} would have one name in a copy")

@@ -1,7 +1,8 @@
 """Read a stack from the cluster states that are saved in a backup repository, for a restore that needs more than data.
 
-That is so if the stack was removed or comes from another cluster, or if the deployment has left its history. The
-restore itself is an ordinary one (`features.deployments`). First this cluster gets what the deployment refers to:
+That is so if the stack was removed or comes from another cluster, if the deployment has left its history, or if its
+images were lost with their nodes. The restore itself is an ordinary one (`features.deployments`). First this cluster
+gets what the deployment refers to:
 
 1. the records of its backups;
 2. the pushed and loaded images and the uploaded files that the registry lacks;
@@ -50,6 +51,7 @@ from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.images import ImageManifest
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretKind, StateKey
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, StackSpec
@@ -247,6 +249,33 @@ class SavedStackReader:
         return open_volume_repository(self._network, self._agent.outbound, self._access, record, name, node)
 
 
+def lacks_images(state: ClusterState, specs: Iterable[ServiceSpec]) -> bool:
+    """Return whether services have a pushed image or an uploaded file that no available node has."""
+    return bool(_find_lacking_files(state, _list_backed_up_manifests(state, specs)))
+
+
+def _list_backed_up_manifests(state: ClusterState, specs: Iterable[ServiceSpec]) -> list[ImageManifest]:
+    """Return the services' images that exist only in the cluster's own registry, with their attached artifacts."""
+    # Find the images of the services, and those that hold their uploaded project files (bundles).
+    images = []
+    for spec in specs:
+        template = spec.template
+        images.append(find_image(state, template.image))
+        value_ids = [file.value for file in template.files] + [mount.seed_value for mount in template.mounts]
+        for value_id in value_ids:
+            stored = state.tables[SECRET_VALUES].objects.get(value_id)
+            if stored and (bundle := stored.value.bundle):
+                images.append(find_manifest(state, bundle.repository, bundle.manifest))
+    backed_up_files = select_files(state)
+    backed_up_images = [image for image in images if image and image.digest in backed_up_files]
+    return list(walk_manifests(state, backed_up_images, with_referrers=True))
+
+
+def _find_lacking_files(state: ClusterState, manifests: Iterable[ImageManifest]) -> set[str]:
+    """Return the digests of the manifests' files that no available node has."""
+    return {digest for digest in list_files(manifests) if not count_file_copies(state, digest).available}
+
+
 async def _restore_images(
     call: Call, saved: ClusterState, specs: Iterable[ServiceSpec], fetch: Callable[[Write], Awaitable[None]]
 ) -> None:
@@ -255,25 +284,9 @@ async def _restore_images(
     backed_up_files = select_files(saved)  # maps the digest of each image file to its image's repository
     state = agent.consensus.replica.state
     store = agent.get(ImageServices).store
+    manifests = _list_backed_up_manifests(saved, specs)
 
-    # Find the images of the services, and those that hold their uploaded project files (bundles).
-    images = []
-    for spec in specs:
-        template = spec.template
-        images.append(find_image(saved, template.image))
-        value_ids = [file.value for file in template.files] + [mount.seed_value for mount in template.mounts]
-        for value_id in value_ids:
-            stored = saved.tables[SECRET_VALUES].objects.get(value_id)
-            if stored and (bundle := stored.value.bundle):
-                images.append(find_manifest(saved, bundle.repository, bundle.manifest))
-    backed_up_images = [image for image in images if image and image.digest in backed_up_files]
-    manifests = list(walk_manifests(saved, backed_up_images, with_referrers=True))
-
-    # Download the image files that no available node has.
-    lacking_digests = set()
-    for digest in list_files(manifests):
-        if not count_file_copies(state, digest).available:
-            lacking_digests.add(digest)
+    lacking_digests = _find_lacking_files(state, manifests)
     if lacking_digests:
         await fetch(FileRestorer(store, lacking_digests).write)
     if unrestored_digests := lacking_digests - (await store.list_blobs()).keys():

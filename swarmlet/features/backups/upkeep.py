@@ -1,6 +1,6 @@
 """The leader's work in the repositories: it checks that they still have their backups, and deletes discarded ones."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 
@@ -8,7 +8,7 @@ from swarmlet.cluster.duty import StepResult, Term
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups.core.listings import Location, location_of, merge_listings
+from swarmlet.features.backups.core.listings import Location, list_locations, merge_listings
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.keys import decrypt_access
 from swarmlet.features.backups.repositories import list_backups, open_volume_repository
@@ -91,11 +91,18 @@ class RepositoryUpkeep:
         access = decrypt_access(self._state, self._vault, repository)
         return open_volume_repository(self._network, self._outbound, access, record, location.repository, location.node)
 
-    def _is_writable(self, backup: Backup) -> bool:
-        """Return whether a backup's repository and node still exist, and the repository is not read-only."""
-        repository = repositories_of(self._state).get(backup.repository)
-        has_node = not backup.node or backup.node in self._state.nodes
-        return has_node and repository is not None and not repository.value.is_read_only
+    def _list_writable_locations(self, record: VolumeBackups, backups: Iterable[Backup]) -> list[Location]:
+        """Return the places of backups whose repository and node still exist, except for read-only repositories."""
+        locations = set[Location]()
+        for backup in backups:
+            locations.update(list_locations(record, backup))
+        writable_locations = []
+        for location in sorted(locations):
+            repository = repositories_of(self._state).get(location.repository)
+            has_node = not location.node or location.node in self._state.nodes
+            if has_node and repository is not None and not repository.value.is_read_only:
+                writable_locations.append(location)
+        return writable_locations
 
     async def _check(self, records: Sequence[Versioned[VolumeBackups]]) -> bool:
         """Check a stack's restic repositories, record missing backups and errors, and return whether that succeeded."""
@@ -103,8 +110,7 @@ class RepositoryUpkeep:
         errors = dict[str, str]()
         old_records = [stored.value for stored in records]
         for record in old_records:
-            locations = {location_of(record, backup) for backup in record.backups if self._is_writable(backup)}
-            for location in locations:
+            for location in self._list_writable_locations(record, record.backups):
                 try:
                     async with self._open(record, location) as restic:
                         await restic.check()
@@ -113,7 +119,7 @@ class RepositoryUpkeep:
                     # Record the error, unless it concerns a node that stores only older backups. A node that is down
                     # is reported elsewhere.
                     is_remote = not location.node  # on S3 or SFTP
-                    has_newest_backup = location == location_of(record, record.backups[-1])
+                    has_newest_backup = location in list_locations(record, record.backups[-1])
                     if is_remote or has_newest_backup:
                         errors[record.name] = str(error)[:ERROR_CHARACTERS_MAX]
 
@@ -141,26 +147,20 @@ class RepositoryUpkeep:
         if not await self._term.commit(stored.build_update(is_pruning=True)):
             return  # without that mark, a backup could run during the deletion
 
-        deleted = set()
-        locations = set()
-        for backup in record.discarded:
-            if self._is_writable(backup):
-                locations.add(location_of(record, backup))
-            else:
-                deleted.add(backup)  # its data is out of this cluster's reach, so only forget the backup
-
-        for location in locations:
-            backups = [backup for backup in record.discarded if location_of(record, backup) == location]
+        # A copy that is out of this cluster's reach is only forgotten.
+        deleted_ids = {backup.id for backup in record.discarded}
+        for location in self._list_writable_locations(record, record.discarded):
+            backups = [backup for backup in record.discarded if location in list_locations(record, backup)]
             try:
                 await self._forget(record, location, backups)
-                deleted.update(backups)
             except SwarmletError as failure:
+                deleted_ids -= {backup.id for backup in backups}
                 error = str(failure)[:ERROR_CHARACTERS_MAX]
                 self._prune_retry_at[record.name] = self._term.now() + PRUNE_RETRY_S
 
         # If this commit conflicts, `is_pruning` stays set, and the next round repeats the prune.
         if current := records_of(self._state).get(record.name):
-            remaining = tuple(backup for backup in current.value.discarded if backup not in deleted)
+            remaining = tuple(backup for backup in current.value.discarded if backup.id not in deleted_ids)
             await self._term.commit(current.build_update(is_pruning=False, discarded=remaining, prune_error=error))
 
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:

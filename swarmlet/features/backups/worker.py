@@ -25,7 +25,8 @@ from swarmlet.features.backups.core.access import find_assigned_restore, volume_
 from swarmlet.features.backups.core.methods import BackupFailed, policy_of
 from swarmlet.features.backups.core.results import RunParts, RunResult, find_runs
 from swarmlet.features.backups.repositories import DUMP_FILE, format_backup_tag, list_backups, open_repository
-from swarmlet.features.backups.restic import LONG_TIMEOUT_S, Restic, read_summary
+from swarmlet.features.backups.restic import LONG_TIMEOUT_S, SHORT_ID_CHARS, Restic, read_summary
+from swarmlet.features.volumes.core.cluster import node_name
 from swarmlet.features.volumes.core.requests import require_volume
 from swarmlet.features.volumes.storage.errors import PermanentError
 from swarmlet.features.volumes.storage.rsync import Progress
@@ -39,7 +40,8 @@ from swarmlet.model.backups import (
     Manifest,
     VolumeBackups,
 )
-from swarmlet.model.ids import NodeId, VolumeId
+from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
+from swarmlet.model.objects import NodeStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from swarmlet.outbound.rules import OutboundRules
@@ -49,8 +51,6 @@ GRANT_ATTEMPTS = 5
 FAILED_RESTORES_MAX = 64
 LOADED_SIZE_FACTOR = 2
 """A low estimate of a database's size with its indexes and logs, relative to its dump."""
-UNKNOWN_ID = "00000000"
-"""The placeholder for a new backup's id. restic assigns the final id only when the snapshot is tagged as complete."""
 
 log = structlog.get_logger()
 
@@ -80,8 +80,8 @@ class BackupWorker:
         self._store = store
         self._containers = containers
         self._refresh = refresh
-        self._failed_restores = deque[str](maxlen=FAILED_RESTORES_MAX)
-        """The ids of the latest restore operations that have had a failed attempt."""
+        self._failed_restores = deque[tuple[str, NodeId]](maxlen=FAILED_RESTORES_MAX)
+        """The latest failed attempts at a restore: the id of the operation, and the node of the copy."""
         self._outbound = outbound
         self.counters = Counter[str]()
 
@@ -113,24 +113,19 @@ class BackupWorker:
             raise BackupFailed("the backup no longer exists")
         record, backup = assigned
 
+        # A test reads only one copy. If it fell back on another, it would pass a backup that has a damaged one.
+        is_test = operation.restore_from is not None and operation.restore_from.is_compared
+        nodes = self._rank_copies(backup)
+        *first_nodes, last_node = nodes[:1] if is_test else nodes
         progress(0, backup.size_bytes)
-        async with self._open(ref.name, record, backup.repository, backup.node) as (restic, grant):
+        for node in first_nodes:
             try:
-                if grant.database:
-                    await self._load_dump(restic, backup, grant.database, ref, operation.id)
-                else:
-                    await self._restore_files(restic, backup, ref, operation.id)
+                await self._restore_copy(record, backup, node, operation, ref)
             except SwarmletError as error:
-                # The caller retries, and each attempt starts from scratch. So make the second failure final, unless the
-                # repository is merely unreachable.
-                if operation.id in self._failed_restores and await _is_reachable(restic):
-                    raise PermanentError(str(error)) from error
-                self._failed_restores.append(operation.id)
-                raise
-
-        # A test restore also compares the restored files with the original's manifest. A dump is verified as it loads.
-        if not grant.database and operation.restore_from and operation.restore_from.is_compared:
-            _verify_manifest(await self._store.compute_manifest(ref, operation=operation.id), backup)
+                log.warning("backup_copy_not_restored", volume=ref.name, node=node, error=str(error))
+            else:
+                return
+        await self._restore_copy(record, backup, last_node, operation, ref)
 
     @property
     def _state(self) -> ClusterState:
@@ -186,31 +181,36 @@ class BackupWorker:
         stored_parts = []
         backups = {}
         listed_ids_by_volume = {}
+        copy_errors = {}
         async with AsyncExitStack() as sessions:
             # Store every volume before marking any as complete, since the volumes are only useful together.
             for stored, run in parts:
                 record = stored.value
-                opened = self._open(record.name, record, run.repository, run.repository_node)
+                opened = self._open(record.name, record, run.repository, run.repository_nodes[0])
                 session = await sessions.enter_async_context(opened)
                 snapshot, backup = await self._store_part(session, record.name, run)
-                stored_parts.append((record.name, session.restic, snapshot, backup))
+                stored_parts.append((record, run, session.restic, snapshot, backup))
 
-            # Marking a snapshot changes its id, so list the repository to find the new backup.
-            for name, restic, snapshot, backup in stored_parts:
+            for record, run, restic, snapshot, backup in stored_parts:
                 await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
-                listing = await list_backups(restic, backup.repository, backup.node)
-                new_backup = None
-                listed_ids = []
-                for other in listing:
-                    listed_ids.append(other.id)
-                    if other.set_id == backup.set_id:
-                        new_backup = other
-                if new_backup is None:
-                    raise BackupFailed("the repository does not list the new backup")
-                backups[name] = new_backup
-                listed_ids_by_volume[name] = tuple(listed_ids)
+                first_node, *other_nodes = run.repository_nodes
+                first_snapshot, listed_ids = await _find_copy(restic, backup, first_node)
+                copies = {first_node: first_snapshot}
+                for node in other_nodes:
+                    # A backup with fewer copies is better than none.
+                    try:
+                        async with self._open(record.name, record, run.repository, node) as (target, _):
+                            await target.prepare()
+                            await target.copy_from(restic, first_snapshot)
+                            await target.check()
+                            copies[node], ids_on_node = await _find_copy(target, backup, node)
+                            listed_ids |= ids_on_node
+                    except SwarmletError as error:
+                        copy_errors[record.name] = f"on {node_name(self._state, node)}: {error}"[:ERROR_CHARACTERS_MAX]
+                backups[record.name] = backup.model_copy(update={"copies": copies})
+                listed_ids_by_volume[record.name] = tuple(sorted(listed_ids))
         _, first_run = parts[0]
-        return RunResult(run=first_run.id, backups=backups, listed=listed_ids_by_volume)
+        return RunResult(run=first_run.id, backups=backups, listed=listed_ids_by_volume, copy_errors=copy_errors)
 
     async def _store_part(self, session: RepositorySession, name: str, run: BackupRun) -> tuple[str, Backup]:
         """Store one volume of a run, and return the id of its not yet complete restic snapshot and its description."""
@@ -229,7 +229,7 @@ class BackupWorker:
         await restic.check()  # a new snapshot may refer to data that the repository has lost
 
         backup = Backup(
-            id=UNKNOWN_ID,  # restic assigns the id when the snapshot is marked as complete
+            id=snapshot[:SHORT_ID_CHARS],
             set_id=run.id,
             set_size=run.set_size,
             is_standalone=run.is_standalone,
@@ -238,7 +238,6 @@ class BackupWorker:
             manifest=manifest,
             volume_id=run.volume_id,
             repository=run.repository,
-            node=run.repository_node,
             is_on_volumes_disk=await asyncio.to_thread(self._is_on_volumes_disk, grant.access.url),
         )
         return snapshot, backup.model_copy(update=snapshot_details)
@@ -299,22 +298,58 @@ class BackupWorker:
 
     # Restores
 
+    def _rank_copies(self, backup: Backup) -> list[NodeId]:
+        """Return the nodes from which to try reading a backup, beginning with this one. Raises `BackupFailed`."""
+        nodes = []
+        for node in sorted(backup.copies):
+            stored = self._state.nodes.get(node)
+            if node == NO_NODE or (stored is not None and stored.value.status is NodeStatus.UP):
+                nodes.append(node)
+        if not nodes:
+            raise BackupFailed(f"no node with backup {backup.set_id} is up")
+        return sorted(nodes, key=lambda node: node != self._network.node_id)
+
+    async def _restore_copy(
+        self, record: VolumeBackups, backup: Backup, node: NodeId, operation: VolumeOperation, ref: VolumeRef
+    ) -> None:
+        """Restore the copy of a backup that a node stores. Raises `SwarmletError`."""
+        snapshot = backup.copies[node]
+        async with self._open(ref.name, record, backup.repository, node) as (restic, grant):
+            try:
+                if grant.database:
+                    await self._load_dump(restic, snapshot, backup, grant.database, ref, operation.id)
+                else:
+                    await self._restore_files(restic, snapshot, backup, ref, operation.id)
+            except SwarmletError as error:
+                # The caller retries, and each attempt starts from scratch. So make the second failure final, unless the
+                # repository is merely unreachable.
+                if (operation.id, node) in self._failed_restores and await _is_reachable(restic):
+                    raise PermanentError(str(error)) from error
+                self._failed_restores.append((operation.id, node))
+                raise
+
+        # A test restore also compares the restored files with the original's manifest. A dump is verified as it loads.
+        if not grant.database and operation.restore_from and operation.restore_from.is_compared:
+            _verify_manifest(await self._store.compute_manifest(ref, operation=operation.id), backup)
+
     async def _load_dump(
-        self, restic: Restic, backup: Backup, database: Database, ref: VolumeRef, operation: str
+        self, restic: Restic, snapshot: str, backup: Backup, database: Database, ref: VolumeRef, operation: str
     ) -> None:
         """Restore a dump by loading it into a temporary database container, verifying its checksum on the way."""
         command = dumps.build_load_command(backup.method, database)
         stream = _StreamManifest()
 
         async def produce(write: dumps.Write) -> None:
-            await restic.read_stream(backup.id, DUMP_FILE, stream.tap(write))
+            await restic.read_stream(snapshot, DUMP_FILE, stream.tap(write))
             _verify_manifest(stream.manifest, backup)
 
         async with self._store.fill_directory(ref.id, operation) as directory:
             await self._require_space(ref, LOADED_SIZE_FACTOR * backup.size_bytes)
             await self._containers.load_directory(database, directory, command, produce)
 
-    async def _restore_files(self, restic: Restic, backup: Backup, ref: VolumeRef, operation: str) -> None:
+    async def _restore_files(
+        self, restic: Restic, snapshot: str, backup: Backup, ref: VolumeRef, operation: str
+    ) -> None:
         """Restore a backup's files with restic, preserving the holes of sparse files."""
         restores_sparsely = backup.manifest.is_sparse and await restic.can_restore_sparse_files()
         options = ["--no-lock", "--verify", "--target=/", *restic.helper_options]
@@ -325,7 +360,7 @@ class BackupWorker:
             # The backup's size includes the holes of sparse files, so it overstates what a sparse restore needs.
             await self._require_space(ref, 0 if restores_sparsely else backup.size_bytes)
 
-        arguments = ("restore", backup.id, *options)
+        arguments = ("restore", snapshot, *options)
         restic_job = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
         with restic.translate_errors():
             async with asyncio.timeout(LONG_TIMEOUT_S), restic_job as job:
@@ -371,6 +406,15 @@ def _find_assignments(runs: Mapping[str, RunParts]) -> dict[tuple[str, bool], Ru
             _, first_run = assigned[0]
             assignments[id_, first_run.method.is_dump] = assigned
     return assignments
+
+
+async def _find_copy(restic: Restic, backup: Backup, node: NodeId) -> tuple[str, set[str]]:
+    """Return the id of a new backup's snapshot in a restic repository, and the ids of all backups there."""
+    # Tagging or copying a snapshot changes its id.
+    listed_by_id = {listed.id: listed for listed in await list_backups(restic, backup.repository, node)}
+    if backup.id not in listed_by_id:
+        raise BackupFailed("the repository does not list the new backup")
+    return listed_by_id[backup.id].copies[node], set(listed_by_id)
 
 
 async def _is_reachable(restic: Restic) -> bool:

@@ -26,8 +26,8 @@ class BackupView(ApiModel):
     size_bytes: int
     """Before deduplication and compression."""
     repository: str
-    node: str
-    """The name of the node that stores it. Empty for S3 and SFTP."""
+    nodes: list[str]
+    """The names of the nodes that store a copy. Empty for S3 and SFTP."""
     set_id: str
     """The id of the stack's backup that this is part of."""
     pause_s: float

@@ -106,7 +106,7 @@ class CopyWorker:
     def record_space(self, free_bytes: int, capacity_bytes: int) -> None:
         """Report the disk's space sooner than the next measurement would."""
         if self._usage:
-            self._record_usage(Usage(self._usage.used_bytes, free_bytes, capacity_bytes))
+            self._record_usage(Usage(self._usage.used_bytes, free_bytes, capacity_bytes, self._usage.is_empty))
 
     async def run(self) -> Assignment:
         """Work until there is nothing to do or report, and return the assignment at that time."""
@@ -283,6 +283,7 @@ class CopyWorker:
                     self._have_writers_started = await self._context.runner.writers.have_started(self._id)
                 else:
                     await woken.wait()
+        self._needs_measuring.set()  # the first measurement is from before the services wrote anything
         self.refresh()
 
     async def _fetch_deploy_snapshots(self) -> None:
@@ -393,7 +394,7 @@ class CopyWorker:
 
 def _differs_noticeably(before: Usage, after: Usage) -> bool:
     pairs = ((before.used_bytes, after.used_bytes), (before.free_bytes, after.free_bytes))
-    return any(abs(new - old) > USAGE_TOLERANCE * old for old, new in pairs)
+    return before.is_empty != after.is_empty or any(abs(new - old) > USAGE_TOLERANCE * old for old, new in pairs)
 
 
 def _now() -> float:

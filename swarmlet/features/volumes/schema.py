@@ -77,7 +77,9 @@ class VolumeView(ApiModel):
     volume_class: str
     """`local`, `btrfs`, `replicated` (on btrfs, with replicas), `network` or `host`."""
     state: str
-    """`pending` (no data yet), `ready`, `degraded`, `locked`, `unavailable`, or the kind of its current operation."""
+    """`pending` (no data yet), `ready`, `degraded`, `locked`, `unavailable`, `unknown` (its node does not respond, and
+    is not declared down yet), or the kind of its current operation.
+    """
     node: str
     """The primary. Empty for a network volume."""
     epoch: int

@@ -53,7 +53,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
         views.append(
             schema.VolumeView.from_sources(
                 volume,
-                state=_summarize_state(volume, operation, faults),
+                state=_summarize_state(snapshot, volume, operation, faults),
                 node=snapshot.node_name(volume.node),
                 volume_class="replicated" if is_replicated else volume.volume_class,
                 replicas=volume.options.replicas,
@@ -97,6 +97,8 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
         volume = stored.value
         if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack):
             problems += map(str, health.find_faults(inputs, volume, latest_operations.get(volume.id), usage))
+            if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
+                problems.append(f"volume {volume.name} is on {snapshot.node_name(volume.node)}, which does not respond")
     problems += describe_missing_destination(snapshot.state, usage, principal.can_read)
     return list(dict.fromkeys(problems))  # the volumes of a group share their operation
 
@@ -111,7 +113,9 @@ def _collect_reports(snapshot: ClusterSnapshot, volume: Volume) -> dict[NodeId, 
     return reports
 
 
-def _summarize_state(volume: Volume, operation: VolumeOperation | None, faults: Sequence[VolumeFault]) -> str:
+def _summarize_state(
+    snapshot: ClusterSnapshot, volume: Volume, operation: VolumeOperation | None, faults: Sequence[VolumeFault]
+) -> str:
     """Return the one word that describes a volume's state, choosing the most important one."""
     if operation and not operation.is_finished:
         return operation.kind
@@ -119,6 +123,8 @@ def _summarize_state(volume: Volume, operation: VolumeOperation | None, faults: 
         return "unavailable"
     if volume.lock and volume.is_provisioned:
         return "locked"
+    if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
+        return "unknown"
     if any(fault.kind in DEGRADING_KINDS for fault in faults):
         return "degraded"
     return "ready" if volume.is_provisioned else "pending"
@@ -149,4 +155,4 @@ def _snapshot_views(
 def build_backup_view(snapshot: ClusterSnapshot, backup: Backup) -> BackupView:
     """Describe one backup of a volume."""
     test = backup.test and RestoreTestView.from_sources(backup.test)
-    return BackupView.from_sources(backup, node=snapshot.node_name(backup.node), test=test)
+    return BackupView.from_sources(backup, nodes=sorted(map(snapshot.node_name, backup.nodes)), test=test)

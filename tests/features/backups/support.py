@@ -16,7 +16,7 @@ from swarmlet.model.backups import (
     RestoreTestStep,
     VolumeBackups,
 )
-from swarmlet.model.ids import NodeId, VolumeId, service_id
+from swarmlet.model.ids import NO_NODE, NodeId, VolumeId, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import Rollout, RolloutState
 from swarmlet.model.secrets import Ciphertext, DataKeyId
@@ -25,7 +25,7 @@ from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import CopyRole, VolumeOptions
 from tests.features.volumes.core.simulation import REVISION, SERVICE, STACK, Simulation
 
-A, B, C = map(NodeId, "abc")
+A, B, C, D = map(NodeId, "abcd")
 DATA, OTHER, DAY_S = "data0", "data1", 86_400
 SNAPSHOT_S = 120
 HOOK = BackupPolicy(method=BackupMethod.HOOK, dump="cat rows", load="cat >rows")
@@ -79,7 +79,8 @@ def start_run(sim: Simulation) -> BackupRun:
 def a_backup(volume_id: str, day: float, size_bytes: int = 1, **fields: object) -> Backup:
     manifest = Manifest(digest="", file_count=1, size_bytes=size_bytes)
     defaults = {"id": f"{int(day):08}", "set_id": f"set{int(day)}", "method": "files", "repository": "default"}
-    return Backup(created_at=day * DAY_S, volume_id=volume_id, manifest=manifest, **defaults | fields)
+    stored = {"manifest": manifest, "copies": {NO_NODE: "0" * 8}}
+    return Backup(created_at=day * DAY_S, volume_id=volume_id, **defaults | stored | fields)
 
 
 def add_volume(sim: Simulation, name: str, node: NodeId, policy: BackupPolicy | None = None) -> None:
@@ -109,10 +110,13 @@ def take_snapshots(sim: Simulation) -> None:
 
 def report_from(sim: Simulation, run: BackupRun, node: NodeId, *, error: str = "", size_bytes: int = 1) -> RunResult:
     """Report the result for the parts of a run that are assigned to a node."""
-    records = [stored.value for stored, part in find_runs(sim.state)[run.id] if part.node == node and part.is_assigned]
-    new = a_backup("", 0, size_bytes, id=run.id, is_on_volumes_disk=True)
-    backups = {record.name: new for record in records}
-    listed = {record.name: tuple(backup.id for backup in record.backups) for record in records}
+    backups = {}
+    listed = {}
+    for stored, part in find_runs(sim.state)[run.id]:
+        if part.node == node and part.is_assigned:
+            copies = dict.fromkeys(part.repository_nodes, run.id)
+            backups[stored.value.name] = a_backup("", 0, size_bytes, id=run.id, is_on_volumes_disk=True, copies=copies)
+            listed[stored.value.name] = tuple(backup.id for backup in stored.value.backups)
     result = RunResult(run=run.id, error=error, backups={} if error else backups, listed=listed)
     transaction = build_result(sim.state, node, result, sim.now)
     assert transaction is not None and sim.commit(transaction)

@@ -23,16 +23,16 @@ async def test_each_password_has_its_own_files_and_none_are_deleted(tmp_path: Pa
     consensus: Any = SimpleNamespace(replica=sim)
     server = RepositoryServer(tmp_path, consensus)
 
-    def set_password(password: str) -> None:
+    async def set_password(password: str) -> None:
         access = RepositoryAccess(url=NODES_URL, password=password)
-        assert sim.commit(build_repository(sim.state, vault, "default", access))
+        assert sim.commit(await build_repository(sim.state, vault, "default", access))
 
     async def call(action: Action, file: str = "config", content: bytes = b"", length: int = 0) -> FileValue:
         return (await server.serve(A, FileCall(action, "default", path, file, 0, length, content))).value
 
     for password in ("first", "second"):
         sim.commit(repositories_of(sim.state)["default"].build_update(state_saved_at=sim.now))
-        set_password(password)
+        await set_password(password)
         assert await call("stat") is None
         await call("create", "")
         await call("write", content=password.encode())
@@ -40,6 +40,6 @@ async def test_each_password_has_its_own_files_and_none_are_deleted(tmp_path: Pa
 
     assert repositories_of(sim.state)["default"].value.state_saved_at == 0
     assert await call("read", length=100) == b"second"
-    set_password("first")
+    await set_password("first")
     assert await call("read", length=100) == b"first"
     assert (tmp_path / "default" / path / "config").read_bytes() == b"first"

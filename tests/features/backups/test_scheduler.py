@@ -6,8 +6,9 @@ import pytest
 
 from swarmlet.features.backups.core import scheduler
 from swarmlet.features.backups.core.access import STATE_PATH, derive_password, may_access, volume_path
+from swarmlet.features.backups.core.listings import Location, merge_listings
 from swarmlet.features.backups.core.methods import choose_method
-from swarmlet.features.backups.core.recovery import plan_cluster_restore
+from swarmlet.features.backups.core.recovery import COPIED_DISK, plan_cluster_restore
 from swarmlet.features.backups.core.requests import build_backup_restore, build_repository_removal
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.retention import select_expired, select_expired_sets
@@ -50,7 +51,7 @@ def test_a_backup_starts_on_schedule_and_goes_to_another_node_each_time() -> Non
     second = start_run(sim)
 
     assert (first.started_at % DAY_S, second.started_at - first.started_at) == (0, DAY_S)
-    assert first.node == A != first.repository_node == second.repository_node
+    assert (first.node, first.repository_nodes, second.repository_nodes) == (A, (B, C), (B, C))
     assert (first.is_tested, second.is_tested) == (True, False)
 
 
@@ -62,7 +63,7 @@ def test_a_backup_avoids_the_nodes_of_pools(permanent: NodeId) -> None:
         machine = Machine(id=node, pool="pool", offer=offer, state=MachineState.JOINED, since=0, reason="", node=node)
         sim.commit(build_write(machine, None))
 
-    assert start_run(sim).repository_node == permanent
+    assert start_run(sim).repository_nodes == (permanent, A)
 
 
 def test_a_backup_of_files_waits_for_its_snapshot() -> None:
@@ -161,12 +162,14 @@ def test_a_restored_cluster_restores_only_the_backups_that_it_can_reach() -> Non
     sim = cluster_with(HOOK)
     report(sim, run := start_run(sim))
 
-    assert plan_cluster_restore(sim.state, [lead(sim)], "default", C, ()).backups == {DATA: None}
-    restore = plan_cluster_restore(sim.state, [lead(sim)], "default", C, {volume_path(lead(sim))})
+    assert plan_cluster_restore(sim.state, [lead(sim)], C).backups == {DATA: None}
+    on_disk = lead(sim).backups[0].model_copy(update={"copies": {COPIED_DISK: "1" * 8}})
+    records = merge_listings([lead(sim)], {Location(DATA, "default", COPIED_DISK): [on_disk]})
+    restore = plan_cluster_restore(sim.state, records, C)
     sim.commit(restore.transaction)
 
     record = lead(sim)
-    assert (restore.backups, record.backups[0].id, record.backups[0].node) == ({DATA: record.backups[0]}, run.id, C)
+    assert (restore.backups, record.backups[0].copies) == ({DATA: record.backups[0]}, {C: "1" * 8})
     source = sim.state.volume_operations[record.restore_operation].value.restore_from
     assert source is not None
     assert source.names == {DATA: run.id}

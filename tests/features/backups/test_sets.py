@@ -19,7 +19,7 @@ from swarmlet.features.backups.stack_copies import StackCopier
 from swarmlet.features.deployments.core.timeline import list_restore_points
 from swarmlet.features.volumes.core.requests import build_move
 from swarmlet.features.volumes.protection import records
-from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S
+from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S, describe_problems
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRequest, RestoreTestMode, Retention, VolumeBackups
 from swarmlet.model.clones import Clone, CloneStep, Sanitizer
@@ -39,6 +39,7 @@ from tests.features.backups.support import (
     A,
     B,
     C,
+    D,
     a_backup,
     change_service,
     cluster_with,
@@ -96,7 +97,7 @@ def test_a_volume_that_is_left_out_is_not_backed_up() -> None:
     run = start_run(sim)
 
     assert [ref.name for ref in sim.state.volume_operations[run.operation].value.volumes] == [DATA]
-    restore = plan_cluster_restore(sim.state, [record(sim)], "default", C, ())
+    restore = plan_cluster_restore(sim.state, [record(sim)], C)
     assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == [DATA]
 
 
@@ -160,19 +161,21 @@ def test_a_new_volume_does_not_hide_the_backups_of_a_removed_namesake_at_once() 
     assert lead(sim).run is None
 
 
-def test_a_move_onto_the_only_backups_is_reported_and_followed_by_another_backup() -> None:
+def test_a_move_onto_a_copy_of_the_backups_is_reported_and_followed_by_another_backup() -> None:
     sim = cluster_with(HOOK)
     finish_deploy(sim)
     report(sim, first := start_run(sim))
 
-    sim.request(lambda inputs: build_move(inputs, DATA, first.repository_node))
+    sim.request(lambda inputs: build_move(inputs, DATA, first.repository_nodes[0]))
     sim.settle()
 
-    assert "all its backups are on one disk" in problems(sim)
+    assert (
+        "may not survive the loss of the node with its data and one other" in describe_problems(sim.state, sim.now)[0]
+    )
     second = lead(sim).run
-    assert second is not None and second.repository_node != first.repository_node
+    assert second is not None and A in second.repository_nodes
     report(sim, second)
-    assert problems(sim) == ""
+    assert "may not survive" not in " ".join(describe_problems(sim.state, sim.now))
 
 
 def test_constraints_bind_backups_and_restores_beside_the_volume() -> None:
@@ -181,7 +184,7 @@ def test_constraints_bind_backups_and_restores_beside_the_volume() -> None:
 
     report(sim, run := start_run(sim))
 
-    assert run.repository_node == C
+    assert run.repository_nodes == (C, D)
     with pytest.raises(AdmissionError, match="excluded by constraints"):
         build_restore_as(sim.inputs, DATA, "latest", "shop_copy", B)
     constrain(sim, Constraint(attribute="node.hostname", value="a"))

@@ -10,7 +10,8 @@ from swarmlet.features.backups.core.requests import (
     require_backup,
 )
 from swarmlet.features.backups.core.results import build_result
-from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S, is_state_due, wants_default_repository
+from swarmlet.features.backups.core.saved_states import find_save_time
+from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S, wants_default_repository
 from swarmlet.features.volumes.core.requests import build_move
 from swarmlet.features.volumes.protection.problems import describe_missing_destination
 from swarmlet.features.volumes.protection.records import (
@@ -27,6 +28,7 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import service_id
 from swarmlet.model.objects import Stack
 from swarmlet.model.secrets import Ciphertext, DataKeyId
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import VolumeOptions
@@ -38,6 +40,7 @@ from tests.features.backups.support import (
     A,
     B,
     C,
+    D,
     add_volume,
     change_service,
     cluster_with,
@@ -86,7 +89,7 @@ def unmount(sim: Simulation, volume: str) -> None:
     sim.commit(sim.state.services[service_id(STACK, volume)].build_delete())
 
 
-def test_volumes_on_two_nodes_are_snapshotted_as_one_set_and_stored_on_a_third() -> None:
+def test_volumes_on_two_nodes_are_snapshotted_as_one_set_and_stored_on_the_other_two() -> None:
     sim = two_node_stack()
 
     run = start_run(sim)
@@ -96,7 +99,7 @@ def test_volumes_on_two_nodes_are_snapshotted_as_one_set_and_stored_on_a_third()
     assert operations[0].set_id == operations[1].set_id
     report(sim, run)
     (backup_set,) = complete_sets(sim)
-    assert {name: backup.node for name, backup in backup_set.backups.items()} == {DATA: C, UPLOADS: C}
+    assert [backup.nodes for backup in backup_set.backups.values()] == [[C, D], [C, D]]
     assert backup_set.is_one_instant and backup_set.taken_at > run.started_at
 
 
@@ -175,13 +178,15 @@ def test_a_restored_cluster_does_not_wait_for_the_anonymous_volume_of_a_migratio
     sim.commit(sim.state.volumes[UPLOADS].build_update(service=migration.value.id, target="/data"))
     report(sim, start_run(sim))
 
-    restore = plan_cluster_restore(sim.state, list_stack_records(sim.state, STACK), "default", C, ())
+    restore = plan_cluster_restore(sim.state, list_stack_records(sim.state, STACK), C)
 
     assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == [DATA]
 
 
 def test_a_move_onto_the_backups_starts_a_backup_of_the_whole_stack() -> None:
-    sim = two_node_stack()
+    sim = cluster_with(KEEP_ONE)
+    add_volume(sim, UPLOADS, A)
+    finish_deploy(sim)
     report(sim, start_run(sim))
 
     sim.request(lambda inputs: build_move(inputs, DATA, C))
@@ -291,7 +296,7 @@ def test_every_choice_of_the_newest_backup_skips_a_set_that_has_lost_a_part() ->
 
     sim.commit(records_of(sim.state)[UPLOADS].build_update(missing=(broken.id,)))
 
-    restore = plan_cluster_restore(sim.state, list_stack_records(sim.state, STACK), "default", C, ())
+    restore = plan_cluster_restore(sim.state, list_stack_records(sim.state, STACK), C)
     assert [backup and backup.set_id for backup in restore.backups.values()] == [whole.id, whole.id]
     assert require_backup(sim.state, DATA, "latest")[1].set_id == whole.id
     with pytest.raises(AdmissionError, match="has lost a volume"):
@@ -366,7 +371,7 @@ def test_a_stack_that_opts_out_or_is_a_copy_is_neither_reported_nor_backed_up(is
     ],
 )
 def test_the_cluster_state_is_saved_daily_without_any_volume(fields: dict[str, object], is_due: bool) -> None:
-    assert is_state_due(BUCKET.model_copy(update=fields), 10 * DAY_S) == is_due
+    assert (find_save_time(ClusterState(), BUCKET.model_copy(update=fields), 10 * DAY_S) <= 10 * DAY_S) == is_due
 
 
 def test_a_new_backup_ends_the_pause_after_a_failed_save_of_the_cluster_state() -> None:

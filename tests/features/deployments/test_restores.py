@@ -21,7 +21,7 @@ from swarmlet.features.volumes.core.progress import Decisions, advance_operation
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import NodeId, VolumeId
+from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
@@ -89,6 +89,7 @@ class RestoringCluster(Releases):
                 manifest=Manifest(digest="", file_count=1, size_bytes=1),
                 volume_id=self.state.volumes[name].value.id,
                 repository="default",
+                copies={NO_NODE: "0" * 8},
             ).model_copy(update=fields)
             stored = records_of(self.state).get(name)
             earlier = stored.value.backups if stored else ()

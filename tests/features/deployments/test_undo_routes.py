@@ -11,7 +11,7 @@ import pytest
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import DeploymentStatus
-from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.ids import NO_NODE, StackName, VolumeId
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import Ciphertext, DataKeyId
@@ -42,6 +42,7 @@ async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
             manifest=Manifest(digest="", file_count=1, size_bytes=1),
             volume_id=volume.id,
             repository="default",
+            copies={NO_NODE: "0" * 8},
         )
         node = Node(id=NODE, name="node1", status=NodeStatus.UP, status_since=now)
         access = Ciphertext(by=DataKeyId("key"), text="")

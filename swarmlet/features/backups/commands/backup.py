@@ -49,6 +49,7 @@ from swarmlet.features.backups.schema import (
     BackupSetView,
     BackupTestRequest,
     RepositoryRequest,
+    RepositoryView,
     StackBackupsView,
     VolumeBackupsView,
 )
@@ -146,7 +147,7 @@ def run_backup(
 
 def _describe_backup(backup: BackupView) -> str:
     pause = f", frozen for {backup.pause_s:.1f} s" if backup.pause_s else ""
-    place = f", stored on {backup.node}" if backup.node else ""
+    place = f", stored on {' and '.join(backup.nodes)}" if backup.nodes else ""
     return f"({backup.method}, {format_size(backup.size_bytes)}{pause}{place})"
 
 
@@ -184,7 +185,7 @@ def list_backups(
         size=lambda backup_set: format_size(backup_set.size_bytes),
         tested=lambda backup_set: _describe_test(backup_set.test),
         warning=_describe_limits,
-        nodes=lambda backup_set: ", ".join(sorted({backup.node for backup in backup_set.backups.values()})),
+        nodes=_describe_nodes,
     )
     _print_warnings(view.problem, _describe_uncovered(view))
 
@@ -209,6 +210,13 @@ def _describe_volumes(backup_set: BackupSetView) -> str:
         remark = ", removed" if name in backup_set.removed_volumes else ""
         phrases.append(f"{name} ({backup.method}{remark})")
     return ", ".join(phrases)
+
+
+def _describe_nodes(backup_set: BackupSetView) -> str:
+    names = set[str]()
+    for backup in backup_set.backups.values():
+        names.update(backup.nodes)
+    return ", ".join(sorted(names))
 
 
 def _describe_limits(backup_set: BackupSetView) -> str:
@@ -396,8 +404,14 @@ def list_repositories() -> None:
         empty="no repository yet: add one with 'swarmlet backup repository set default URL'",
         access=lambda view: "READ-ONLY" if view.is_read_only else "read-write",
         password=lambda view: "exported" if view.is_password_exported else "NOT EXPORTED",
-        saved=lambda view: format_age(view.state_saved_at),
+        saved=_describe_saved_state,
     )
+
+
+def _describe_saved_state(view: RepositoryView) -> str:
+    """Return the age of a repository's saved cluster state, and whether it lacks changes, for a table cell."""
+    age = format_age(view.state_saved_at)
+    return f"{age}, changes pending" if view.state_changed_at else age
 
 
 @repository_app.command("set")

@@ -2,7 +2,7 @@
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -17,6 +17,10 @@ from swarmlet.features.backups.commands.repository_options import (
     StateOption,
     read_access,
 )
+from swarmlet.model.quantities import format_time
+
+if TYPE_CHECKING:
+    from swarmlet.features.backups.core.recovery import ClusterRestore
 
 app = typer.Typer()
 
@@ -49,12 +53,11 @@ def restore(
         restore_from_file,
         restore_from_repository,
     )
-    from swarmlet.features.backups.core.recovery import describe_suspect_backup
 
     with prepare_config(config, settings or [], dry_run=dry_run) as node_config:
         if password_file:
             access = read_access(source, password_file, ca_file, ssh_key, known_hosts)
-            header, backups = restore_from_repository(
+            header, volumes = restore_from_repository(
                 node_config, access, state, other_cluster=other_cluster, dry_run=dry_run
             )
         elif source.startswith(("s3:", "sftp:")) or strict_paths.is_dir(Path(source)):
@@ -63,23 +66,18 @@ def restore(
             header = restore_from_file(
                 node_config, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run
             )
-            backups = {}
+            volumes = None
     node = f"{node_config.data_dir}: node '{node_config.name}'"
-    restored_state = f"cluster '{header.cluster}' as of store revision {header.revision}"
     if dry_run:
-        print(f"dry run: {node} would hold {restored_state}")
+        print(f"dry run: {node} would hold cluster '{header.cluster}'")
     else:
         print(
-            f"{node} holds {restored_state}; start its agent, then join the others with empty data directories "
-            "(and new tokens: `swarmlet cluster join-token create`)"
+            f"{node} holds cluster '{header.cluster}'; start its agent, then join the others with empty data "
+            "directories (and new tokens: `swarmlet cluster join-token create`)"
         )
-    for volume, backup in sorted(backups.items()):
-        if backup:
-            print(f"volume {volume}: the running cluster restores backup {backup.id}")
-            if caveat := describe_suspect_backup(volume, backup):
-                print(f"warning: {caveat}", file=sys.stderr)
-        else:
-            print(f"warning: volume {volume} has no backup, so its services wait for its data", file=sys.stderr)
+    print(f"services, secrets and images: as of {format_time(header.taken_at, 'second')}")
+    if volumes:
+        _print_volumes(volumes)
     print("API tokens and client certificates are not restored: issue them again", file=sys.stderr)
     if without_secrets:
         lost = "secrets, configs, environments, commands and labels that no available key decrypts"
@@ -87,3 +85,26 @@ def restore(
             f"warning: {lost} {'would be' if dry_run else 'are'} lost: rotate and deploy them again",
             file=sys.stderr,
         )
+
+
+def _print_volumes(volumes: "ClusterRestore") -> None:
+    """Print the time of each volume's data, or why it has none. Times are in UTC, since this may run over SSH."""
+    from swarmlet.features.backups.core.recovery import describe_suspect_backup
+
+    warnings = []
+    for volume, backup in sorted(volumes.backups.items()):
+        if backup:
+            taken_at = format_time(backup.created_at, "second")
+            print(f"volume {volume}: the running cluster restores backup {backup.set_id}, as of {taken_at}")
+            warnings.append(describe_suspect_backup(volume, backup))
+        else:
+            warnings.append(f"volume {volume} has no backup, so its services wait for its data")
+    for volume, reason in sorted(volumes.emptied.items()):
+        print(f"volume {volume}: starts empty, because {reason}")
+    for stack, backup in sorted(volumes.newer_code.items()):
+        warnings.append(
+            f"{stack} was deployed after its backup. If that code does not work on the older data, "
+            f"'swarmlet restore {stack} --from {backup.set_id}' brings back the code that ran then."
+        )
+    for warning in filter(None, warnings):
+        print(f"warning: {warning}", file=sys.stderr)

@@ -3,8 +3,8 @@
 import asyncio
 import os
 import sys
-from collections.abc import Container, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, contextmanager
+from collections.abc import AsyncGenerator, Container, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,7 +16,12 @@ from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, 
 from swarmlet.cluster.recovery.backup_file import BackupHeader, read_backup
 from swarmlet.cluster.recovery.recover import RecoveryRefused, restore_backup
 from swarmlet.features.backups.core.access import STATE_PATH, volume_path
-from swarmlet.features.backups.core.recovery import build_restored_state, plan_cluster_restore
+from swarmlet.features.backups.core.recovery import (
+    COPIED_DISK,
+    ClusterRestore,
+    build_restored_state,
+    plan_cluster_restore,
+)
 from swarmlet.features.backups.keys import find_repository_by_password
 from swarmlet.features.backups.repositories import (
     add_unrecorded_backups,
@@ -29,7 +34,7 @@ from swarmlet.features.backups.restic import Restic, locate, open_restic
 from swarmlet.features.images.backup import FileRestorer, build_cluster_restore, select_files
 from swarmlet.features.images.store import BlobStore
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
-from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, Backup, RepositoryAccess, VolumeBackups
+from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, RepositoryAccess, VolumeBackups
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.transaction import Transaction, merge_all
@@ -75,11 +80,10 @@ def restore_from_file(
 
 def restore_from_repository(
     config: Config, access: RepositoryAccess, state_id: str, *, other_cluster: bool, dry_run: bool
-) -> tuple[BackupHeader, dict[str, Backup | None]]:
+) -> tuple[BackupHeader, ClusterRestore]:
     """Restore the saved cluster state into an empty data directory, and mark the volumes for a restore.
 
-    Returns the header of the saved state, and by volume name the backup that will be restored. The backup is None for a
-    volume that had data but has no backup.
+    Returns the header of the saved state, and what becomes of each volume.
     """
     # The repository is on S3 or SFTP, in a local directory, or was copied here from a node of the old cluster.
     is_remote = access.url.startswith(("s3:", "sftp:"))
@@ -101,13 +105,7 @@ def restore_from_repository(
         url = str(directory)
     current_access = access.model_copy(update={"url": url})
 
-    # List the volumes that have a restic repository in the local directory. Each has a file named `config`.
-    local_volume_paths = set[str]()
-    if not is_remote:
-        for config_file in directory.glob("volumes/*/*/config"):
-            local_volume_paths.add(str(config_file.parent.relative_to(directory)))
-
-    async def fetch_and_restore() -> tuple[BackupHeader, dict[str, Backup | None]]:
+    async def fetch_and_restore() -> tuple[BackupHeader, ClusterRestore]:
         async with AsyncExitStack() as cleanup:
             # Download the saved cluster state.
             outbound = OutboundRules.for_cli(os.environ)
@@ -125,14 +123,16 @@ def restore_from_repository(
 
             # Unless the user chose an older state, also use the volume backups made after the state was saved.
             records = [stored.value for stored in records_of(state).values()]
-            if not state_id:
-                records = await _add_newer_backups(records, repository_name, access, is_remote=is_remote)
+            records = await _add_listed_backups(records, repository_name, access, NO_NODE if is_remote else COPIED_DISK)
+            if state_id:
+                records = [_drop_newer_backups(state, record) for record in records]
 
             # Update the repository's record with the current location and credentials.
             fields = {
                 "url": current_access.url,
                 "access": vault.encrypt(state, encode(current_access)),
                 "state_outdated_at": 0.0,
+                "state_changed_at": 0.0,
             }
             # The old cluster may still be writing to a shared repository, so that is restored as read-only.
             repository_update = repositories_of(state)[repository_name].build_update(
@@ -145,9 +145,7 @@ def restore_from_repository(
                 `restore_backup` calls this with `saved`, its own copy of `state`. `image_files` has the digests of the
                 image files that this node has.
                 """
-                volume_restores = plan_cluster_restore(
-                    state, records, repository_name, node, local_volume_paths
-                ).transaction
+                volume_restores = plan_cluster_restore(state, records, node).transaction
                 return merge_all(
                     [
                         build_restored_state(state),
@@ -167,42 +165,34 @@ def restore_from_repository(
                         config, file, other_cluster, amend=partial(build_state_changes, await blobs.list_blobs())
                     )
             # Plan once more to report the chosen backups. The node's id does not affect that choice.
-            plan = plan_cluster_restore(state, records, repository_name, NodeId("new"), local_volume_paths)
-            return header, plan.backups
+            return header, plan_cluster_restore(state, records, COPIED_DISK)
 
     return asyncio.run(fetch_and_restore())
 
 
-async def _add_newer_backups(
-    records: Sequence[VolumeBackups], repository: str, access: RepositoryAccess, *, is_remote: bool
+async def _add_listed_backups(
+    records: Sequence[VolumeBackups], repository: str, access: RepositoryAccess, node: NodeId
 ) -> list[VolumeBackups]:
-    """Return the saved backup records, extended by the backups that were added to the repository afterwards."""
+    """Return the saved backup records, extended by the backups and copies that the repository has now."""
 
-    def open_volume(record: VolumeBackups, _node: NodeId) -> AbstractAsyncContextManager[Restic]:
-        return open_restic(
-            OutboundRules.for_cli(os.environ), locate(derive_access(access, record), volume_path(record))
-        )
+    @asynccontextmanager
+    async def open_volume(record: VolumeBackups, _node: NodeId) -> AsyncGenerator[Restic, None]:
+        volume_access = locate(await derive_access(access, record), volume_path(record))
+        async with open_restic(OutboundRules.for_cli(os.environ), volume_access) as restic:
+            yield restic
 
     updated = []
     for stack in {record.stack for record in records}:
         stack_records = [record for record in records if record.stack == stack]
-        if is_remote:
-            node = NO_NODE
-        else:
-            # Backups in a local directory are recorded as being on a node. A placeholder id suffices here, since the
-            # restore later replaces it with the id of the new node.
-            node = NodeId("restored")
-            stack_records = [_move_backups_to_node(record, repository, node) for record in stack_records]
         updated += await add_unrecorded_backups(stack_records, repository, [node], open_volume)
     return updated
 
 
-def _move_backups_to_node(record: VolumeBackups, repository: str, node: NodeId) -> VolumeBackups:
-    """Return a copy of a volume's record that locates all its backups in `repository` on `node`."""
-    backups = []
-    for backup in record.backups:
-        backups.append(backup.model_copy(update={"node": node}) if backup.repository == repository else backup)
-    return record.model_copy(update={"backups": tuple(backups)})
+def _drop_newer_backups(state: "ClusterState", record: VolumeBackups) -> VolumeBackups:
+    """Return a record with only the backups that a saved state knows."""
+    saved_record = records_of(state)[record.name].value
+    backups = tuple(backup for backup in record.backups if saved_record.find(backup.id))
+    return record.model_copy(update={"backups": backups})
 
 
 def _adopt_images(state: "ClusterState", node: NodeId, present: Container[str]) -> Transaction:

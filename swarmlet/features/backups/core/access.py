@@ -2,9 +2,11 @@
 
 Each volume has its own restic repository, whose password is derived from the main one. A worker gets it only while the
 committed state tells it to back up or restore that volume, so it cannot read the backups of other volumes.
+The derivation is scrypt (RFC 7914), so that a worker cannot test guesses of the main password quickly.
 """
 
-import hmac
+import hashlib
+from functools import lru_cache
 
 from swarmlet.features.volumes.protection.records import find_restores, records_of, repositories_of
 from swarmlet.model.backups import Backup, BackupRun, VolumeBackups
@@ -14,6 +16,7 @@ from swarmlet.model.state import ClusterState
 
 STATE_PATH = "cluster"
 """The restic repository of the cluster state. It has the main password."""
+CACHED_PASSWORDS_MAX = 1024
 
 
 def volume_path(record: VolumeBackups) -> str:
@@ -21,14 +24,24 @@ def volume_path(record: VolumeBackups) -> str:
     return f"volumes/{record.stack}/{record.volume_name}"
 
 
+@lru_cache(maxsize=CACHED_PASSWORDS_MAX)
 def derive_password(main_password: str, path: str) -> str:
-    """Return the password of the restic repository at a path."""
-    return main_password if path == STATE_PATH else hmac.digest(main_password.encode(), path.encode(), "sha256").hex()
+    """Return the password of the restic repository at a path. This is slow on purpose, so call it in a thread."""
+    return main_password if path == STATE_PATH else _stretch(main_password, path)
 
 
-def derive_password_id(main_password: str) -> str:
-    """Return a public name for a main password."""
-    return hmac.digest(main_password.encode(), b"password-id", "sha256").hex()[:12]
+def derive_password_id(main_password: str, repository: str) -> str:
+    """Return a public name for a repository's main password. This is slow on purpose, so call it in a thread.
+
+    The salt is not random, because the same password must find its files on a disk that another cluster has written.
+    """
+    return derive_password(main_password, f"password-id/{repository}")[:12]
+
+
+def _stretch(password: str, salt: str) -> str:
+    # These are about the costs of restic's own key files, against which a node that stores backups can guess anyway.
+    key = hashlib.scrypt(password.encode(), salt=salt.encode(), n=32_768, r=8, p=4, maxmem=64 << 20, dklen=32)
+    return key.hex()
 
 
 def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:

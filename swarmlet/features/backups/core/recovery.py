@@ -3,10 +3,9 @@
 A volume's record keeps naming its former node, so its services wait, and never start empty, until it is restored.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from swarmlet.features.backups.core.access import volume_path
 from swarmlet.features.backups.core.retention import merge_retentions
 from swarmlet.features.volumes.protection.records import (
     IDLE,
@@ -20,11 +19,14 @@ from swarmlet.features.volumes.protection.records import (
 )
 from swarmlet.features.volumes.protection.schedules import list_set_volumes
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
-from swarmlet.model.ids import NodeId, StackName, is_test_copy
+from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import VolumeUsage, is_scratch_volume
 from swarmlet.model.volumes import Volume
+
+COPIED_DISK = NodeId("copied")
+"""Stands for the new cluster's first node, in the listings of a repository that is in a directory there."""
 
 
 class ClusterRestore(NamedTuple):
@@ -33,52 +35,76 @@ class ClusterRestore(NamedTuple):
     transaction: Transaction
     backups: dict[str, Backup | None]
     """The backup for each volume that had data on a node, if it has one."""
+    emptied: dict[str, str]
+    """The volumes whose services get a new, empty one, each with the reason."""
+    newer_code: dict[StackName, Backup]
+    """The stacks that were deployed after their data was backed up, each with one backup of that set."""
 
 
-def plan_cluster_restore(
-    state: ClusterState, records: Sequence[VolumeBackups], repository: str, node: NodeId, local_paths: Container[str]
-) -> ClusterRestore:
+def plan_cluster_restore(state: ClusterState, records: Sequence[VolumeBackups], node: NodeId) -> ClusterRestore:
     """Mark every stack's volumes for a restore from its newest complete set that the new cluster can reach.
 
     Args:
         state: The saved state, which becomes the new cluster's.
-        records: The saved state's backup records, with the newer backups that the repository lists.
-        repository: The repository that the state came from.
+        records: The saved state's backup records, with the backups and copies that the repository lists.
         node: The new cluster's first node.
-        local_paths: The paths of the volumes' restic repositories that were copied to this node from a former node.
     """
-    transaction = Transaction((), (), reason="restore the volumes from their backups")
-    backup_by_volume: dict[str, Backup | None] = {}
-    # List the volumes that had data. The temporary stacks of test restores are not restored.
-    usage = VolumeUsage(state)
-    for stored_volume in state.volumes.values():
-        if is_test_copy(stored_volume.value.stack):
-            continue
-        if stored_volume.value.options.is_left_out_of_backups or is_scratch_volume(usage, stored_volume.value):
-            transaction = transaction.merge(stored_volume.build_delete())  # its services get a new, empty volume
-        elif stored_volume.value.is_provisioned and stored_volume.value.node:
-            backup_by_volume[stored_volume.value.name] = None
-
     # Reduce each record to the backups that the new cluster can use.
     reachable_records = []
     for record in records:
-        reachable = _list_reachable_backups(record, repository, node, local_paths)
+        reachable = _list_reachable_backups(record, node)
         backups = tuple(backup for backup in reachable if backup.id not in record.missing)
         reachable_records.append(record.model_copy(update={"backups": backups}))
-    restored_volumes = [state.volumes[name].value for name in backup_by_volume]
-    backup_by_volume |= _select_backups(state, usage, reachable_records, restored_volumes)
+
+    # The temporary stacks of test restores are not restored.
+    usage = VolumeUsage(state)
+    volumes = [stored.value for stored in state.volumes.values() if not is_test_copy(stored.value.stack)]
+    selected_backups = _select_backups(state, usage, reachable_records, volumes)
+    backup_by_volume: dict[str, Backup | None] = {}
+    emptied = {}
+    for volume in volumes:
+        if reason := _find_reason_to_start_empty(usage, volume, selected_backups.get(volume.name)):
+            emptied[volume.name] = reason
+        elif volume.is_provisioned and volume.node:
+            backup_by_volume[volume.name] = selected_backups.get(volume.name)
+    steps = [state.volumes[name].build_delete() for name in emptied]
 
     # Mark the selected backups for a restore.
     for record in reachable_records:
         stored = records_of(state)[record.name]
-        volume = state.volumes.get(record.name)
-        is_own_record = volume is not None and volume.value.stack == record.stack
+        stored_volume = state.volumes.get(record.name)
+        is_own_record = stored_volume is not None and stored_volume.value.stack == record.stack
         backup = backup_by_volume.get(record.name) if is_own_record else None
-        pending = {"pending_restore": backup.id if backup else "", "pending_epoch": volume.value.epoch if volume else 0}
+        epoch = stored_volume.value.epoch if stored_volume else 0
+        pending = {"pending_restore": backup.id if backup else "", "pending_epoch": epoch}
         usable_backups = {"backups": record.backups, "missing": (), "discarded": (), "check_error": ""}
         # `IDLE` ends the backup, restore or pruning that was in progress when the state was saved.
-        transaction = transaction.merge(stored.build_update(**IDLE, **usable_backups, **pending))
-    return ClusterRestore(transaction, backup_by_volume)
+        steps.append(stored.build_update(**IDLE, **usable_backups, **pending, copy_error=""))
+    transaction = merge_all(steps, "restore the volumes from their backups")
+    return ClusterRestore(transaction, backup_by_volume, emptied, _find_newer_code(state, backup_by_volume))
+
+
+def _find_reason_to_start_empty(usage: VolumeUsage, volume: Volume, backup: Backup | None) -> str:
+    """Return why a volume's services need not wait for its data, or an empty string."""
+    if volume.options.is_left_out_of_backups:
+        return "it has 'backup: false'"
+    if is_scratch_volume(usage, volume):
+        return "only an init service mounts it, so it is never backed up"
+    # A backup is restored even so, since it belongs with the rest of its set.
+    if volume.is_empty and backup is None:
+        return "it was empty when the state was saved"
+    return ""
+
+
+def _find_newer_code(state: ClusterState, backups: Mapping[str, Backup | None]) -> dict[StackName, Backup]:
+    """Return the stacks whose current deployment is newer than their backups, each with one of those."""
+    backup_by_stack = {}
+    for name, backup in backups.items():
+        stack = state.volumes[name].value.stack
+        deployment = state.current_deployment(stack)
+        if backup and deployment and not backup.is_standalone and deployment.value.activated_at > backup.created_at:
+            backup_by_stack[stack] = backup
+    return backup_by_stack
 
 
 def _select_backups(
@@ -110,20 +136,13 @@ def _select_backups(
     return backups
 
 
-def _list_reachable_backups(
-    record: VolumeBackups, repository: str, node: NodeId, local_paths: Container[str]
-) -> Iterator[Backup]:
+def _list_reachable_backups(record: VolumeBackups, node: NodeId) -> Iterator[Backup]:
     """Yield a volume's backups that the new cluster can read: remote backups, and backups copied to the new `node`."""
-    is_copied_to_node = volume_path(record) in local_paths
-    # The copied directory is taken to come from the node that stored the volume's newest backup in that repository.
-    last_storage_node = next(
-        (backup.node for backup in reversed(record.backups) if backup.repository == repository), ""
-    )
     for backup in record.backups:
-        if not backup.node:  # it is on S3 or SFTP
-            yield backup
-        elif is_copied_to_node and backup.repository == repository and backup.node == last_storage_node:
-            yield backup.model_copy(update={"node": node})
+        if COPIED_DISK in backup.copies:
+            yield backup.model_copy(update={"copies": {node: backup.copies[COPIED_DISK]}})
+        elif NO_NODE in backup.copies:
+            yield backup.model_copy(update={"copies": {NO_NODE: backup.copies[NO_NODE]}})
 
 
 def build_restored_state(state: ClusterState) -> Transaction:
@@ -134,7 +153,7 @@ def build_restored_state(state: ClusterState) -> Transaction:
     steps = []
     for repository in repositories_of(state).values():
         if repository.value.url != NODES_URL:
-            steps.append(repository.build_update(is_read_only=True, state_outdated_at=0.0))
+            steps.append(repository.build_update(is_read_only=True, state_outdated_at=0.0, state_changed_at=0.0))
     for test in tests_of(state).values():
         steps.append(test.build_update(step=RestoreTestStep.ENDED))
     return merge_all(steps)
@@ -155,8 +174,9 @@ def select_saved_records(
             continue
         backups = []
         for backup in record.backups:
-            if backup.repository == former_name and (not backup.node or backup.node in nodes):
-                backups.append(backup.model_copy(update={"repository": name}))
+            copies = {node: id_ for node, id_ in backup.copies.items() if node == NO_NODE or node in nodes}
+            if backup.repository == former_name and copies:
+                backups.append(backup.model_copy(update={"repository": name, "copies": copies}))
         records.append(record.model_copy(update={"backups": tuple(backups)}))
     return records
 
@@ -179,7 +199,7 @@ def describe_suspect_backup(volume: str, backup: Backup) -> str:
     remedy = "check the data, and see 'swarmlet backup ls' for older backups"
     if not backup.doubt:
         return ""
-    return f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"
+    return f"the restored backup {backup.set_id} of {volume} is suspect ({backup.doubt}): {remedy}"
 
 
 def build_backups_import(state: ClusterState, saved: VolumeBackups, now: float) -> Transaction:

@@ -18,6 +18,7 @@ from swarmlet.features.volumes.protection.records import (
     find_set,
     is_being_tested,
     list_complete_sets,
+    list_readable_nodes,
     list_sets,
     list_stack_records,
     record_of,
@@ -156,12 +157,13 @@ def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[Volu
     return record, backup
 
 
-def check_readable(inputs: ReconcileInput, name: str, backup: Backup) -> None:
-    """Raise `AdmissionError` if a backup's repository or node is known to be out of reach."""
+def require_readable_copy(inputs: ReconcileInput, name: str, backup: Backup) -> NodeId:
+    """Return a node from which a backup can be read, or `NO_NODE` for S3 and SFTP. Raises `AdmissionError`."""
     require_repository(inputs.state, backup.repository)
-    if backup.node and not is_available(inputs, backup.node):
-        holder = node_name(inputs.state, backup.node)
-        raise refuse(name, f"backup {backup.id} is on node {holder}, which is not available")
+    if nodes := list_readable_nodes(inputs, backup):
+        return nodes[0]
+    holders = format_name_list([node_name(inputs.state, node) for node in backup.nodes])
+    raise refuse(name, f"backup {backup.set_id} is only on nodes that are not available: {holders}")
 
 
 def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node: NodeId = NO_NODE) -> NewOperation:
@@ -174,7 +176,7 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     # `name` may be that of an archived record (VOLUME@STACK), whose volume name another stack has taken since.
     if name not in state.volumes and record.volume_name in state.volumes:
         raise refuse(name, f"another volume is now named {record.volume_name}: remove it first")
-    check_readable(inputs, name, backup)
+    require_readable_copy(inputs, name, backup)
 
     records_and_backups = _select_backups_to_restore(state, record, backup)
     volumes = []
@@ -263,7 +265,7 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
     """Create a new volume of the same stack from one backup, on a node that the original's constraints allow."""
     state = inputs.state
     record, backup = require_backup(state, name, backup_id)
-    check_readable(inputs, name, backup)
+    require_readable_copy(inputs, name, backup)
     original = state.volumes.get(name)
     policies = {}
     if backup.method.is_dump:
@@ -297,7 +299,7 @@ def build_test_request(inputs: ReconcileInput, stack: StackName, set_id: str) ->
     if any(is_being_tested(state, record) for record in records):
         raise refuse(stack, f"a backup of {stack} is being tested: see 'swarmlet backup ls'")
     for name, backup in backup_set.backups.items():
-        check_readable(inputs, name, backup)
+        require_readable_copy(inputs, name, backup)
 
     volumes = [volume for volume in state.volumes_of_stack(stack) if volume.name in backup_set.backups]
     return build_test_start(state, stack, backup_set.id, volumes, inputs.now)
@@ -358,6 +360,7 @@ def build_repository_removal(state: ClusterState, name: str) -> Transaction:
         if loses_backups or other_discarded != record.discarded:
             # `missing` and `check_error`, the results of the last check, may refer to the dropped backups.
             fields |= {"backups": other_backups, "discarded": other_discarded, "missing": (), "check_error": ""}
+            fields["copy_error"] = ""
         # Forget the errors that no later prune or backup would clear.
         if record.prune_error and not other_discarded:
             fields["prune_error"] = ""

@@ -27,7 +27,7 @@ from swarmlet.model.backups import (
 from swarmlet.model.databases import identify_image
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId, ServiceId, StackName, VolumeId
-from swarmlet.model.quantities import format_size
+from swarmlet.model.quantities import format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import writes_to
@@ -51,7 +51,9 @@ class RunResult(FrozenModel):
     backups: dict[str, Backup] = Field(default_factory=dict)
     """The new backup of each volume, by the name of the volume's record."""
     listed: dict[str, Annotated[tuple[str, ...], Field(max_length=100 * BACKUPS_MAX)]] = Field(default_factory=dict)
-    """For each volume: the ids of all backups in the restic repository that the run wrote to."""
+    """For each volume: the ids of all backups in the restic repositories that have a copy of the new one."""
+    copy_errors: dict[str, Annotated[str, Field(max_length=ERROR_CHARACTERS_MAX)]] = Field(default_factory=dict)
+    """For each volume whose backup has fewer copies than planned: the reason."""
 
 
 def find_runs(state: ClusterState) -> Mapping[str, RunParts]:
@@ -87,8 +89,14 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
     for stored, run in assigned:
         record = stored.value
         backup = _apply_run_fields(result.backups[record.name], run)
-        vanished = _list_vanished(record, backup, result.listed.get(record.name, ()))
-        updates.append(stored.build_update(run=run.model_copy(update={"backup": backup, "vanished": vanished})))
+        if run.repository_nodes[0] not in backup.copies:
+            return build_run_failure(parts, now, "the node reported no backup")
+        fields = {
+            "backup": backup,
+            "vanished": _list_vanished(record, backup, result.listed.get(record.name, ())),
+            "copy_error": _sanitize_message(result.copy_errors.get(record.name, "")),
+        }
+        updates.append(stored.build_update(run=run.model_copy(update=fields)))
     return merge_all(updates)
 
 
@@ -136,8 +144,8 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
     for stored, part in parts:
         name = stored.value.name
         record = stored.value.model_copy(update={"keep": keep})
-        size_warning = _check_size(record, part, backups[name], empty_volumes, has_policy=has_policy)
-        records[name] = _add_backup(record, part, backups[name], size_warning, now)
+        warning = _check_content(record, part, backups[name], empty_volumes, has_policy=has_policy)
+        records[name] = _add_backup(record, part, backups[name], warning, now)
 
     expired_ids = _select_expired_ids(state, records, BackupSet(run.id, stack, taken_at, backups), volumes)
     steps = [build_state_outdated(state, run.repository, now)]
@@ -206,23 +214,23 @@ def _apply_run_fields(backup: Backup, run: BackupRun) -> Backup:
         "method": run.method,
         "volume_id": run.volume_id,
         "repository": run.repository,
-        "node": run.repository_node,
+        "copies": {node: snapshot for node, snapshot in backup.copies.items() if node in run.repository_nodes},
         "test": None,
     }
     return backup.model_copy(update=fields)
 
 
 def _list_vanished(record: VolumeBackups, new_backup: Backup, listed_ids: Collection[str]) -> tuple[str, ...]:
-    """Return the ids of a volume's recorded backups that the listing of the new backup's restic repository lacks."""
+    """Return the ids of a volume's recorded backups that were only beside the new one, and are not listed there."""
     vanished_ids = []
     for old_backup in record.backups:
-        is_in_same_place = (old_backup.repository, old_backup.node) == (new_backup.repository, new_backup.node)
-        if is_in_same_place and old_backup.id not in listed_ids:
+        is_on_same_nodes = old_backup.copies.keys() <= new_backup.copies.keys()
+        if old_backup.repository == new_backup.repository and is_on_same_nodes and old_backup.id not in listed_ids:
             vanished_ids.append(old_backup.id)
     return tuple(vanished_ids)
 
 
-def _check_size(
+def _check_content(
     record: VolumeBackups,
     run: BackupRun,
     new_backup: Backup,
@@ -230,13 +238,13 @@ def _check_size(
     *,
     has_policy: bool,
 ) -> str:
-    """Return a warning if a new backup is suspiciously empty or small, or else an empty string.
+    """Return a warning if a new backup is suspiciously empty or small or has a new database, or else an empty string.
 
     Without a policy the volume may be unused or a cache, so only a volume that has become empty, or a database's dump
     that has shrunk, is suspect.
     """
-    # Find the backup to compare the size with. Suspect backups are skipped, since otherwise a second small backup would
-    # clear the warning. A run that a user requested does not skip them, and thereby confirms the new size.
+    # Find the backup to compare with. Suspect backups are skipped, since otherwise a second small backup would
+    # clear the warning. A run that a user requested does not skip them, and thereby confirms the change.
     previous = None
     for old_backup in reversed(record.backups_of(new_backup.volume_id)):
         if run.is_requested or not old_backup.warning:
@@ -249,6 +257,14 @@ def _check_size(
     if previous is None:
         return ""
 
+    confirmation = f"if that is right, confirm it with 'swarmlet backup run {record.stack}'"
+    # A restore may bring back an earlier database, or load a dump into a new one.
+    former_ids = previous.manifest.database_ids if previous.created_at > record.restored_at else ()
+    new_ids = new_backup.manifest.database_ids
+    if former_ids and not set(new_ids).issubset(former_ids):
+        since = format_time(previous.created_at)
+        return f"a database in it was initialized after the backup of {since}: {confirmation}"
+
     has_shrunk = _has_shrunk(previous.size_bytes, new_backup.size_bytes)
     if new_backup.size_bytes == 0:
         is_suspect = has_shrunk or (writer is not None and previous.size_bytes > 0)
@@ -257,14 +273,14 @@ def _check_size(
     if not is_suspect:
         return ""
     sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
-    return f"it has {sizes}: if that is right, confirm it with 'swarmlet backup run {record.stack}'"
+    return f"it has {sizes}: {confirmation}"
 
 
 def _add_backup(
-    record: VolumeBackups, run: BackupRun, new_backup: Backup, size_warning: str, now: float
+    record: VolumeBackups, run: BackupRun, new_backup: Backup, content_warning: str, now: float
 ) -> VolumeBackups:
     """Return a volume's record after its run, with the new backup and without those that its repository has lost."""
-    warnings = [warning for warning in (new_backup.warning, size_warning) if warning]
+    warnings = [warning for warning in (new_backup.warning, content_warning) if warning]
     # `record.missing` has the backups that an earlier check of the repository has already found to be gone.
     if newly_vanished_ids := set(run.vanished).difference(record.missing):
         warnings.append(f"{len(newly_vanished_ids)} earlier backups had vanished from the repository")
@@ -273,7 +289,7 @@ def _add_backup(
     remaining = [old_backup for old_backup in record.backups if old_backup.id not in lost_ids]
     new_backup = new_backup.model_copy(update={"warning": _sanitize_message("; ".join(warnings))})
     outcome = {"run": None, "finished_at": now, "error": "", "restore_error": "", "missing": ()}
-    return record.model_copy(update={"backups": (*remaining, new_backup), **outcome})
+    return record.model_copy(update={"backups": (*remaining, new_backup), "copy_error": run.copy_error, **outcome})
 
 
 def _has_shrunk(before_bytes: int, after_bytes: int) -> bool:

@@ -6,8 +6,7 @@ the cluster was down, causes one backup as soon as possible.
 """
 
 import hashlib
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from swarmlet.features.backups.core.methods import (
@@ -16,6 +15,7 @@ from swarmlet.features.backups.core.methods import (
     policy_of,
     require_writer,
 )
+from swarmlet.features.backups.core.placement import choose_storage_nodes
 from swarmlet.features.backups.core.requests import build_backup_restore
 from swarmlet.features.backups.core.restore_tests import advance_test
 from swarmlet.features.backups.core.results import (
@@ -29,10 +29,10 @@ from swarmlet.features.backups.core.results import (
 from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.features.volumes.protection.records import (
+    BackupSet,
     build_record_write,
     find_left_out,
     find_newest_set,
-    find_storage_nodes,
     is_being_tested,
     list_stack_records,
     next_scheduled,
@@ -40,6 +40,12 @@ from swarmlet.features.volumes.protection.records import (
     records_of,
     repositories_of,
     tests_of,
+)
+from swarmlet.features.volumes.protection.redundancy import (
+    find_wanted_redundancy,
+    is_spread_over_nodes,
+    measure_redundancy,
+    measure_set_redundancy,
 )
 from swarmlet.features.volumes.protection.schedules import (
     can_store_on_nodes,
@@ -84,7 +90,6 @@ DEPLOYMENT_WAIT_S = 3600.0
 """How long a scheduled backup waits for a deployment's outcome. It is shorter than the time until it is overdue."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
-STATE_INTERVAL_S = 24 * 3600.0
 TEST_POLL_S = 1.0
 NEVER = float("inf")
 
@@ -116,15 +121,6 @@ def wants_default_repository(state: ClusterState) -> bool:
         if policy.repository == DEFAULT_REPOSITORY and declares_policy(volumes):
             return True
     return False
-
-
-def is_state_due(repository: BackupRepository, now: float) -> bool:
-    """Return whether the cluster state must be saved in a repository: after each backup, and daily in `default`."""
-    if repository.is_read_only:
-        return False
-    # A time far in the future comes from a wrong clock.
-    is_recent = -CLOCK_SKEW_MAX_S <= now - repository.state_saved_at < STATE_INTERVAL_S
-    return repository.state_outdated_at != 0 or (repository.name == DEFAULT_REPOSITORY and not is_recent)
 
 
 class _Attempt(NamedTuple):
@@ -299,11 +295,9 @@ class _SchedulingPass:
     def _needs_immediate_backup(self, volumes: Sequence[Volume], policy: BackupPolicy) -> bool:
         """Return whether a stack is so poorly protected that its backup should not wait for the schedule.
 
-        That is the case if its newest backup is not part of one complete set of all its volumes, or if a volume has
-        moved to the node that stores its backups.
+        That is the case if its newest backup is not part of one complete set of all its volumes, or if a new set
+        would survive the loss of more nodes, as after a move or a join.
         """
-        repository = repositories_of(self._state).get(policy.repository)
-        uses_other_nodes = repository is not None and repository.value.url == NODES_URL
         newest_set = find_newest_set(list_stack_records(self._state, volumes[0].stack), volumes)
         is_exposed = newest_set is None or any(find_left_out(self._state, newest_set.id, volumes))
         for volume in volumes:
@@ -316,10 +310,25 @@ class _SchedulingPass:
                     return False
                 continue
             has_lost_rest_of_set = newest_set is not None and newest.set_id != newest_set.id
-            is_beside_backup = uses_other_nodes and (newest.repository, newest.node) == (policy.repository, volume.node)
-            if has_lost_rest_of_set or is_beside_backup:
+            if has_lost_rest_of_set:
                 is_exposed = True
+        if newest_set and newest_set.repository == policy.repository and self._can_add_redundancy(newest_set, volumes):
+            is_exposed = True
         return is_exposed and self._is_stack_settled(volumes)
+
+    def _can_add_redundancy(self, newest_set: BackupSet, volumes: Sequence[Volume]) -> bool:
+        """Return whether a stack's newest set has less redundancy than it should, and than a new one would have."""
+        state = self._state
+        redundancy = measure_set_redundancy(state, newest_set, volumes)
+        if not is_spread_over_nodes(state, newest_set) or redundancy >= find_wanted_redundancy(state):
+            return False
+        # A copy that has failed would probably fail again, and the backups would never pause.
+        if any(self._record_of(volume).copy_error for volume in volumes):
+            return False
+        if not all(is_available(self._inputs, volume.node) for volume in volumes):
+            return False
+        nodes_by_volume = choose_storage_nodes(self._inputs, self._usage, volumes)
+        return all(measure_redundancy(set(nodes), volumes) > redundancy for nodes in nodes_by_volume.values())
 
     def _is_stack_settled(self, volumes: Sequence[Volume]) -> bool:
         """Return whether the deploy of the volumes' stack is over, and their services have started."""
@@ -409,14 +418,14 @@ class _SchedulingPass:
         reason = f"back up {subject} ({', '.join(dict.fromkeys(methods))})"
         return merge_all(steps, reason).with_preconditions(repository.unchanged_precondition)
 
-    def _build_part(self, run: BackupRun, volume: Volume, method: BackupMethod, storage_node: NodeId) -> BackupRun:
+    def _build_part(self, run: BackupRun, volume: Volume, method: BackupMethod, nodes: tuple[NodeId, ...]) -> BackupRun:
         """Return the run as it is stored in one volume's record, before any snapshot has been started."""
         policy = policy_of(volume)
         fields = {
             "volume_id": volume.id,
             "epoch": volume.epoch,
             "node": volume.node,
-            "repository_node": storage_node,
+            "repository_nodes": nodes,
             "method": method,
             "is_automatic": policy.method is BackupMethod.AUTO,
             "service": require_writer(self._state, volume, policy).service.id if method.is_dump else ServiceId(""),
@@ -458,55 +467,25 @@ class _SchedulingPass:
                 return True
         return False
 
-    def _choose_storage_nodes(self, repository: BackupRepository, volumes: Sequence[Volume]) -> dict[str, NodeId]:
-        """Return by volume name the node that stores its next backup, or `NO_NODE` if that is on S3 or SFTP."""
+    def _choose_storage_nodes(
+        self, repository: BackupRepository, volumes: Sequence[Volume]
+    ) -> dict[str, tuple[NodeId, ...]]:
+        """Return by volume name the nodes that store its next backup, or `NO_NODE` if that is on S3 or SFTP."""
         if not repository.is_on_nodes:
-            return {volume.name: NO_NODE for volume in volumes}
+            return {volume.name: (NO_NODE,) for volume in volumes}
         is_local_directory = repository.url != NODES_URL
         if is_local_directory:
             # The URL is a path on each volume's own node, such as a second disk.
-            return {volume.name: volume.node for volume in volumes}
+            return {volume.name: (volume.node,) for volume in volumes}
 
-        # The URL `nodes` lets the cluster choose any node but the volume's own.
-        storage_nodes: dict[str, NodeId] = {}
-        for volume in volumes:
-            candidates = find_storage_nodes(self._inputs, self._usage.group_of(volumes=(volume.name,)), volume.node)
-            if not candidates:
+        nodes_by_volume = choose_storage_nodes(self._inputs, self._usage, volumes)
+        for name, nodes in nodes_by_volume.items():
+            if not nodes:
                 raise BackupFailed(
-                    f"no other node that its placement constraints allow is available to store {volume.name}: add one, "
+                    f"no other node that its placement constraints allow is available to store {name}: add one, "
                     "or use S3, SFTP or a second disk with 'swarmlet backup repository set'"
                 )
-            storage_nodes[volume.name] = self._select_storage_node(candidates, volume, volumes, storage_nodes.values())
-        return storage_nodes
-
-    def _select_storage_node(
-        self, candidates: Sequence[NodeId], volume: Volume, volumes: Sequence[Volume], chosen_nodes: Collection[NodeId]
-    ) -> NodeId:
-        """Return the best node for one volume's backup, given the nodes that are chosen for others of `volumes`."""
-        state = self._state
-        # Avoid the machines of node pools, since stored backups would keep a pool from deleting its node.
-        autoscaled_nodes = {stored.value.node for stored in state.machines.values()}
-        primaries = {member.node for member in volumes}
-        last_backup_at_by_node = {backup.node: backup.created_at for backup in self._record_of(volume).backups}
-        stored_bytes = Counter[NodeId]()
-        for other in records_of(state).values():
-            if other.value.backups:
-                newest = other.value.backups[-1]
-                stored_bytes[newest.node] += newest.size_bytes
-
-        def rank(node: NodeId) -> tuple[bool, bool, bool, bool, float, bool, int]:
-            """Return a sort key, lowest best."""
-            return (
-                state.nodes[node].value.drain is not None,
-                node in autoscaled_nodes,
-                node in primaries,  # losing that node would lose a part of the set just when the set is needed
-                node not in chosen_nodes,
-                -last_backup_at_by_node.get(node, 0),  # reusing the previous node keeps the backup incremental
-                node in volume.replica_nodes,  # losing that node would lose two copies of the data
-                stored_bytes[node],
-            )
-
-        return min(candidates, key=rank)
+        return nodes_by_volume
 
 
 def _start_snapshots(

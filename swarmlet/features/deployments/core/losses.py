@@ -25,7 +25,7 @@ class UncoveredData(NamedTuple):
     absent: list[str]
     """The volumes that no longer exist, and are created empty."""
     emptied: list[Volume]
-    """The lost volumes that have opted out of being saved. They get an empty copy, so that their services can start."""
+    """The lost volumes that were empty or have opted out. They get an empty copy, so that their services can start."""
     lost: list[Volume]
     """The other lost volumes, for which their services will wait."""
     names: list[str]
@@ -59,7 +59,7 @@ def find_uncovered_data(inputs: ReconcileInput, after: ClusterState, point: Rest
                 uncovered.absent.append(name)
         elif volume.stack != point.stack or not is_data_lost(inputs, volume):
             uncovered.unchanged.append(name)
-        elif _has_opted_out(volume, point.kind):
+        elif volume.is_empty or _has_opted_out(volume, point.kind):
             uncovered.emptied.append(volume)
         else:
             uncovered.lost.append(volume)

@@ -15,6 +15,7 @@ from swarmlet.features.volumes.core.cluster import is_available, live_report, no
 from swarmlet.features.volumes.protection.records import (
     BackupSet,
     list_complete_sets,
+    list_readable_nodes,
     record_of,
     records_of,
     repositories_of,
@@ -401,6 +402,7 @@ def _find_backup_problem(inputs: ReconcileInput, backup_set: BackupSet) -> str:
             return f"The volume {name} now belongs to another stack."
         if backup.repository not in repositories_of(state):
             return f"The repository {backup.repository} was removed."
-        if backup.node and not is_available(inputs, backup.node):
-            return f"The backup of {name} is on {node_name(state, backup.node)}, which is not up."
+        if not list_readable_nodes(inputs, backup):
+            holders = ", ".join(node_name(state, node) for node in backup.nodes)
+            return f"The backup of {name} is only on nodes that are not up: {holders}."
     return ""

@@ -10,7 +10,7 @@ from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.features.backups.stack_copies import SnapshotSource
-from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader
+from swarmlet.features.backups.stack_restore import SavedServices, SavedStack, SavedStackReader, lacks_images
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.clones.requests import EarlierData
@@ -129,6 +129,10 @@ class _Restore:
             await reader.import_images(self._saved, deployment.services.values())
             if not self._request.name:
                 await self._saved_services.pin_images()
+        elif lacks_images(call.state, deployment.services.values()):
+            # The newest state may have been saved after the images were lost.
+            saved_with_backup = await reader.read_after_set(point.id, self._saved)
+            await reader.import_images(saved_with_backup, deployment.services.values())
 
     def decide(self, snapshot: ClusterSnapshot) -> Decision[RestoreReply]:
         """Return what the request does in a state of the cluster. Raises `AdmissionError`."""
@@ -158,8 +162,12 @@ class _Restore:
                 require_stack(inputs.state, self._stack)
         if not repository:
             point = self._resolve(snapshot)
-            if isinstance(point, Deployment) or point.deployment is not None:
+            if isinstance(point, Deployment):
                 return ""
+            if point.deployment is not None:
+                # Images that were lost with their nodes come back from the repository.
+                needs_images = is_admin and lacks_images(inputs.state, point.deployment.services.values())
+                return find_repository(point) if needs_images else ""
             repository = find_repository(point)
         # A saved state has the secrets of all stacks, and of any earlier stack with this name.
         if not is_admin:

@@ -15,9 +15,11 @@ from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.nodes.views import node_views
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
+from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
+from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.admission.volume_warnings import single_voter_warnings
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 
@@ -48,10 +50,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     long_running_services = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
-    node_problems = []
-    for node_view in node_views(snapshot):
-        if node_view.id != agent.node_id:  # this node's own problems come from `agent.problems()` below
-            node_problems += [f"{node_view.name}: {problem}" for problem in node_view.problems]
+    node_problems = _list_node_problems(snapshot, agent.node_id)
     for decision in snapshot.pool_decisions:
         if decision.problem:
             node_problems.append(f"node pool {decision.pool}: {decision.message}")
@@ -96,7 +95,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,
         voters=sorted(snapshot.node_name(node) for node in agent.consensus.raft.membership.voters),
         nodes_alive=sum(1 for node in nodes if node.liveness is Liveness.ALIVE),
-        nodes_total=len(nodes),
+        nodes_total=len(snapshot.state.nodes.keys() | {node.id for node in nodes}),
         services=len(services),
         tasks_desired=sum(service.desired for service in long_running_services),
         tasks_ready=sum(service.ready for service in long_running_services),
@@ -105,3 +104,18 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         builders=builders,
         problems=problems,
     )
+
+
+def _list_node_problems(snapshot: ClusterSnapshot, local_node: NodeId) -> list[str]:
+    """List the problems of the other nodes. The local node's come from its components."""
+    problems = []
+    silent_names = []
+    for view in node_views(snapshot):
+        if view.id == local_node:
+            continue
+        problems += [f"{view.name}: {problem}" for problem in view.problems]
+        if snapshot.is_unaccounted_for(NodeId(view.id)):
+            silent_names.append(view.name)
+    if silent_names:
+        problems.append(f"This node has no contact with {format_name_list(silent_names)}. See 'swarmlet node ls'.")
+    return problems

@@ -20,7 +20,7 @@ from swarmlet.features.volumes.core.cluster import (
 from swarmlet.features.volumes.core.operations import deleted_volumes, find_failures, find_origins, start_operation
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.ids import NodeId
-from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage
+from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage, find_initializing_volumes, is_scratch_volume
 from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass, VolumeRef
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
@@ -54,6 +54,8 @@ def maintain_volumes(inputs: ReconcileInput, decisions: Decisions) -> None:
             else:
                 _assign_replicas(inputs, group, volumes, decisions)
     _record_first_starts(inputs, decisions)
+    _record_emptiness(inputs, decisions)
+    _replace_lost_scratch_volumes(inputs, decisions)
     _prune_operations(inputs, decisions)
 
 
@@ -66,6 +68,35 @@ def _record_first_starts(inputs: ReconcileInput, decisions: Decisions) -> None:
         report = live_report(inputs, volume.node, volume)
         if report and report.have_writers_started:
             decisions.transactions.append(stored.build_update(f"volume {name} is initialized", is_initialized=True))
+
+
+def _record_emptiness(inputs: ReconcileInput, decisions: Decisions) -> None:
+    """Commit whether each volume is empty, so that this is still known once its node is lost."""
+    state = inputs.state
+    for name, stored in state.volumes.items():
+        volume = stored.value
+        report = live_report(inputs, volume.node, volume)
+        if report is None or report.is_empty is None or report.is_empty == volume.is_empty:
+            continue
+        is_current = volume.is_provisioned and has_role(inputs, volume.node, volume, CopyRole.PRIMARY)
+        is_about_to_get_data = report.is_empty and volume.id in find_initializing_volumes(state)
+        if is_current and not is_about_to_get_data and not state.operation_of(volume):
+            reason = f"volume {name} {'is empty' if report.is_empty else 'has data'}"
+            decisions.transactions.append(stored.build_update(reason, is_empty=report.is_empty))
+
+
+def _replace_lost_scratch_volumes(inputs: ReconcileInput, decisions: Decisions) -> None:
+    """Forget the empty, anonymous volumes of init services on removed nodes, so that those services get new ones.
+
+    Other volumes are given up only on request, since they may have got data after their last measurement.
+    """
+    state = inputs.state
+    for name, stored in state.volumes.items():
+        volume = stored.value
+        if not volume.is_empty or volume.node in state.nodes or state.operation_of(volume):
+            continue
+        if is_scratch_volume(VolumeUsage(state), volume):
+            decisions.transactions.append(stored.build_delete(f"the empty volume {name} is lost with its node"))
 
 
 def _find_idle_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGroup, list[Volume]]]:

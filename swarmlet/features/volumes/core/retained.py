@@ -3,7 +3,7 @@
 from collections import defaultdict
 
 from swarmlet.model.backups import VOLUME_BACKUPS
-from swarmlet.model.ids import NO_NODE, NodeId
+from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import CopyRole
@@ -14,9 +14,9 @@ def describe_retained_data(state: ClusterState, observed: ObservedState) -> dict
     descriptions = defaultdict[NodeId, list[str]](list)
     for _, stored_record in sorted(state.tables[VOLUME_BACKUPS].objects.items()):
         record = stored_record.value
-        backup_nodes = {record.run.repository_node if record.run else NO_NODE}
+        backup_nodes = set(record.run.repository_nodes if record.run else ())
         for backup in record.backups:
-            backup_nodes.add(backup.node)
+            backup_nodes.update(backup.nodes)
         # Only the nodes that are still members have a role.
         for node in filter(state.role_of, backup_nodes):
             descriptions[node].append(f"backups of volume {record.name}")

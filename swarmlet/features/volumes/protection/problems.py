@@ -13,6 +13,12 @@ from swarmlet.features.volumes.protection.records import (
     records_of,
     repositories_of,
 )
+from swarmlet.features.volumes.protection.redundancy import (
+    Redundancy,
+    find_wanted_redundancy,
+    is_spread_over_nodes,
+    measure_set_redundancy,
+)
 from swarmlet.features.volumes.protection.schedules import (
     advise_destination,
     find_schedules,
@@ -20,8 +26,8 @@ from swarmlet.features.volumes.protection.schedules import (
     lacks_destination,
     list_stacks_with_data,
 )
-from swarmlet.model.backups import DEFAULT_REPOSITORY, BackupRepository, VolumeBackups
-from swarmlet.model.ids import NO_NODE, StackName
+from swarmlet.model.backups import DEFAULT_REPOSITORY, Backup, BackupRepository, VolumeBackups
+from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
@@ -81,8 +87,9 @@ def describe_missing_destination(state: ClusterState, usage: VolumeUsage, is_sho
 
 
 def describe_problems(state: ClusterState, now: float) -> list[str]:
-    """Return the lines for `swarmlet status`: all problems, and the passwords that exist only in the cluster."""
+    """Return the lines for `swarmlet status`: all problems, weak redundancy, and passwords that were not exported."""
     lines = [str(problem) for problem in find_problems(state, now)]
+    lines += _describe_weak_redundancy(state)
     for name, stored in sorted(repositories_of(state).items()):
         if not stored.value.is_password_exported:
             lines.append(
@@ -116,25 +123,27 @@ def _check_stack(state: ClusterState, stack: StackName) -> Iterator[BackupProble
 
 def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[str]:
     """Yield a phrase for each problem with the backups of one volume."""
-    newest_backup_node = record.backups[-1].node if record.backups else NO_NODE
+    holders = record.backups[-1].nodes if record.backups else []
     newest = record.newest_of(volume.id)
     own_backups = [backup for backup in record.backups if record.owner_of(backup) == volume.id]
-    if newest_backup_node and newest_backup_node not in state.nodes:
-        yield "its newest backup is gone: its node was removed"
+    if holders and state.nodes.keys().isdisjoint(holders):
+        yield "its newest backup is gone: its nodes were removed"
     if record.missing:
         yield f"the repository no longer has its backup {format_name_list(record.missing)}"
-    if own_backups and all(backup.is_on_volumes_disk and backup.node == volume.node for backup in own_backups):
+    if own_backups and all(_is_only_beside(state, backup, volume) for backup in own_backups):
         yield f"its data and all its backups are on one disk of {node_name(state, volume.node)}"
 
     test = record.last_test_of(volume.id)
     test_error = test.error if test else ""
     warning = newest.warning if newest else ""
-    if (test_error or warning) and is_left_behind(state, volume, newest):
-        test_error = warning = ""  # no later backup would clear them, and a restore still states them
+    copy_error = record.copy_error
+    if (test_error or warning or copy_error) and is_left_behind(state, volume, newest):
+        test_error = warning = copy_error = ""  # no later backup would clear them, and a restore still states them
     test_outcome = "was not completed" if test and test.is_inconclusive else "failed"
     failures = {
         "its backups could not be checked": record.check_error,
         "its last backup failed": record.error,
+        "its newest backup lacks a copy": copy_error,
         "its newest backup is suspect": warning,
         f"its test restore {test_outcome}": test_error,
         "its expired backups were not deleted": record.prune_error,
@@ -143,6 +152,30 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
     for summary, cause in failures.items():
         if cause:
             yield f"{summary}: {cause}"
+
+
+def _is_only_beside(state: ClusterState, backup: Backup, volume: Volume) -> bool:
+    """Return whether the only remaining copy of a backup is on the same disk as its volume."""
+    return backup.is_on_volumes_disk and state.nodes.keys() & backup.nodes == {volume.node}
+
+
+def _describe_weak_redundancy(state: ClusterState) -> Iterator[str]:
+    """Yield a line for each stack whose newest set on the nodes would not survive the loss that it should.
+
+    It raises no alert, because nothing has failed, and a new set follows at once if that can help.
+    """
+    wanted = find_wanted_redundancy(state)
+    for stack, volumes, _ in find_schedules(state).values():
+        newest = find_newest_set(list_stack_records(state, stack), volumes)
+        if newest is None or not is_spread_over_nodes(state, newest):
+            continue
+        redundancy = measure_set_redundancy(state, newest, volumes)
+        if redundancy < wanted:
+            loss = "one node" if redundancy is Redundancy.NONE else "the node with its data and one other"
+            yield (
+                f"The newest backup of {stack} may not survive the loss of {loss}. It needs more nodes that are up and "
+                "that its placement constraints allow, or S3 or SFTP ('swarmlet backup repository set')."
+            )
 
 
 def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
@@ -170,6 +203,7 @@ def _check_repository(repository: BackupRepository, now: float) -> Iterator[Back
     """Yield a problem if a repository takes no backups, or if its copy of the cluster state is failing or outdated."""
     name = repository.name
     listing = "swarmlet backup repository ls"
+    outdated_at = min(filter(None, (repository.state_outdated_at, repository.state_changed_at)), default=0.0)
     if repository.is_read_only:
         message = f"backup repository {name} is read-only, because another cluster may use it, so NO BACKUPS go there"
         yield BackupProblem(name, "", message, "swarmlet backup repository take-over --help")
@@ -177,7 +211,7 @@ def _check_repository(repository: BackupRepository, now: float) -> Iterator[Back
         message = f"the cluster state could not be saved in backup repository {name}: {repository.state_error}"
         yield BackupProblem(name, "", message, listing)
     # A time of 0 means that the saved state is up to date.
-    elif 0 < repository.state_outdated_at < now - STATE_OVERDUE_AFTER_S:
-        since = format_time(repository.state_outdated_at)
+    elif 0 < outdated_at < now - STATE_OVERDUE_AFTER_S:
+        since = format_time(outdated_at)
         message = f"the cluster state in backup repository {name} has been out of date since {since}"
         yield BackupProblem(name, "", message, listing, is_overdue=True)

@@ -251,8 +251,15 @@ def find_state_nodes(inputs: ReconcileInput, repository: BackupRepository) -> li
         return [NO_NODE]
     holders = set[NodeId]()
     for stored in records_of(inputs.state).values():
-        holders.update(backup.node for backup in stored.value.backups if backup.repository == repository.name)
+        for backup in stored.value.backups:
+            if backup.repository == repository.name:
+                holders.update(backup.nodes)
     return sorted(node for node in holders if is_available(inputs, node))
+
+
+def list_readable_nodes(inputs: ReconcileInput, backup: Backup) -> list[NodeId]:
+    """Return the available nodes with a copy of a backup. A copy on S3 or SFTP gives `NO_NODE`."""
+    return [node for node in sorted(backup.copies) if node == NO_NODE or is_available(inputs, node)]
 
 
 def build_state_outdated(state: ClusterState, name: str, now: float) -> Transaction:

@@ -156,6 +156,10 @@ class Disk:
         """Return the bytes that a tree takes on disk. This visits every file."""
         return int(await self.helper.run("measure", timeout_s=timeout_s, tree=self.locate(volume, tree)))
 
+    async def is_empty(self, volume: VolumeId, tree: Tree) -> bool:
+        """Return whether a tree has no file or directory."""
+        return await self.helper.run("is-empty", tree=self.locate(volume, tree)) == "true"
+
     def directory_for(self, *, is_btrfs: bool) -> Path:
         """Return a directory on the file system that holds one kind of tree."""
         return self.directory / POOL_NAME if is_btrfs else self.directory

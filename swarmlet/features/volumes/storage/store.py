@@ -57,6 +57,7 @@ class Usage:
     used_bytes: int
     free_bytes: int
     capacity_bytes: int
+    is_empty: bool
 
 
 class StackCopies(Protocol):
@@ -134,11 +135,13 @@ class VolumeStore:
             with self._disk.using(tree):
                 path = await self._disk.require_files(volume, tree)
                 used_bytes = await self._disk.measure(volume, tree)
+                is_empty = tree.kind is not TreeKind.INCOMING and await self._disk.is_empty(volume, tree)
         else:
             path = self.directory
             used_bytes = 0
+            is_empty = False  # the data is absent, so nothing is known about it
         space = await self._disk.call(shutil.disk_usage, path)
-        return Usage(used_bytes, space.free, space.total)
+        return Usage(used_bytes, space.free, space.total, is_empty)
 
     async def read_space(self, volume_class: VolumeClass) -> tuple[int, int]:
         """Return the free bytes and the capacity of the disk for a class of volumes."""

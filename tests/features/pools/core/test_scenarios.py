@@ -420,7 +420,7 @@ def test_a_node_with_the_data_of_a_stopped_service_is_kept(mount: Mount, livenes
 
 
 def store_backup(world: World) -> None:
-    fields = {"method": BackupMethod.FILES, "volume_id": VolumeId("v"), "node": world.machines[0].node}
+    fields = {"method": BackupMethod.FILES, "volume_id": VolumeId("v"), "copies": {world.machines[0].node: "0" * 8}}
     backup = Backup(
         id="0" * 8,
         set_id="set",

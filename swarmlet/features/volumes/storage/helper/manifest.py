@@ -5,6 +5,7 @@ It is computed without restic, from the source and again from a restored copy, s
 
 import hashlib
 import os
+import re
 import stat
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
@@ -15,6 +16,15 @@ from swarmlet.features.volumes.storage.helper.linux import run
 
 HOLE_BYTES_MIN = 1 << 20
 """A file counts as sparse if its holes add up to this size."""
+DATABASE_ID_PATTERNS = {
+    b"/global/pg_control": rb"(.{8})",  # PostgreSQL's system identifier
+    b"/auto.cnf": rb"\[auto\]\s+server-uuid=(\S+)",  # MySQL's server UUID
+    b"/aria_log_control": rb"\xfe\xfe\x0c.(.{16})",  # MariaDB's Aria UUID
+}
+"""The files in which databases keep the identifier that they choose when they are initialized, by the path's end."""
+DATABASE_ID_BYTES_MAX = 256
+DATABASE_IDS_MAX = 16
+"""As in `model.backups`, which the helper does not import."""
 
 
 def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]:
@@ -23,6 +33,7 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
     file_count = 0
     size_bytes = 0
     is_sparse = False
+    database_ids = set()
     prefix_length = len(os.fsencode(root)) + 1  # cutting off the root and its slash makes a path relative
 
     def is_included(path: bytes) -> bool:
@@ -40,6 +51,8 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
             size_bytes += status.st_size
             # `st_blocks` counts the allocated units of 512 bytes, so the difference is the size of the file's holes.
             is_sparse |= status.st_size - status.st_blocks * 512 >= HOLE_BYTES_MIN
+            if database_id := _read_database_id(path):
+                database_ids.add(database_id)
         elif stat.S_ISLNK(status.st_mode):
             fields.append(os.readlink(path))  # noqa: PTH115 - Path would normalize the target
         digest.update(repr(fields).encode())
@@ -48,7 +61,18 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
         "file_count": file_count,
         "size_bytes": size_bytes,
         "is_sparse": is_sparse,
+        "database_ids": sorted(database_ids)[:DATABASE_IDS_MAX],
     }
+
+
+def _read_database_id(path: bytes) -> str:
+    """Return the digest of a database's identifier if a regular file holds one, or else an empty string."""
+    for suffix, pattern in DATABASE_ID_PATTERNS.items():
+        if path.endswith(suffix):
+            with Path(os.fsdecode(path)).open("rb") as file:
+                match = re.match(pattern, file.read(DATABASE_ID_BYTES_MAX), re.DOTALL)
+            return hashlib.sha256(match[1]).hexdigest()[:16] if match else ""
+    return ""
 
 
 def is_excluded(path: str, exclusions: Sequence[str]) -> bool:

@@ -131,6 +131,12 @@ def _measure(directory: Path, tree: str) -> str:
     return output.split()[0]  # the output is "BYTES PATH"
 
 
+def _is_empty(directory: Path, tree: str) -> str:
+    """Return `true` if a tree has no entry at all. Its size cannot tell, since small files may take no block."""
+    with os.scandir(_resolve_data(directory, tree)) as entries:
+        return "true" if next(entries, None) is None else "false"
+
+
 def _sync(directory: Path, tree: str) -> None:
     sync_file_system(_resolve_data(directory, tree))
 
@@ -445,6 +451,7 @@ def _check_received(directory: Path, tree: str) -> None:
 
 OPERATIONS: dict[str, Callable[..., str | None]] = {
     "measure": _measure,
+    "is-empty": _is_empty,
     "measure-unshared": _measure_unshared,
     "estimate-mirror": _estimate_mirror,
     "mirror": _mirror,
