@@ -274,6 +274,7 @@ def test_survivor_recovers_the_cluster_and_the_other_nodes_rejoin(hosts_lab: Clu
     offline(hosts_lab, survivor, "cluster", "recover", "--survivor", "--yes")
     survivor.start(hosts_lab.addresses)
     eventually("it leads alone", lambda: survivor.get("/v1/status")["voters"] == ["node1"])
+    assert "1 of 3 alive" in survivor.cli("status").stdout
     put(survivor, "after", "yes")
     for agent in dead:
         agent.start(hosts_lab.addresses)

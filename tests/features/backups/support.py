@@ -108,14 +108,24 @@ def take_snapshots(sim: Simulation) -> None:
     lead(sim)
 
 
-def report_from(sim: Simulation, run: BackupRun, node: NodeId, *, error: str = "", size_bytes: int = 1) -> RunResult:
+def report_from(
+    sim: Simulation,
+    run: BackupRun,
+    node: NodeId,
+    *,
+    error: str = "",
+    size_bytes: int = 1,
+    database_ids: tuple[str, ...] = (),
+) -> RunResult:
     """Report the result for the parts of a run that are assigned to a node."""
+    manifest = Manifest(digest="", file_count=1, size_bytes=size_bytes, database_ids=database_ids)
     backups = {}
     listed = {}
     for stored, part in find_runs(sim.state)[run.id]:
         if part.node == node and part.is_assigned:
             copies = dict.fromkeys(part.repository_nodes, run.id)
-            backups[stored.value.name] = a_backup("", 0, size_bytes, id=run.id, is_on_volumes_disk=True, copies=copies)
+            new = a_backup("", 0, id=run.id, manifest=manifest, is_on_volumes_disk=True, copies=copies)
+            backups[stored.value.name] = new
             listed[stored.value.name] = tuple(backup.id for backup in stored.value.backups)
     result = RunResult(run=run.id, error=error, backups={} if error else backups, listed=listed)
     transaction = build_result(sim.state, node, result, sim.now)
@@ -123,14 +133,22 @@ def report_from(sim: Simulation, run: BackupRun, node: NodeId, *, error: str = "
     return result
 
 
-def report(sim: Simulation, run: BackupRun, *, error: str = "", test_error: str = "", size_bytes: int = 1) -> None:
+def report(
+    sim: Simulation,
+    run: BackupRun,
+    *,
+    error: str = "",
+    test_error: str = "",
+    size_bytes: int = 1,
+    database_ids: tuple[str, ...] = (),
+) -> None:
     """Take a run through all its stages, and end its test."""
     while parts := find_runs(sim.state).get(run.id):
         assigned = [part for _, part in parts if part.is_assigned]
         if all(part.backup for _, part in parts):
             assert sim.commit(build_success(sim.state, parts, sim.now))
         elif assigned:
-            report_from(sim, run, assigned[0].node, error=error, size_bytes=size_bytes)
+            report_from(sim, run, assigned[0].node, error=error, size_bytes=size_bytes, database_ids=database_ids)
         else:
             lead(sim)
             take_snapshots(sim)

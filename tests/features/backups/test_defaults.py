@@ -145,3 +145,33 @@ def test_the_errors_of_a_removed_repository_are_forgotten() -> None:
     assert sim.commit(build_repository_removal(sim.state, "default"))
 
     assert problems(sim) == ""
+
+
+def back_up_databases(sim: Simulation, *database_ids: str) -> None:
+    report(sim, start_run(sim), size_bytes=LARGE_BYTES, database_ids=database_ids)
+
+
+def test_a_database_that_was_initialized_again_is_a_problem_until_confirmed() -> None:
+    sim = default_cluster()
+    back_up_databases(sim)
+    back_up_databases(sim, "first")
+    back_up_databases(sim, "first")
+    assert problems(sim) == ""
+
+    back_up_databases(sim, "second")
+    back_up_databases(sim, "second")
+    assert "a database in it was initialized after the backup of" in problems(sim)
+
+    sim.commit(build_backup_request(sim.state, STACK, BackupRequest(), sim.now))
+    back_up_databases(sim, "second")
+    assert problems(sim) == ""
+
+
+def test_another_database_is_expected_after_a_restore() -> None:
+    sim = default_cluster()
+    back_up_databases(sim, "first")
+    sim.commit(records_of(sim.state)[DATA].build_update(restored_at=sim.now + 1))
+
+    back_up_databases(sim, "second")
+
+    assert problems(sim) == ""

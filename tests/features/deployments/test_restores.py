@@ -342,12 +342,16 @@ def test_restore_can_be_cancelled_only_until_its_data_is_replaced(cluster: Resto
         cluster.cancel(4)
 
 
-def test_backup_is_restored_on_another_node_with_an_empty_cache(cluster: RestoringCluster) -> None:
-    options = {EXTRA: VolumeOptions(is_left_out_of_backups=True)}
+@pytest.mark.parametrize("is_empty", [False, True], ids=["cache", "empty volume"])
+def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
+    cluster: RestoringCluster, is_empty: bool
+) -> None:
+    options = {EXTRA: VolumeOptions(is_left_out_of_backups=not is_empty)}
     cluster.ship(*release("2", mount(EXTRA), volume_options=options))
     cluster.back_up(DATA, DB)
     cluster.add_node("n2")
     cluster.set_liveness("n1", Liveness.DEAD)
+    assert cluster.commit(cluster.state.volumes[EXTRA].build_update(is_empty=is_empty))
     cluster.run(30)
 
     plan = cluster.restore(cluster.just_now())

@@ -257,3 +257,12 @@ def test_status_shows_lag_a_failed_operation_and_the_last_loss() -> None:
     cluster.set_liveness("n2", Liveness.DEAD)
     cluster.settle()
     assert "'swarmlet volume promote web_data'" in volume_problems(snapshot_of(cluster), ADMIN)[0]
+
+
+def test_a_volume_is_not_ready_while_its_node_was_never_heard_from() -> None:
+    cluster = running()
+
+    del cluster.nodes[NodeId("n2")]
+
+    assert view_of(cluster).state == "unknown"
+    assert "volume web_data is on n2, which does not respond" in volume_problems(snapshot_of(cluster), ADMIN)

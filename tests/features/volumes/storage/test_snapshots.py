@@ -131,3 +131,31 @@ def test_a_manifest_changes_with_the_files(tmp_path: Path, change: Callable[[Pat
     change(tmp_path)
 
     assert compute_manifest(tmp_path, ())["digest"] != before["digest"]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("pgdata/global/pg_control", b"system-ID, then STATE"),
+        ("auto.cnf", b"[auto]\nserver-uuid=ID\n# STATE"),
+        ("aria_log_control", b"\xfe\xfe\x0c\x01sixteen-bytes-ID, then STATE"),
+    ],
+)
+def test_a_database_s_id_changes_only_when_it_is_initialized(tmp_path: Path, name: str, content: bytes) -> None:
+    file = tmp_path / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+
+    def read_ids(id_: bytes, state: bytes) -> object:
+        file.write_bytes(content.replace(b"ID", id_).replace(b"STATE", state))
+        return compute_manifest(tmp_path, ())["database_ids"]
+
+    assert read_ids(b"01", b"running") == read_ids(b"01", b"stopped") != read_ids(b"10", b"running")
+
+
+async def test_a_volume_with_any_entry_is_not_empty(store: VolumeStore) -> None:
+    await store.create(WAL, LOCAL)
+    assert (await store.measure(WAL.id)).is_empty
+
+    (await store.mount_path(WAL) / ".initialized").touch()
+
+    assert not (await store.measure(WAL.id)).is_empty
