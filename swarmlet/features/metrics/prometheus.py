@@ -248,9 +248,10 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
         last_success_times[(name,)] = newest_backup.created_at if newest_backup else 0
         is_suspect = bool(newest_backup and newest_backup.warning)
         has_failed_test = bool(last_test and last_test.error)
-        if (is_suspect or has_failed_test) and is_left_behind(state, state.volumes[name].value, newest_backup):
-            is_suspect = has_failed_test = False
-        failed[name, "backup"] = bool(record.error) or is_suspect
+        is_flawed = is_suspect or bool(record.copy_error)
+        if (is_flawed or has_failed_test) and is_left_behind(state, state.volumes[name].value, newest_backup):
+            is_flawed = has_failed_test = False
+        failed[name, "backup"] = bool(record.error) or is_flawed
         failed[name, "check"] = bool(record.check_error or record.missing)
         failed[name, "test"] = has_failed_test
 

@@ -133,8 +133,11 @@ def _measure(directory: Path, tree: str) -> str:
 
 def _is_empty(directory: Path, tree: str) -> str:
     """Return `true` if a tree has no entry at all. Its size cannot tell, since small files may take no block."""
-    with os.scandir(_resolve_data(directory, tree)) as entries:
-        return "true" if next(entries, None) is None else "false"
+    try:
+        with os.scandir(_resolve_data(directory, tree)) as entries:
+            return "true" if next(entries, None) is None else "false"
+    except PermissionError:
+        return "false"  # a helper without root may be locked out, and unknown is not empty
 
 
 def _sync(directory: Path, tree: str) -> None:
