@@ -21,7 +21,7 @@ from swarmlet.features.volumes.core.progress import Decisions, advance_operation
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import NodeId, VolumeId
+from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
@@ -89,6 +89,7 @@ class RestoringCluster(Releases):
                 manifest=Manifest(digest="", file_count=1, size_bytes=1),
                 volume_id=self.state.volumes[name].value.id,
                 repository="default",
+                copies={NO_NODE: "0" * 8},
             ).model_copy(update=fields)
             stored = records_of(self.state).get(name)
             earlier = stored.value.backups if stored else ()
@@ -341,12 +342,16 @@ def test_restore_can_be_cancelled_only_until_its_data_is_replaced(cluster: Resto
         cluster.cancel(4)
 
 
-def test_backup_is_restored_on_another_node_with_an_empty_cache(cluster: RestoringCluster) -> None:
-    options = {EXTRA: VolumeOptions(is_left_out_of_backups=True)}
+@pytest.mark.parametrize("is_empty", [False, True], ids=["cache", "empty volume"])
+def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
+    cluster: RestoringCluster, is_empty: bool
+) -> None:
+    options = {EXTRA: VolumeOptions(is_left_out_of_backups=not is_empty)}
     cluster.ship(*release("2", mount(EXTRA), volume_options=options))
     cluster.back_up(DATA, DB)
     cluster.add_node("n2")
     cluster.set_liveness("n1", Liveness.DEAD)
+    assert cluster.commit(cluster.state.volumes[EXTRA].build_update(is_empty=is_empty))
     cluster.run(30)
 
     plan = cluster.restore(cluster.just_now())
