@@ -7,6 +7,7 @@ from pydantic import ConfigDict, Field
 
 from swarmlet.model.frozen import CheckedModel
 from swarmlet.model.secrets import SecretKind
+from swarmlet.model.spec import DependencyCondition
 
 _ObjectName = Annotated[str, Field(max_length=253, pattern=r"^([a-z0-9]([-a-z0-9.]*[a-z0-9])?)?$")]
 _Registry = Annotated[str, Field(max_length=200, pattern=r"^([\w.\[\]:-]+(/[a-z0-9][a-z0-9._-]*)*/?)?$")]
@@ -85,3 +86,25 @@ class ExportedVolume(_Record):
 
     A pod seeds it from the image only if it does not exist, and never changes an existing one, even if that is empty.
     """
+
+
+class ExportedDependency(_Record):
+    """A condition that another workload must meet before a workload is applied."""
+
+    pod: str
+    """The name of the service that it waits for, or of that service's shared pod."""
+    workload: str
+    """The name of an `ExportedWorkload`. Empty if that workload is omitted from the export."""
+    condition: DependencyCondition
+
+
+class ExportedWorkload(_Record):
+    """An object that starts pods when it is applied."""
+
+    name: str
+    """In the form that kubectl accepts, such as `statefulset/db`."""
+    services: tuple[str, ...] = ()
+    """The services that become its regular containers."""
+    must_complete: bool = False
+    """Whether it is a job or an init service. Any other Job may be a server with `restart: "no"`."""
+    dependencies: tuple[ExportedDependency, ...] = ()

@@ -8,6 +8,7 @@ import secrets
 import signal
 import subprocess
 import sys
+import tarfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from lab import image
 from lab.cluster import SWARMLET, ApiFailure, Cluster, cluster, eventually, fetch_body
 from lab.distribution import CantBeHad
 from lab.image_layouts import ARCHITECTURE, write_layout
@@ -29,8 +31,10 @@ from swarmlet.features.kubernetes.commands.migration.commands import COPY_IMAGE
 
 pytestmark = pytest.mark.full
 
-COPY_PROGRAMS = ("awk", "bash", "cat", "chmod", "mkdir", "mv", "rm", "sha256sum", "sleep", "sync", "tar", "tee")
+COPY_PROGRAMS = "awk bash cat chmod du mkdir mv rm sha256sum sleep stat sync tar tee".split()
 DEADLINE_S = 180.0
+LOCKED = "the volumes are locked"
+SHOP = Path(__file__).parent / "migration" / "shop"
 
 
 class Move:
@@ -92,11 +96,14 @@ class Move:
         return outputs[0]
 
 
+def list_with_libraries(*programs: str) -> list[str]:
+    return sorted({*programs, *re.findall(r"(/\S+) \(0x", run("ldd", *programs))})
+
+
 @pytest.fixture(scope="module", autouse=True)
 def copy_image(kubernetes: Kubernetes) -> None:
     """Stand in for Debian's image with this machine's programs."""
-    programs = [f"/bin/{name}" for name in COPY_PROGRAMS]
-    files = sorted({*programs, *re.findall(r"(/\S+) \(0x", run("ldd", *programs))})
+    files = list_with_libraries(*(f"/bin/{name}" for name in COPY_PROGRAMS))
     kubernetes.push_files(lambda path: run("tar", "-chf", str(path), *files), COPY_IMAGE.removeprefix("docker.io/"))
 
 
@@ -184,6 +191,42 @@ def test_the_guestbook_behaves_the_same_and_keeps_every_acknowledged_row(host: C
     move.agent.cli("stack", "unlock", "guestbook", "--yes")
     eventually("the source's database is back", lambda: fetch_body(*move.source), DEADLINE_S, 0.5)
     assert check_guestbook(move.source, "Grace") == migrated
+
+
+def write_postgres_files(path: Path) -> None:
+    """Write a root file system with BusyBox and this machine's PostgreSQL, which is linked to `/postgres`."""
+    home = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parents[1]
+    names = ("bin/postgres", "bin/initdb", "bin/psql", "bin/pg_isready", "lib/plpgsql.so", "lib/dict_snowball.so")
+    files = list_with_libraries(*(str(home / name) for name in names))
+    image.build_archive(path)
+    with tarfile.open(path, "a", dereference=True) as archive:
+        for file in (*files, f"/usr/share/postgresql/{home.name}", "/usr/share/zoneinfo/UTC"):
+            archive.add(file)
+        link = tarfile.TarInfo("postgres")
+        link.type, link.linkname = tarfile.SYMTYPE, str(home)
+        archive.addfile(link)
+        database = tarfile.TarInfo("database")
+        database.type, database.uid, database.mode = tarfile.DIRTYPE, 999, 0o700
+        archive.addfile(database)
+
+
+def test_a_database_an_init_service_and_an_application_migrate_unchanged(host: Cluster, kubernetes: Kubernetes) -> None:
+    host.start(timeout_s=60)
+    project = Project(host, "shop", SHOP)
+    write_postgres_files(project.directory / "app/postgres.tar")
+    move = Move(project, kubernetes, 8080)
+    assert add_note(move.source, "ada") == ["ada"]
+
+    output = move.migrate()
+
+    assert add_note(move.target(), "grace") == ["ada", "grace"]
+    assert fetch_body(*move.target(), "/conf/pages/title.txt").strip() == "The shop"
+    assert re.search(r"apply deployment/web once job/migrate-\w+ has succeeded", output)
+    job, web = json.loads(move.kubectl("get", "jobs,deployments", "--output=json"))["items"]
+    assert "failed" not in job["status"]
+    assert job["status"]["completionTime"] <= web["metadata"]["creationTimestamp"]
+    assert "trial" not in move.kubectl("get", "pods", "--output=name")
+    move.kubectl("delete", "namespace", move.namespace, "--wait=false")
 
 
 def test_a_stateless_stack_keeps_running_and_takes_its_files_and_cached_platforms_along(
@@ -277,7 +320,9 @@ def test_a_copy_that_fills_the_disk_leaves_the_source_running(notes: Move) -> No
 
     output = notes.migrate(f"--storage-class={name}", status=1)
 
-    assert "cannot copy volume notes_data" in output and re.search("No space left|Wrote only", output)
+    # The volume's size is measured periodically. Once it is known, the copy does not even begin.
+    has_filled_disk = "cannot copy volume notes_data" in output and re.search("No space left|Wrote only", output)
+    assert has_filled_disk if LOCKED in output else "expand or delete the claim" in output
     assert add_note(notes.source, "second") == ["first", "second"]
     assert notes.kubectl("get", "pods,statefulsets", "--output=name") == ""
     eventually("no snapshot is left", lambda: not notes.agent.get("/v1/volumes/notes_data")["snapshots"])
@@ -290,12 +335,41 @@ def test_a_stack_that_crashes_in_kubernetes_is_explained_and_rolled_back(notes: 
     file.write_text(json.dumps(compose))
     notes.project.deploy()
 
-    output = notes.migrate("--timeout=45", status=1)
+    output = notes.migrate(status=1)
 
+    assert "keeps failing in Kubernetes: statefulset/web" in output
     assert "container web exited with status 3" in output and "log: wrong place" in output
     assert add_note(notes.source, "second") == ["first", "second"]
     assert notes.kubectl("get", "pods,statefulsets", "--output=name") == ""
     assert "nodePort" not in notes.kubectl("get", "services", "--output=json")
+
+
+def test_a_failed_init_service_ends_the_wait_and_starts_no_dependent(notes: Move) -> None:
+    assert isinstance(notes.project, NotesProject)
+    notes.project.add_migration('[ -z "$$KUBERNETES_PORT" ] || { echo wrong place; exit 3; }')
+    notes.project.deploy()
+
+    output = notes.migrate(status=1)
+
+    assert "failed in Kubernetes: job/migrate-" in output and "log: wrong place" in output
+    assert not re.search("waiting for .*(statefulset|deployment)/web", output)
+    assert add_note(notes.source, "second") == ["first", "second"]
+
+
+def test_pods_that_cannot_run_are_found_before_the_downtime(notes: Move) -> None:
+    compose = json.loads((file := notes.project.directory / "compose.yaml").read_text())
+    placement = {"constraints": [f"node.hostname=={notes.agent.name}"]}
+    compose["services"]["worker"] = {"build": ".", "stop_grace_period": "1s", "deploy": {"placement": placement}}
+    file.write_text(json.dumps(compose))
+    notes.project.deploy()
+    tasks = [task["id"] for task in notes.project.cluster.tasks()]
+
+    output = notes.migrate(status=1)
+
+    assert "keeps failing in Kubernetes: pod/worker-trial-" in output and "node affinity" in output
+    assert LOCKED not in output
+    assert [task["id"] for task in notes.project.cluster.tasks()] == tasks
+    assert notes.kubectl("get", "pods", "--output=name") == ""
 
 
 def test_an_interrupted_migration_resumes_and_overwrites_no_write_of_either_side(notes: Move) -> None:

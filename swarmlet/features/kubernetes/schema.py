@@ -3,7 +3,7 @@
 from typing import Any
 
 from swarmlet.api.schema import ApiModel
-from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote
+from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportedWorkload, ExportNote
 
 INSPECTION_TIMEOUT_S = 240.0
 """How long an export may read images. It reports the remaining ones as not inspected."""
@@ -22,3 +22,5 @@ class ExportView(ApiModel):
     images: list[ExportedImage]
     files: list[ExportedFile]
     volumes: list[ExportedVolume]
+    workloads: list[ExportedWorkload]
+    """The start order that `depends_on` asks for."""

@@ -8,16 +8,19 @@ from typing import Any
 
 import pytest
 
+from swarmlet.api.schema.services import ServiceView
 from swarmlet.errors import ActionFailed
 from swarmlet.features.kubernetes.commands.migration.core import objects
 from swarmlet.features.kubernetes.commands.migration.core.plan import (
     DEFAULT_CLASS_ANNOTATION,
+    DEFAULT_INGRESS_ANNOTATION,
     CopyAction,
     Lock,
     Plan,
     Record,
     choose_copy_action,
     choose_lock,
+    find_ingress_problems,
     find_problems,
     is_source_unchanged,
     stamp_of,
@@ -26,7 +29,8 @@ from swarmlet.features.kubernetes.commands.migration.programs import run_program
 from swarmlet.features.kubernetes.commands.migration.volumes import PASSES, VolumeCopier
 from swarmlet.features.kubernetes.schema import ExportView
 from swarmlet.features.volumes.schema import VolumeView
-from swarmlet.model.kubernetes import ExportedVolume
+from swarmlet.model.kubernetes import ExportedDependency, ExportedVolume, ExportedWorkload
+from tests.features.kubernetes.core.kubernetes_builders import export_web
 
 CLASSES = [{"metadata": {"name": "local", "annotations": {DEFAULT_CLASS_ANNOTATION: "true"}}}]
 CLAIM = {"kind": objects.CLAIM, "metadata": {"name": "data"}, "spec": {}}
@@ -53,8 +57,9 @@ def a_plan(mounted: str = "data", **fields: object) -> Plan:
         files=[],
         documents=[CLAIM, a_workload("db", mounted)],
         volumes=[entry],
+        workloads=[ExportedWorkload(name="statefulset/db", services=("db",))],
     )
-    return Plan(export, {"shop_data": volume}, (), Record(id="m"), {})
+    return Plan(export, {"shop_data": volume}, (), Record(id="m"), {}, [])
 
 
 @pytest.mark.parametrize(
@@ -114,13 +119,74 @@ def test_foreign_data_in_a_claim_is_never_replaced() -> None:
         choose_copy_action("data", "other-first-v-1", "m-first-v-1", Record(id="m"))
 
 
-def test_application_images_get_neither_privileges_nor_data_in_a_copier() -> None:
-    (pod,) = objects.build_copiers([a_workload("one", "a")], ["a"], "tar", "run")
+def test_a_trial_pod_is_placed_like_its_workload_and_gets_no_data() -> None:
+    keys = """
+        environment: {PASSWORD: secret}
+        volumes: ["data:/data"]
+        healthcheck: {test: [CMD, check]}
+        deploy: {replicas: 2, resources: {reservations: {cpus: 1}}, placement: {max_replicas_per_node: 1}}
+        x-swarmlet: {volume_mode: per-replica}
+    """
+    documents = export_web(keys, "volumes: {data: }").documents
+    (template,) = (document["spec"]["template"] for document in documents if document["kind"] == "StatefulSet")
 
-    _, pull = pod["spec"]["containers"]
+    _, second = objects.build_trial_pods(documents, "tar", "run")
 
-    assert pull["securityContext"]["runAsUser"] != 0 and pull["securityContext"]["capabilities"] == {"drop": ["ALL"]}
-    assert "volumeMounts" not in pull
+    assert second["metadata"]["labels"] == template["metadata"]["labels"]
+    assert second["spec"]["affinity"] == template["spec"]["affinity"]
+    _, web, seeding = second["spec"]["containers"]
+    assert web["resources"] == {"requests": {"cpu": "1"}}
+    for container in (web, seeding):
+        assert container["command"] == ["true"]
+        assert not container.keys() & {"env", "volumeMounts", "args", "livenessProbe"}
+
+
+def a_service(**fields: object) -> ServiceView:
+    names = {"id": "shop.db", "stack": "shop", "name": "db", "image": "db", "revision": "r", "mode": "replicated"}
+    return ServiceView(**{**names, "desired": 1, "ready": 1, "outdated": 0, "ports": [], "state": "healthy", **fields})
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        (
+            {"state": "progressing", "crash_looping": 1, "status": "crash loop"},
+            "does not work in swarmlet (crash loop)",
+        ),
+        ({"state": "progressing", "is_down": True}, "does not work"),
+        ({"state": "failing"}, "does not work"),
+        ({"status": "succeeded"}, "would keep restarting it"),
+    ],
+)
+def test_a_service_that_cannot_become_ready_is_refused_before_the_lock(fields: dict[str, object], message: str) -> None:
+    services = [a_service(**fields)]
+
+    (problem,) = find_problems(a_plan()._replace(services=services), CLASSES)
+
+    assert message in problem
+    assert list(find_problems(a_plan(lock=str(LOCK))._replace(services=services), CLASSES)) == []
+
+
+def test_an_omitted_dependency_is_refused() -> None:
+    plan = a_plan()
+    dependency = ExportedDependency(pod="cache", workload="", condition="service_started")
+    plan.export.workloads.append(ExportedWorkload(name="deployment/web", dependencies=(dependency,)))
+
+    (problem,) = find_problems(plan, CLASSES)
+
+    assert "deployment/web depends on cache, which the export omits" in problem
+
+
+@pytest.mark.parametrize(
+    ("requested", "is_default", "is_refused"),
+    [("", "true", False), ("", "false", True), ("nginx", "false", False), ("ngnix", "true", True)],
+)
+def test_an_ingress_that_no_class_takes_is_refused(requested: str, is_default: str, is_refused: bool) -> None:
+    nginx = {"metadata": {"name": "nginx", "annotations": {DEFAULT_INGRESS_ANNOTATION: is_default}}}
+
+    problems = list(find_ingress_problems(requested, [nginx]))
+
+    assert [problem.endswith("one of: nginx") for problem in problems] == [True] * is_refused
 
 
 def test_claims_are_bound_together_only_if_pods_connect_them() -> None:

@@ -12,7 +12,14 @@ from typing import Any
 import yaml
 from msgspec import Struct, field
 
-from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote, NoteSeverity
+from swarmlet.model.kubernetes import (
+    ExportedFile,
+    ExportedImage,
+    ExportedVolume,
+    ExportedWorkload,
+    ExportNote,
+    NoteSeverity,
+)
 
 BREAKS = NoteSeverity.BREAKS
 """The severity of a note about something that is omitted, or does not work until the user acts."""
@@ -49,6 +56,7 @@ class KubernetesExport(Struct, frozen=True):
     images: tuple[ExportedImage, ...]
     files: tuple[ExportedFile, ...]
     volumes: tuple[ExportedVolume, ...]
+    workloads: tuple[ExportedWorkload, ...]
 
 
 def merge_notes(notes_per_service: Iterable[ExportNotes]) -> tuple[ExportNote, ...]:
@@ -65,6 +73,11 @@ def merge_notes(notes_per_service: Iterable[ExportNotes]) -> tuple[ExportNote, .
     severities = list(NoteSeverity)
     merged.sort(key=lambda note: (severities.index(note.severity), note.key))
     return tuple(merged)
+
+
+def name_of(document: Document) -> str:
+    """Return an object's name in the form that kubectl accepts, such as `service/web`."""
+    return f"{document['kind'].lower()}/{document['metadata']['name']}"
 
 
 def omit_empty(**fields: Any) -> Document:

@@ -9,12 +9,21 @@
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
+from swarmlet.features.kubernetes.core.dependencies import (
+    PodDependency,
+    build_awaited_services,
+    build_wait_containers,
+    describe_workloads,
+    list_pod_dependencies,
+)
 from swarmlet.features.kubernetes.core.document import (
     BREAKS,
+    DIFFERS,
     Document,
     ExportNotes,
     KubernetesExport,
     merge_notes,
+    name_of,
     omit_empty,
 )
 from swarmlet.features.kubernetes.core.facts import ClusterFacts
@@ -62,16 +71,23 @@ def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: Cluste
     specs = list(chain.from_iterable(specs_by_pod))
     members = _build_members(stack.name, specs, options, facts)
     routes = select_routes(members)
+    groups = []
+    for pod_specs in specs_by_pod:
+        groups.append(build_pod_group([member for member in members if member.spec in pod_specs]))
+    dependencies = list_pod_dependencies(groups)
 
     # Build the manifests pod by pod, collecting the files and volumes whose content must be copied.
     priorities = {spec.priority for spec in specs} - {0}  # the default priority needs no PriorityClass
     documents = [build_priority_class(priority) for priority in sorted(priorities)]
     files = list[ExportedFile]()
     volumes = list[ExportedVolume]()
-    for pod_specs in specs_by_pod:
-        pod_members = [member for member in members if member.spec in pod_specs]
-        storage = PodVolumes(build_pod_group(pod_members), members)
-        documents += _build_pod_group_manifests(storage, routes)
+    workload_names = {}
+    for group in groups:
+        storage = PodVolumes(group, members)
+        for document in _build_pod_group_manifests(storage, routes, dependencies):
+            documents.append(document)
+            if "template" in document.get("spec", {}):  # a workload, other than a CronJob
+                workload_names[group.name] = name_of(document)
         files += storage.files_to_copy
         volumes += storage.volumes_to_copy
 
@@ -91,6 +107,7 @@ def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: Cluste
         images=tuple(dict.fromkeys(images)),
         files=tuple(files),
         volumes=tuple(dict.fromkeys(volumes)),
+        workloads=tuple(describe_workloads(groups, dependencies, workload_names)),
     )
 
 
@@ -160,7 +177,9 @@ def _assign_names(stack: str, specs: Sequence[ServiceSpec]) -> Mapping[str, Kube
     return names
 
 
-def _build_pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[HttpRoute]]) -> list[Document]:
+def _build_pod_group_manifests(
+    storage: PodVolumes, routes: Mapping[str, Sequence[HttpRoute]], dependencies: Sequence[PodDependency]
+) -> list[Document]:
     """Build all manifests for one pod: its storage, network policy, Services, Ingress and workload."""
     group = storage.group
     stack_members = storage.stack_members
@@ -181,10 +200,12 @@ def _build_pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequenc
             documents += build_name_services(member, stack_members, is_stateful=kind == "StatefulSet")
             documents += build_published_services(member)
             documents += build_ingress(member, routes[member.spec.name])
+    documents += build_awaited_services(group, dependencies)
 
     note_pod_wide_settings(group)
     pod = merge_pod_templates(member_templates)
-    init_containers = [*storage.init_containers.values(), *pod["spec"].get("initContainers", ())]
+    wait_containers = build_wait_containers(group, dependencies)
+    init_containers = [*wait_containers, *storage.init_containers.values(), *pod["spec"].get("initContainers", ())]
     pod["spec"] |= omit_empty(initContainers=init_containers, volumes=list(storage.volumes.values()))
 
     # Omit the workload if it would lose a protection, unless the user allows that. The loop does not stop at the first
@@ -209,16 +230,12 @@ def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
     note_image(member)
     note_service_discovery(member)
 
-    # Init containers are the only dependencies that Kubernetes waits for.
-    ignored_dependencies = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
-    notes.add_if(
-        ignored_dependencies, "depends_on", "pods start in any order: its program must wait, or exit and be restarted"
-    )
-    notes.add_if(
-        ignored_dependencies and group.is_job, "depends_on", "a Job that starts too early may fail for good", BREAKS
-    )
+    # Within a pod, Kubernetes waits only for init containers. `build_wait_containers` covers the other pods.
+    has_dependency_in_pod = any(other.spec.name in spec.depends_on for other in group.regular_members)
+    message = "the containers of a pod start in any order: its program must wait"
+    notes.add_if(has_dependency_in_pod, "depends_on", message, BREAKS if group.is_job else DIFFERS)
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
-    notes.add_if(spec.optional_dependencies, "depends_on", "`required: false` has no effect")
+    notes.add_if(spec.optional_dependencies, "depends_on", "`required: false` does not excuse a failure")
 
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
     has_crash_loop_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK

@@ -63,6 +63,11 @@ class PodGroup(Struct, frozen=True):
     """The regular containers, highest priority first. Never empty."""
 
     @property
+    def name(self) -> str:
+        """The Kubernetes name of the pod, which is unique in its stack."""
+        return self.primary_member.names.name
+
+    @property
     def primary_member(self) -> PodMember:
         """The member that supplies pod-wide settings, renamed after the pod if the pod has a name."""
         first = self.regular_members[0]

@@ -16,6 +16,15 @@ from swarmlet.model.spec import TaskTemplate
 
 UNCONFINED = "unconfined"
 _SELINUX_FIELDS = ("user", "role", "type", "level")
+UNPRIVILEGED = {
+    "runAsUser": 65534,
+    "runAsGroup": 65534,
+    "runAsNonRoot": True,
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+"""The security context of the containers that only wait."""
 
 
 def list_lost_protections(member: PodMember) -> Iterator[tuple[str, str]]:

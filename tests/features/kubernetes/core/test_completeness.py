@@ -160,7 +160,8 @@ def mutate(value: Any) -> Iterator[tuple[list[str], Any]]:
 
 
 def render(spec: ServiceSpec) -> str:
-    stack = StackSpec(name="shop", services={spec.name: spec})
+    dependency = ServiceSpec(name="db", template={"image": "db"})
+    stack = StackSpec(name="shop", services={spec.name: spec, "db": dependency})
     found = export_to_kubernetes(stack, ExportOptions(allow_unprotected=True), FACTS)
     return re.sub(r"revision': '\w+'", "", repr(found))
 

@@ -48,6 +48,16 @@ services:
     mem_limit: 4000g
     deploy: {replicas: 2}
   migrate: {<<: *idle, command: [echo, VERSION], restart: "no"}
+  slow:
+    <<: *idle
+    command: [sh, -c, "sleep 20; exec httpd -f -p 80 -h /etc"]
+    x-swarmlet: {health: {tcp: {port: 80}}}
+    healthcheck: {interval: 1s, start_period: 5m, start_interval: 1s}
+  client:
+    <<: *idle
+    command: [wget, -qO-, "http://slow/passwd"]
+    restart: "no"
+    depends_on: {slow: {condition: service_healthy}, app: {condition: service_started}}
   db:
     image: swarmlet.internal/shop/postgres
     command: [sh, -c, "test -s $$PGDATA/PG_VERSION || initdb --no-sync; exec postgres -k ''"]
@@ -235,6 +245,15 @@ def test_replicas_with_huge_limits_find_each_other_before_the_image_s_check_pass
     shop.kubectl("wait", "--for=condition=Ready", "pod/peers-1", f"--timeout={DEADLINE_S}s")
     assert shop.kubectl("get", "pod/peers-2", "--output=jsonpath={.status.containerStatuses[0].ready}") == "false"
     assert shop.kubectl("get", "pvc", "--output=jsonpath={.items[*].status.phase}").split() == ["Bound"] * 4
+
+
+def test_a_job_that_is_not_retried_waits_for_its_dependencies(shop: Shop) -> None:
+    """mortise#60: a plain `kubectl apply` starts all workloads at once."""
+    client = "--selector=app.kubernetes.io/name=client"
+
+    shop.kubectl("wait", "--for=condition=Complete", "jobs", client, f"--timeout={DEADLINE_S}s")
+
+    assert "app:" in shop.kubectl("logs", client, "--container=client")
 
 
 def test_a_changed_job_runs(shop: Shop) -> None:

@@ -58,7 +58,7 @@ def migrate(
         list[str] | None, typer.Option(metavar="VOLUME", help="Migrate without this volume's data. Repeatable.")
     ] = None,
     copy_image: Annotated[
-        str, typer.Option(metavar="IMAGE", help="An image with bash, awk and GNU tar, for the receiving pods.")
+        str, typer.Option(metavar="IMAGE", help="An image with bash, awk, GNU tar and coreutils, for temporary pods.")
     ] = COPY_IMAGE,
     timeout: Annotated[float, declare_timeout("How long to wait for the next workload to become ready.")] = 300.0,
     dry_run: DryRunOption = False,

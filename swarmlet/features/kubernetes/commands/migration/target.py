@@ -1,22 +1,31 @@
-"""Store a migration's progress in Kubernetes, and delete or wait for its workloads there."""
+"""Store a migration's progress in Kubernetes, and start or delete its workloads there."""
 
 import hashlib
 import json
+import math
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
 
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.kubernetes.commands.migration.core import readiness
 from swarmlet.features.kubernetes.commands.migration.core.objects import OWNER_LABEL, WORKLOAD_KINDS, Object, name_of
 from swarmlet.features.kubernetes.commands.migration.core.plan import Record
+from swarmlet.features.kubernetes.commands.migration.core.readiness import Namespace
+from swarmlet.features.kubernetes.commands.migration.core.startup import Outcome, Startup
 from swarmlet.features.kubernetes.commands.migration.programs import REQUEST_TIMEOUT_S, Kubectl
+from swarmlet.model.kubernetes import ExportedWorkload
 
-POLL_S = 2.0
+POLL_S = 1.0
 REASONS_MAX = 4
+EXPLAIN_AFTER_S = 15.0
 EXPLAIN_INTERVAL_S = 60.0
-"""How often a wait prints why objects are not ready, since the stack may be down until the timeout."""
+"""How often a stalled wait prints why workloads are not ready, since the stack may be down meanwhile."""
+SUMMARIES = {
+    Outcome.FAILED: "failed in Kubernetes: {names}",
+    Outcome.STUCK: "keeps failing in Kubernetes: {names}",
+    Outcome.TIMED_OUT: "not ready after {timeout_s:g} s: {names}",
+}
 
 
 class RecordStore:
@@ -47,62 +56,62 @@ class RecordStore:
 
 
 def delete_workloads(kubectl: Kubectl, migration: str, timeout_s: float) -> None:
-    """Delete a migration's workloads and data-copying pods, and wait until all pods have ended. Claims are kept."""
+    """Delete a migration's workloads and temporary pods, and wait until all pods have ended. Claims are kept."""
     selection = (",".join((*WORKLOAD_KINDS, "Pod")), f"--selector={OWNER_LABEL}={migration}", "--cascade=foreground")
     kubectl.run("stop the pods in Kubernetes", "delete", *selection, timeout_s=max(timeout_s, REQUEST_TIMEOUT_S))
 
 
-def wait_until_ready(
-    kubectl: Kubectl, documents: Sequence[Object], progress: ProgressPrinter, timeout_s: float, stable_s: float = 0.0
+def start_in_order(
+    kubectl: Kubectl,
+    workloads: Sequence[ExportedWorkload],
+    apply: Callable[[Sequence[str]], None],
+    progress: ProgressPrinter,
+    timeout_s: float,
+    stable_s: float = 0.0,
 ) -> None:
-    """Wait until objects have been ready for `stable_s`.
+    """Apply workloads in the order of their dependencies, and wait until all have been ready for `stable_s`.
 
     Raises:
-        ActionFailed: With the reasons, if no further object has become ready for `timeout_s`.
+        ActionFailed: With the reasons, as soon as one cannot become ready, or after `timeout_s` without progress.
     """
-    names = [name_of(document) for document in documents]
-    started_at = time.monotonic()
-    last_unready_at = started_at
-    last_explained_at = started_at
-    last_progress_at = started_at
-    fewest_waiting = len(names)
-    while names:  # without objects there is nothing to wait for; otherwise the loop ends by returning or raising
-        existing = {name_of(document): document for document in kubectl.get(*names)}
-        waiting = [name for name in names if name not in existing or not readiness.is_ready(existing[name])]
-        if waiting:
-            now = time.monotonic()
-            last_unready_at = now
-            progress.update(f"waiting for {', '.join(waiting)}")
-            unready = [existing[name] for name in waiting if name in existing]
-
-            # The timeout restarts whenever fewer objects are waiting than ever before.
-            if len(waiting) < fewest_waiting:
-                fewest_waiting = len(waiting)
-                last_progress_at = now
-            if now - last_progress_at >= timeout_s:
-                summary = f"not ready after {timeout_s:g} s: {', '.join(waiting)}"
-                raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, unready))))
-            if now - last_explained_at >= EXPLAIN_INTERVAL_S:
-                last_explained_at = now
-                with suppress(ActionFailed):
-                    for reason in _explain(kubectl, unready):
-                        progress.update(escape_unprintable(reason))
-        elif time.monotonic() - last_unready_at >= stable_s:
+    workload_kinds = {workload.name.partition("/")[0] for workload in workloads}
+    kinds = ",".join(sorted(workload_kinds | {"replicaset", "pod", "pvc", "event"}))
+    startup = Startup(workloads, timeout_s, stable_s, time.monotonic())
+    explained_at = -math.inf
+    while workloads:  # without workloads there is nothing to wait for; otherwise the loop returns or raises
+        namespace = Namespace(kubectl.get(kinds))
+        step = startup.advance(namespace, time.monotonic())
+        if step.outcome is Outcome.READY:
             return
+        if step.outcome is not Outcome.WAITING:
+            summary = SUMMARIES[step.outcome].format(names=", ".join(step.unready), timeout_s=timeout_s)
+            raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, namespace, step.unready))))
+
+        if step.to_apply:
+            apply(step.to_apply)
+        if step.unready:
+            progress.update(f"waiting for {', '.join(step.unready)}")
+        if progress.stalled_s >= EXPLAIN_AFTER_S and time.monotonic() - explained_at >= EXPLAIN_INTERVAL_S:
+            explained_at = time.monotonic()
+            for reason in _explain(kubectl, namespace, step.unready):
+                progress.update(escape_unprintable(reason))
         time.sleep(POLL_S)
 
 
-def _explain(kubectl: Kubectl, waiting: Sequence[Object]) -> Iterator[str]:
+def start_temporary_pods(kubectl: Kubectl, pods: Sequence[Object], progress: ProgressPrinter, timeout_s: float) -> None:
+    """Start copiers or trial pods, all at once, and wait until they are ready. Raises `ActionFailed`."""
+    workloads = [ExportedWorkload(name=name_of(pod)) for pod in pods]
+    start_in_order(kubectl, workloads, lambda _names: kubectl.apply(pods), progress, timeout_s)
+
+
+def _explain(kubectl: Kubectl, namespace: Namespace, names: Sequence[str]) -> Iterator[str]:
     """Yield the reasons why each workload is not ready, from container statuses, events and logs."""
-    objects = kubectl.get("replicasets,pods,pvc")
-    events = kubectl.get("events", "--field-selector=type=Warning")
-    for workload in waiting:
-        related = list(readiness.find_dependents(workload, objects))
-        reasons = list(dict.fromkeys(readiness.explain(related, events)))[:REASONS_MAX]
-        # Show the log now, because the rollback that follows a timeout deletes the pods and their logs.
-        reasons += _read_failure_log(kubectl, related)
+    for name in names:
+        reasons = list(dict.fromkeys(namespace.explain(name)))[:REASONS_MAX]
+        # Show the log now, because the rollback that follows deletes the pods and their logs.
+        reasons += _read_failure_log(kubectl, namespace.list_related(name))
         for reason in reasons:
-            yield f"{name_of(workload)}: {reason}"
+            yield f"{name}: {reason}"
 
 
 def _read_failure_log(kubectl: Kubectl, pods: Sequence[Object]) -> list[str]:

@@ -5,7 +5,9 @@ renamed. The destination is therefore complete or absent, and the stamp always d
 """
 
 import hashlib
+import io
 import sys
+import tarfile
 from collections.abc import Callable
 
 from swarmlet.cli.output import ProgressPrinter
@@ -45,7 +47,7 @@ CLEAR_DESTINATION = {
     CopyAction.SET_ASIDE: 'mv -T "$data" "$work/before-$stamp"',
 }
 # `chmod g-s` drops a setgid bit inherited from the claim, which the unpacked directories would inherit in turn.
-CREATE_STAGING_DIRECTORY = "; rm -rf $work/new; mkdir -p $work/new; chmod g-s $work/new"
+CREATE_STAGING_DIRECTORY = "rm -rf $work/new; mkdir -p $work/new; chmod g-s $work/new"
 # tar accepts an archive that was truncated between two files, so the pod also prints the digest of its input: `tee`
 # copies the input to descriptor 3, which leads to `sha256sum`, while tar's own output goes to standard error.
 TAR_TEMPLATE = (
@@ -77,6 +79,11 @@ PASSES = {
     "verified": TAR_TEMPLATE.format("--compare"),
 }
 """The scripts that each read the whole volume as a tar stream, keyed by their verb in progress messages."""
+# Prints the bytes that a new copy may take: the free space, and that of the earlier copy if that is going to be deleted.
+MEASURE_ROOM = """
+  room=$(( $(stat --file-system --format='%a * %S' .) ))
+  if [ "$replaces" ] && [ -e "$data" ]; then room=$(( room + $(du -sB1 "$data" | awk '{ print $1 }') )); fi
+  echo $room"""
 # Records the stamp, and then renames the staging directory to the destination. Each step is flushed to the disk.
 COMMIT_COPY = 'echo "$stamp" >$work/stamp; sync -f .; mv -T $work/new "$data"; sync -f .'
 
@@ -91,6 +98,21 @@ class VolumeCopier:
         self._stamp = stamp_of(copy.volume, lock)
         self._snapshot = SNAPSHOT_PREFIX + lock.run
         self._action = choose_copy_action(copy.claim, self._run(READ_STAMP), self._stamp, record)
+
+    def check_claim(self) -> None:
+        """Raise `ActionFailed` unless the claim has room for the volume, and tar can unpack a file with its owner."""
+        if self._action is CopyAction.KEEP:
+            return
+        volume, claim, _ = self._copy
+        self._run(CREATE_STAGING_DIRECTORY)
+        for script in PASSES.values():
+            self._run(script, lambda write: write(_build_trial_archive()))
+
+        replaces = "yes" if self._action is CopyAction.REPLACE else ""
+        room_bytes = int(self._run(f"replaces={replaces}{MEASURE_ROOM}"))
+        if volume.used_bytes and room_bytes < volume.used_bytes:
+            sizes = f"{format_size(volume.used_bytes)}, and claim {claim} has room for {format_size(room_bytes)}"
+            raise ActionFailed("ClaimTooSmall", f"volume {volume.name} has {sizes}: expand or delete the claim")
 
     def copy(self, client: ApiClient, progress: ProgressPrinter) -> None:
         """Copy the locked volume into the claim, unless the claim is up to date. Raises `SwarmletError`."""
@@ -111,7 +133,7 @@ class VolumeCopier:
         # Stream a snapshot twice, first to unpack and then to verify it, and only then move the copy into place.
         snapshot_operation = client.call(TAKE_SNAPSHOT, name, body=VolumeSnapshotRequest(name=self._snapshot))
         try:
-            self._run(CLEAR_DESTINATION[self._action] + CREATE_STAGING_DIRECTORY)
+            self._run(f"{CLEAR_DESTINATION[self._action]}; {CREATE_STAGING_DIRECTORY}")
             if self._action is CopyAction.SET_ASIDE:
                 print(f"note: claim {claim} keeps the files of the last attempt in {WORK_DIRECTORY}/", file=sys.stderr)
             wait_for_operation(client, snapshot_operation, progress)
@@ -156,3 +178,14 @@ class VolumeCopier:
         if not output.endswith(END_MARKER):
             raise ActionFailed("CopyFailed", f"cannot {purpose}: the connection to the pod was lost: try again")
         return output.removesuffix(END_MARKER).strip()
+
+
+def _build_trial_archive() -> bytes:
+    """Build an archive with one empty file that does not belong to root, as a database's files do not."""
+    entry = tarfile.TarInfo("trial")
+    entry.uid = entry.gid = 999
+    entry.mode = 0o600
+    content = io.BytesIO()
+    with tarfile.open(fileobj=content, mode="w") as archive:
+        archive.addfile(entry)
+    return content.getvalue()

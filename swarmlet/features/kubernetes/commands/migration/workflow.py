@@ -1,8 +1,8 @@
 """Migrate a stack from swarmlet (the source) to Kubernetes, so that only one side ever accepts clients' writes.
 
-1. While the source runs: copy the images and secrets, and bind the claims.
+1. While the source runs: copy the images and secrets, bind the claims, and try the copy and the workloads' pods.
 2. Lock the source's volumes, which stops their tasks, and copy them.
-3. Start the workloads without their entry points (the objects that admit clients), and wait until they are ready.
+3. Start the workloads in the order of `depends_on`, without their entry points (the objects that admit clients).
 4. Commit, then apply the entry points.
 
 A failure before the commit stops the workloads and unlocks the source. After the commit, there is no rollback.
@@ -12,10 +12,11 @@ therefore neither commit nor unlock.
 
 import secrets
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from swarmlet.api.common_endpoints import LIST_SERVICES
 from swarmlet.api.queries import StackQuery
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient
@@ -29,13 +30,19 @@ from swarmlet.features.kubernetes.commands.migration.core.plan import (
     Record,
     choose_lock,
     find_foreign_objects,
+    find_ingress_problems,
     find_problems,
     is_source_unchanged,
     stamp_of,
 )
 from swarmlet.features.kubernetes.commands.migration.images import check_registry, copy_image
 from swarmlet.features.kubernetes.commands.migration.programs import Kubectl
-from swarmlet.features.kubernetes.commands.migration.target import RecordStore, delete_workloads, wait_until_ready
+from swarmlet.features.kubernetes.commands.migration.target import (
+    RecordStore,
+    delete_workloads,
+    start_in_order,
+    start_temporary_pods,
+)
 from swarmlet.features.kubernetes.commands.migration.volumes import VolumeCopier
 from swarmlet.features.kubernetes.endpoints import EXPORT_KUBERNETES, ExportQuery
 from swarmlet.features.projects.commands.bundle_transfers import download_bundle
@@ -76,9 +83,10 @@ class Migration:
         self._documents = [objects.mark_owner(document, self._record.id) for document in self.plan.export.documents]
         if not self._record.is_committed:
             check_registry(options.export.registry)
-            # Let Kubernetes validate the new objects now, before anything is changed.
+            # Let Kubernetes validate the new objects now, before anything is changed. Pod Security and quotas
+            # judge only pods, and not the workloads that create them.
             new_documents = [document for document in self._documents if name_of(document) not in self.plan.existing]
-            kubectl.apply([*new_documents, *self._build_copiers()], "--dry-run=server")
+            kubectl.apply([*new_documents, *self._build_copiers(), *self._build_trial_pods()], "--dry-run=server")
 
     def run(self) -> None:
         """Carry out the steps that are left. Raises `SwarmletError`."""
@@ -131,13 +139,29 @@ class Migration:
             document for document in export.documents if name_of(document) not in existing_priority_classes
         ]
 
-        plan = Plan(export, volumes, self._options.skipped_volumes, record, existing)
+        services = source.call(LIST_SERVICES, query=StackQuery(stack=self._stack))
+        plan = Plan(export, volumes, self._options.skipped_volumes, record, existing, services)
         has_claims = any(document["kind"] == CLAIM for document in export.documents)
         storage_classes = kubectl.get("storageclasses") if has_claims else []
         problems = list(find_problems(plan, storage_classes))
+        has_ingresses = any(document["kind"] == "Ingress" for document in export.documents)
+        if has_ingresses and not record.is_committed:
+            problems += self._check_ingress()
         if problems:
             raise ActionFailed("CannotMigrate", "\n".join(problems))
         return plan
+
+    def _check_ingress(self) -> list[str]:
+        """Return the reasons why the Ingresses would serve nobody, which would show only after the commit."""
+        options = self._options.export
+        ingress_classes = self._kubectl.get("ingressclasses")
+        if not ingress_classes:  # some controllers, such as GKE's, work without one
+            _warn("Kubernetes has no IngressClass: without an ingress controller, the routes will not be served")
+        problems = list(find_ingress_problems(options.ingress_class, ingress_classes))
+        issuer = options.certificate_issuer
+        if issuer and not self._kubectl.get("clusterissuers.cert-manager.io", issuer):
+            problems.append(f"Kubernetes has no ClusterIssuer '{issuer}': see 'kubectl get clusterissuers'")
+        return problems
 
     def _start_and_commit(self, lock: Lock) -> None:
         """Copy the images and data, start the workloads in Kubernetes, and commit once they are ready."""
@@ -164,9 +188,7 @@ class Migration:
         # data instead of deleting it. A stamp identifies the version of the volume that was copied.
         stamps = {stamp_of(copy.volume, lock) for copy in plan.copies}
         self._update_record(started=sorted(stamps.union(self._record.started)))
-        workloads = [document for document in self._documents if document["kind"] in WORKLOAD_KINDS]
-        self._apply_unless_foreign(workloads)
-        wait_until_ready(kubectl, workloads, self._progress, timeout_s, STABLE_S)
+        start_in_order(kubectl, plan.export.workloads, self._apply_workloads, self._progress, timeout_s, STABLE_S)
 
         # Commit only if nobody has changed the source's images or volumes since they were copied.
         source = self._client.latest  # the swarmlet cluster's API
@@ -176,6 +198,11 @@ class Migration:
         if not is_source_unchanged(plan, lock, export, volumes):
             raise ActionFailed("SourceChanged", "another command has changed the stack or its volumes: repeat this one")
         self._update_record(is_committed=True)
+
+    def _apply_workloads(self, names: Sequence[str]) -> None:
+        """Apply the named workloads, unless another `stack migrate` has taken over meanwhile."""
+        self._update_record()
+        self._apply_unless_foreign(document for document in self._documents if name_of(document) in names)
 
     def _apply_unless_foreign(self, documents: Iterable[Object]) -> None:
         """Apply objects, or raise `ActionFailed` if someone else has created one of them since the plan was made."""
@@ -227,7 +254,7 @@ class Migration:
         return contents
 
     def _copy_volumes(self, lock: Lock) -> None:
-        """Start the pods that receive the data, lock the source's volumes, and copy each volume into its claim."""
+        """Try everything that needs no downtime, lock the source's volumes, and copy each volume into its claim."""
         kubectl = self._kubectl
         pods = self._build_copiers()
         pod_by_claim = {}
@@ -243,11 +270,15 @@ class Migration:
                 raise ActionFailed("ClaimInUse", message)
 
         # The pods start and the claims are examined before the lock, so that a failure there causes no downtime.
-        kubectl.apply(pods)
-        wait_until_ready(kubectl, pods, self._progress, self._options.timeout_s)
+        start_temporary_pods(kubectl, pods, self._progress, self._options.timeout_s)
         copiers = []
         for copy in self.plan.copies:
-            copiers.append(VolumeCopier(kubectl, pod_by_claim[copy.claim], copy, lock, self._record))
+            copier = VolumeCopier(kubectl, pod_by_claim[copy.claim], copy, lock, self._record)
+            copier.check_claim()
+            copiers.append(copier)
+        trial_pods = self._build_trial_pods()
+        start_temporary_pods(kubectl, trial_pods, self._progress, self._options.timeout_s)
+        kubectl.send("delete the trial pods", trial_pods, "delete")
 
         # The downtime begins here, unless this run has already taken over the lock of an earlier attempt.
         has_taken_over_lock = bool(self.plan.current_lock)
@@ -261,6 +292,14 @@ class Migration:
         """Build the temporary pods that receive the volumes' data, labelled as belonging to this migration."""
         claims = [copy.claim for copy in self.plan.copies]
         pods = objects.build_copiers(self._documents, claims, self._options.copy_image, self._run_id)
+        return [objects.mark_owner(pod, self._record.id) for pod in pods]
+
+    def _build_trial_pods(self) -> list[Object]:
+        """Build the temporary pods that show whether the workloads can run."""
+        is_downtime_ahead = self.plan.volumes and not self.plan.current_lock
+        if not is_downtime_ahead:
+            return []
+        pods = objects.build_trial_pods(self._documents, self._options.copy_image, self._run_id)
         return [objects.mark_owner(pod, self._record.id) for pod in pods]
 
     def _roll_back(self, lock: Lock) -> None:

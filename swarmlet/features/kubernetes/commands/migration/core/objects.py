@@ -1,9 +1,11 @@
-"""Build the Kubernetes objects of a migration, including the copiers: temporary pods that receive volume data."""
+"""Build the Kubernetes objects of a migration, including its temporary pods: copiers and trial pods."""
 
 from base64 import b64encode
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from swarmlet.features.kubernetes.core.document import name_of as name_of
+from swarmlet.features.kubernetes.core.security import UNPRIVILEGED
 from swarmlet.model.kubernetes import ExportedFile
 
 Object = dict[str, Any]
@@ -15,19 +17,9 @@ WORKLOAD_KINDS = ("Deployment", "StatefulSet", "DaemonSet", "Job")
 DEFERRED_KINDS = ("Ingress", "CronJob", "HorizontalPodAutoscaler")
 COPY_CONTAINER = "copy"
 CLAIMS_PATH = "/claims"
-UNPRIVILEGED = {
-    "runAsUser": 65534,
-    "runAsGroup": 65534,
-    "allowPrivilegeEscalation": False,
-    "capabilities": {"drop": ["ALL"]},
-    "seccompProfile": {"type": "RuntimeDefault"},
-}
-"""The security context of the containers that only pull an image and run its `true` command, which is untrusted."""
-
-
-def name_of(document: Object) -> str:
-    """Return an object's name in the form that kubectl accepts, such as `service/web`."""
-    return f"{document['kind'].lower()}/{document['metadata']['name']}"
+PLACEHOLDER_CONTAINER = "swarmlet-placeholder"
+TRIAL_FIELDS = ("name", "image", "imagePullPolicy", "securityContext")
+"""The fields that a container keeps in a trial pod. Without mounts and variables, it gets no data and no secrets."""
 
 
 def is_bound(claim: Object) -> bool:
@@ -72,8 +64,7 @@ def build_copiers(documents: Sequence[Object], claims: Collection[str], image: s
     """Return the copiers, which are the temporary pods that receive the data of `claims`.
 
     The first pod that mounts a claim decides the node or zone of its storage. Claims that a workload mounts together
-    therefore share one copier, which is scheduled like that workload. The copier also pulls the workload's images, so
-    that a failed pull is noticed before the downtime begins.
+    therefore share one copier, which is scheduled like that workload.
     """
     pods = list(list_pods(documents))
 
@@ -94,6 +85,35 @@ def build_copiers(documents: Sequence[Object], claims: Collection[str], image: s
         users = [pod for pod, mounted_claims in pods if mounted_claims & group]
         copiers.append(_build_copier(f"swarmlet-copy-{run}-{index}", sorted(group), users, image))
     return copiers
+
+
+def build_trial_pods(documents: Sequence[Object], image: str, run: str) -> list[Object]:
+    """Return a pod for each replica of each workload, whose containers only run `true`.
+
+    With these pods, Kubernetes itself decides before the downtime whether it admits and places the real ones and can
+    pull their images. A DaemonSet gets a single pod.
+    """
+    document_names = set(map(name_of, documents))
+    pods = []
+    for workload in documents:
+        if workload["kind"] not in WORKLOAD_KINDS:
+            continue
+        spec = workload["spec"]
+        workload_name = workload["metadata"]["name"]
+        replicas = spec.get("replicas", spec.get("parallelism", 1))
+        first_ordinal = spec.get("ordinals", {}).get("start", 0)
+        for ordinal in range(first_ordinal, first_ordinal + replicas):
+            pod_spec = _build_trial_spec(spec["template"]["spec"], image)
+            # A claim ties the pod to the node or zone of its storage, even though no container mounts it.
+            for template in spec.get("volumeClaimTemplates", ()):
+                volume_name = template["metadata"]["name"]
+                claim = {"claimName": f"{volume_name}-{workload_name}-{ordinal}"}
+                if f"{CLAIM.lower()}/{claim['claimName']}" in document_names:
+                    pod_spec["volumes"].append({"name": volume_name, "persistentVolumeClaim": claim})
+            # The labels are kept for the placement rules.
+            metadata = spec["template"]["metadata"] | {"name": f"{workload_name}-trial-{run}-{ordinal}"}
+            pods.append({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod_spec})
+    return pods
 
 
 def list_pods(documents: Sequence[Object]) -> Iterator[tuple[Object, set[str]]]:
@@ -148,7 +168,7 @@ def _build_copier(name: str, claims: Sequence[str], workload_pods: Sequence[Obje
     }
 
     spec = {
-        "containers": [copy_container, *_build_pull_containers(workload_pods)],
+        "containers": [copy_container],
         "volumes": volumes,
         "nodeSelector": node_selector,
         "tolerations": workload_pods[0].get("tolerations", []) if workload_pods else [],
@@ -165,13 +185,30 @@ def _build_copier(name: str, claims: Sequence[str], workload_pods: Sequence[Obje
     }
 
 
-def _build_pull_containers(pods: Sequence[Object]) -> list[Object]:
-    """Return one container for each image of the pods. It only makes the node pull the image, and then exits."""
-    images = set()
-    for pod in pods:
-        for container in pod["containers"] + pod.get("initContainers", []):
-            images.add(container["image"])
-    return [
-        {"name": f"pull-{index}", "image": image, "command": ["true"], "securityContext": UNPRIVILEGED}
-        for index, image in enumerate(sorted(images))
-    ]
+def _build_trial_spec(pod: Object, image: str) -> Object:
+    """Build the spec of a trial pod. Its first container keeps running, so that the pod keeps its reservations."""
+    placeholder = {
+        "name": PLACEHOLDER_CONTAINER,
+        "image": image,
+        "command": ["sleep", "infinity"],
+        "securityContext": UNPRIVILEGED,
+    }
+    containers: list[Object] = [placeholder]
+    for container in pod["containers"]:
+        kept_fields = (*TRIAL_FIELDS, "resources", "ports")
+        containers.append({field: container[field] for field in kept_fields if field in container})
+    # Init containers become regular ones, because an image that lacks `true` would block the pod.
+    for container in pod.get("initContainers", ()):
+        containers.append({field: container[field] for field in TRIAL_FIELDS if field in container})
+    for container in containers[1:]:
+        container["command"] = ["true"]
+
+    return pod | {
+        "containers": containers,
+        "initContainers": [],
+        "volumes": list(pod.get("volumes", ())),
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": 1,
+        # Its PriorityClass may not exist yet, and a trial must not evict other pods.
+        "priorityClassName": "",
+    }

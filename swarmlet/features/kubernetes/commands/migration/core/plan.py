@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from pydantic import Field
 
+from swarmlet.api.schema.services import ServiceState, ServiceView
 from swarmlet.errors import ActionFailed
 from swarmlet.features.kubernetes.commands.migration.core.objects import (
     CLAIM,
@@ -25,8 +26,15 @@ from swarmlet.features.kubernetes.schema import ExportView
 from swarmlet.features.volumes.schema import VolumeView
 from swarmlet.model.frozen import CheckedModel
 from swarmlet.model.quantities import format_size
+from swarmlet.model.spec import DependencyCondition
 
 DEFAULT_CLASS_ANNOTATION = "storageclass.kubernetes.io/is-default-class"
+DEFAULT_INGRESS_ANNOTATION = "ingressclass.kubernetes.io/is-default-class"
+CONDITION_PHRASES = {
+    DependencyCondition.STARTED: "has started",
+    DependencyCondition.HEALTHY: "is ready",
+    DependencyCondition.COMPLETED: "has succeeded",
+}
 
 
 class Record(CheckedModel):
@@ -91,6 +99,8 @@ class Plan(NamedTuple):
     record: Record
     existing: Mapping[str, Object]
     """The exported objects that the namespace already has, by `name_of`."""
+    services: Sequence[ServiceView]
+    """The stack's services in swarmlet."""
 
     @property
     def current_lock(self) -> str:
@@ -130,8 +140,32 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
         return
 
     yield from find_foreign_objects(plan.existing.values(), plan.record)
+    yield from _check_workloads(plan)
     yield from _check_volumes(plan)
     yield from dict.fromkeys(_check_storage(plan, storage_classes))  # several claims may have the same problem
+
+
+def _check_workloads(plan: Plan) -> Iterator[str]:
+    """Yield a problem for each workload that is not going to become ready, judging by its services in swarmlet."""
+    stack = plan.export.stack
+    # While an earlier attempt's lock stops some services, the state of the others says nothing about them.
+    services = {} if plan.current_lock else {service.name: service for service in plan.services}
+    for workload in plan.export.workloads:
+        for dependency in workload.dependencies:
+            if not dependency.workload:
+                remedy = f"see 'swarmlet stack export {stack}'"
+                yield f"{workload.name} depends on {dependency.pod}, which the export omits: {remedy}"
+
+        is_job = workload.name.startswith("job/")
+        for service in filter(None, map(services.get, workload.services)):
+            if service.is_stopped:
+                continue
+            if service.crash_looping or service.is_down or service.state is ServiceState.FAILING:
+                remedy = f"repair or remove it first (see 'swarmlet diagnose {stack}')"
+                yield f"{service.id} does not work in swarmlet ({service.status}): {remedy}"
+            elif service.status == "succeeded" and not is_job:
+                remedy = 'deploy it with `restart: "no"`, outside a shared pod and not as a global service'
+                yield f"{service.id} exits when it is done, and Kubernetes would keep restarting it: {remedy}"
 
 
 def _check_volumes(plan: Plan) -> Iterator[str]:
@@ -212,6 +246,20 @@ def _check_storage(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[st
             yield f"{name_of(claim)} already has another storage class: delete it, or keep that class"
 
 
+def find_ingress_problems(requested_class: str, ingress_classes: Sequence[Object]) -> Iterator[str]:
+    """Yield a problem if Kubernetes has IngressClasses, and none of them would take the exported Ingresses."""
+    names = []
+    has_default = False
+    for ingress_class in ingress_classes:
+        metadata = ingress_class["metadata"]
+        names.append(metadata["name"])
+        has_default |= metadata.get("annotations", {}).get(DEFAULT_INGRESS_ANNOTATION) == "true"
+    is_taken = requested_class in names if requested_class else has_default
+    if names and not is_taken:
+        missing_class = f"ingress class '{requested_class}'" if requested_class else "default ingress class"
+        yield f"Kubernetes has no {missing_class}: pass --ingress-class with one of: {', '.join(names)}"
+
+
 def choose_lock(plan: Plan, run: str) -> Lock:
     """Return the lock token for this run of the command.
 
@@ -277,7 +325,10 @@ def describe_plan(plan: Plan) -> Iterator[str]:
     for name in plan.skipped:
         yield f"leave the data of volume {name} behind"
 
-    for document in export.documents:
-        yield f"apply {name_of(document)}"
+    dependencies_by_name = {workload.name: workload.dependencies for workload in export.workloads}
+    for name in map(name_of, export.documents):
+        dependencies = dependencies_by_name.get(name, ())
+        conditions = [f"{entry.workload} {CONDITION_PHRASES[entry.condition]}" for entry in dependencies]
+        yield f"apply {name} once {' and '.join(conditions)}" if conditions else f"apply {name}"
     for note in export.notes:
         yield f"{note.severity}: {note}"
