@@ -70,7 +70,7 @@ AREAS = {
     "outbound": "alerts git upstream_parity volume_backups",
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.
-    "access": "access audit",
+    "access": "access audit oidc_providers",
     "alerts": "alerts",
     "backups": "backup_matrix backup_protection image_backups recovery saved_deployments sealed_backups "
     "stack_backups volume_backups volume_recovery",

@@ -160,8 +160,8 @@ def _withheld_error(stack: str) -> web.HTTPForbidden:
 
 def _forbidden_error(principal: Principal, permission: Permission, where: str) -> web.HTTPForbidden:
     roles = "; ".join(map(str, principal.grants)) or "no role"
-    remedy = "ask an admin for a role with it"
-    if permission is Permission.BUILD:
+    remedy = principal.missing_roles_reason or "ask an admin for a role with it"
+    if permission is Permission.BUILD and principal.grants:
         remedy = "a build can become root on a voter, so an admin of the cluster must grant it with '--allow build'"
     return web.HTTPForbidden(
         text=f"{principal.name} ({roles}) lacks the permission '{permission}' in {where}: {remedy}"

@@ -5,9 +5,7 @@ context's credential is sent only to its own addresses, and credentials from the
 readable only by its owner and is updated under a lock, because a refresh token may be single-use.
 """
 
-import base64
 import fcntl
-import json
 import os
 import re
 import time
@@ -18,6 +16,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from swarmlet._util.atomic_file import write_atomically
+from swarmlet.api.oidc.tokens import IssuedTokens, join_bearer_token
 from swarmlet.api.schema import ApiModel
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.model.oidc import OidcClient
@@ -26,7 +25,7 @@ CONTEXT_VARIABLE = "SWARMLET_CONTEXT"
 LOCAL = "local"
 """The context name that means the agent on this host."""
 REFRESH_AT_FRACTION = 0.75
-"""The fraction of an ID token's lifetime after which it is refreshed."""
+"""The fraction of the tokens' lifetime after which they are refreshed."""
 
 
 class SavedLogin(ApiModel):
@@ -35,31 +34,23 @@ class SavedLogin(ApiModel):
     client: OidcClient
     """The provider at login time. The refresh token is never sent to a provider configured later."""
     id_token: str
+    access_token: str = ""
     refresh_token: str
     received_at: float
     lifetime_s: float
 
     @classmethod
-    def from_tokens(cls, client: OidcClient, id_token: str, refresh_token: str) -> "SavedLogin":
-        """Create a login from fresh tokens. The lifetime counts from now, which tolerates clock skew."""
-        try:
-            # A JWT's second part is its claims, in base64 without padding. The server verifies them, not the client.
-            claims = json.loads(base64.urlsafe_b64decode(id_token.split(".")[1] + "=="))
-            lifetime_s = float(claims["exp"] - claims["iat"])
-        except (ValueError, LookupError, TypeError) as error:
-            raise ActionFailed(
-                "BadIdToken", f"{client.issuer} did not return a signed ID token with iat and exp"
-            ) from error
-        return cls(
-            client=client,
-            id_token=id_token,
-            refresh_token=refresh_token,
-            received_at=time.time(),
-            lifetime_s=lifetime_s,
-        )
+    def from_tokens(cls, client: OidcClient, tokens: IssuedTokens) -> "SavedLogin":
+        """Create a login from fresh tokens."""
+        return cls.from_sources(tokens, client=client, received_at=time.time())
+
+    @property
+    def bearer_token(self) -> str:
+        """The token that is sent to the cluster."""
+        return join_bearer_token(self.id_token, self.access_token)
 
     def is_past_lifetime_fraction(self, fraction: float) -> bool:
-        """Return True if the given fraction of the ID token's lifetime has elapsed."""
+        """Return True if the given fraction of the tokens' lifetime has elapsed."""
         return time.time() >= self.received_at + fraction * self.lifetime_s
 
 
@@ -140,7 +131,7 @@ def get_bearer_token(name: str, context: SavedContext) -> str | None:
             if latest.login.is_past_lifetime_fraction(REFRESH_AT_FRACTION):  # no other command has refreshed it
                 latest.login = _refresh_login(latest.login)
             context.login = latest.login
-    return context.login.id_token
+    return context.login.bearer_token
 
 
 def _refresh_login(login: SavedLogin) -> SavedLogin:
@@ -151,13 +142,14 @@ def _refresh_login(login: SavedLogin) -> SavedLogin:
     from swarmlet.outbound.rules import OutboundRules
 
     try:
-        issued = asyncio.run(refresh(OutboundRules.for_cli(os.environ), login.client, login.refresh_token))
+        outbound = OutboundRules.for_cli(os.environ)
+        issued = asyncio.run(refresh(outbound, login.client, login.refresh_token, login.id_token))
     except SwarmletError as error:
         has_expired = login.is_past_lifetime_fraction(1)
         if not has_expired:
             return login  # the provider may recover before the token expires
         raise ActionFailed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
-    return SavedLogin.from_tokens(login.client, issued.id_token, issued.refresh_token)
+    return SavedLogin.from_tokens(login.client, issued)
 
 
 def contexts_path() -> Path:

@@ -126,6 +126,8 @@ class Principal(Struct, frozen=True):
     For a request or a deployment, `withhold_unsanitized_clones` supplies a function that reads the live state, because
     a stack can be cloned while a long request is in progress.
     """
+    missing_roles_reason: str = ""
+    """Why an OIDC user has no role, or may lack some. It is shown when a request is denied."""
 
     def has_permission(self, permission: Permission, stack: str | None = None) -> bool:
         """Return whether the principal has a permission on a stack, or cluster-wide if `stack` is None."""

@@ -3,6 +3,7 @@
 The mappings are stored with the provider because they are meaningless for another provider's users.
 """
 
+import json
 from collections.abc import Mapping
 from typing import Annotated, Any
 
@@ -23,7 +24,8 @@ class OidcClient(FrozenModel):
 
     issuer: PublicLocation = Field(pattern=r"^https://[A-Za-z0-9._~:/%\[\]-]{1,500}$")
     client_id: PrintableToken
-    scopes: tuple[PrintableToken, ...] = Field(default=("openid", "email", "offline_access"), max_length=20)
+    scopes: tuple[PrintableToken, ...] = Field(default=(), max_length=20)
+    """Empty requests `openid` and `email`, and `profile`, `groups` and `offline_access` if the provider lists them."""
     ca: PublicKeyMaterial = Field(default="", max_length=16_384)
     """CA certificates (PEM) for verifying the provider. Empty uses the system trust store."""
 
@@ -41,7 +43,12 @@ class ClaimMapping(FrozenModel):
     def matches_claims(self, claims: Mapping[str, Any]) -> bool:
         """Return whether a token's claims match this mapping."""
         claim = get_claim(claims, self.claim)
-        return self.value in (claim if isinstance(claim, list) else [claim])
+        for value in claim if isinstance(claim, list) else [claim]:
+            # A boolean or a whole number is compared as it is written in JSON.
+            text = json.dumps(value) if isinstance(value, int) else value
+            if text == self.value:
+                return True
+        return False
 
 
 class OidcProvider(StoredModel, key=OIDC + PROVIDER):
@@ -50,6 +57,19 @@ class OidcProvider(StoredModel, key=OIDC + PROVIDER):
     client: OidcClient
     username_claim: PrintableToken = "email"
     mappings: tuple[ClaimMapping, ...] = Field(default=(), max_length=MAPPINGS_MAX)
+    trusts_emails: bool = False
+    """Whether an email counts as verified if the provider sends no `email_verified`."""
+
+    @property
+    def claim_names(self) -> set[str]:
+        """The claims that decide a user's name and roles."""
+        return {self.username_claim, *(mapping.claim for mapping in self.mappings)}
+
+
+def has_verified_email(claims: Mapping[str, Any]) -> bool:
+    """Return whether `email_verified` is true. Some providers, such as Amazon Cognito, send it as a string."""
+    is_verified = claims.get("email_verified")
+    return is_verified is True or is_verified == "true"
 
 
 def get_claim(claims: Mapping[str, Any], name: str) -> object:
@@ -57,7 +77,7 @@ def get_claim(claims: Mapping[str, Any], name: str) -> object:
 
     An unverified `email` is treated as missing, since anyone could enter it.
     """
-    if name == "email" and claims.get("email_verified") is not True:
+    if name == "email" and not has_verified_email(claims):
         return None
     if name in claims:
         return claims[name]

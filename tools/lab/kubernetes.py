@@ -15,7 +15,6 @@
 of starting their own if `SWARMLET_TEST_KUBERNETES` is set as it prints.
 """
 
-import fcntl
 import hashlib
 import json
 import os
@@ -33,6 +32,7 @@ import yaml
 
 from lab import conda_tools, image
 from lab.cluster import eventually
+from lab.debian_packages import unpack_packages
 from lab.hosts import why_no_namespaces
 from lab.network import Network
 from lab.registry import INSECURE, REGISTRY
@@ -238,7 +238,10 @@ def _boot(workspace: Workspace, network: Network, script: str) -> subprocess.Pop
     cgroups = [Path(line.split()[0], workspace.path.name) for line in hierarchies.splitlines()]
     for group in cgroups:
         workspace.create_cgroup(group)
-    programs = [_unpack_packages() / "usr/bin", *(conda_tools.install(name).parent for name in CONDA_PACKAGES)]
+    programs = [
+        unpack_packages("kubernetes", DEBIAN_PACKAGES) / "usr/bin",
+        *(conda_tools.install(name).parent for name in CONDA_PACKAGES),
+    ]
     variables = {
         "PATH": ":".join([*map(str, programs), PATH.removeprefix("PATH=")]),
         "CGROUPS": " ".join(map(str, cgroups)),
@@ -287,7 +290,7 @@ def _write_configuration(kubernetes: Kubernetes) -> None:
     }
     # Routed rather than bridged, so that Services work without br_netfilter.
     plugin = {"type": "ptp", "ipam": {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}}
-    plugins = _unpack_packages() / "usr/lib/cni"
+    plugins = unpack_packages("kubernetes", DEBIAN_PACKAGES) / "usr/lib/cni"
     files = {
         "kubeconfig": yaml.safe_dump(kubeconfig),
         "tokens": f"{token},admin,1,system:masters\n",
@@ -340,23 +343,6 @@ def _build_image(directory: Path, write_tar: Callable[[Path], object]) -> Path:
     (directory / "config.json").write_text(json.dumps(config))
     (directory / "manifest.json").write_text(json.dumps([{"Config": "config.json", "Layers": ["layer.tar"]}]))
     return Path(shutil.make_archive(str(directory), "tar", directory))
-
-
-def _unpack_packages() -> Path:
-    """Return the cached directory into which `DEBIAN_PACKAGES` are unpacked."""
-    root = conda_tools.CACHE / "+".join(DEBIAN_PACKAGES)
-    with (conda_tools.CACHE / "kubernetes.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not root.exists():
-            download = f"apt-get download -qq {' '.join(DEBIAN_PACKAGES)}"
-            script = f"""
-                rm -rf "$1.new"; mkdir "$1.new"; cd "$1.new"
-                {download} || {{ apt-get update -qq; {download}; }}
-                for package in *.deb; do dpkg-deb --extract "$package" .; rm "$package"; done
-                mv "$1.new" "$1"
-            """
-            run("sh", "-ec", script, "unpack", str(root), timeout_s=conda_tools.INSTALL_TIMEOUT_S)
-    return root
 
 
 if __name__ == "__main__":

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.oidc.device_flow import OAuthGrantRefused, refresh
+from swarmlet.api.oidc.tokens import IssuedTokens, join_bearer_token
 from swarmlet.errors import SwarmletError
 from swarmlet.model.oidc import OidcClient
 from swarmlet.outbound.rules import OutboundRules
@@ -56,7 +57,7 @@ class TokenRenewal(Struct, frozen=True):
     client_json: str
     """The provider at login time. The refresh token is never sent to a provider configured later."""
     refresh_token: str
-    interval_s: float
+    id_token: str
     due_at: float
 
 
@@ -79,6 +80,14 @@ class _Record(Struct, frozen=True):
     expires_at: float
     nonce: bytes
     ciphertext: bytes
+
+
+def add_oidc_tokens(login: BrowserLogin, client: OidcClient, issued: IssuedTokens) -> BrowserLogin:
+    """Return a login with fresh OIDC tokens as its credential, and with their renewal if they can be renewed."""
+    due_at = time.time() + issued.lifetime_s * REFRESH_AFTER_FRACTION
+    renewal = TokenRenewal(client.model_dump_json(), issued.refresh_token, issued.id_token, due_at)
+    bearer_token = join_bearer_token(issued.id_token, issued.access_token)
+    return replace(login, authorization=f"Bearer {bearer_token}", renewal=renewal if issued.refresh_token else None)
 
 
 def read_csrf_token(headers: Mapping[str, str]) -> str | None:
@@ -179,19 +188,18 @@ class BrowserSessions:
         """Refresh a login's ID token. End the login if the provider has revoked it, and retry after other errors."""
         try:
             client = OidcClient.model_validate_json(renewal.client_json)
-            issued = await refresh(self._outbound, client, renewal.refresh_token)
+            issued = await refresh(self._outbound, client, renewal.refresh_token, renewal.id_token)
         except SwarmletError as error:
             log.info("dashboard_token_renewal_failed", error=str(error))
             is_revoked = isinstance(error, OAuthGrantRefused) and error.code == "invalid_grant"
             if is_revoked:
                 login = replace(login, expires_at=0.0)  # a time in the past ends the login
-            renewal = replace(renewal, due_at=time.time() + REFRESH_RETRY_S)
+            login = replace(login, renewal=replace(renewal, due_at=time.time() + REFRESH_RETRY_S))
         else:
-            login = replace(login, authorization=f"Bearer {issued.id_token}")
-            renewal = replace(renewal, refresh_token=issued.refresh_token, due_at=time.time() + renewal.interval_s)
+            login = add_oidc_tokens(login, client, issued)
         # If the record is gone, the user has logged out during the renewal.
         if (record := self._records.get(_derive_from_secret(secret, b"id"))) is not None:
-            await self.store(secret, record.owner, replace(login, renewal=renewal))
+            await self.store(secret, record.owner, login)
 
     async def _save(self) -> None:
         """Write all logins to the file, or delete the file if that fails."""

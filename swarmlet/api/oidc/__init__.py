@@ -1,1 +1,1 @@
-"""OpenID Connect login: provider discovery, signing keys, ID token validation and the device flow."""
+"""OpenID Connect login: provider discovery, signing keys, ID token validation, UserInfo and the device flow."""

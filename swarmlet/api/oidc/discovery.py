@@ -19,8 +19,10 @@ class ProviderMetadata(Struct, frozen=True):
     issuer: str
     jwks_uri: str
     token_endpoint: str = ""
-    device_authorization_endpoint: str = ""
-    revocation_endpoint: str = ""
+    device_authorization_endpoint: str | None = None
+    revocation_endpoint: str | None = None
+    userinfo_endpoint: str | None = None
+    scopes_supported: list[str] | None = None
 
 
 async def discover_provider(outbound: OutboundRules, client: OidcClient) -> ProviderMetadata:
@@ -39,6 +41,6 @@ def decode_provider_response(url: str, status: int, body: bytes, kind: type[T]) 
     if status != 200:
         raise RequestFailed(url, f"it returned status {status}")
     try:
-        return msgspec.json.decode(body, type=kind)
+        return msgspec.json.decode(body, type=kind, strict=False)  # some providers send numbers as strings
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise RequestFailed(url, f"its response is not valid for an OpenID provider ({error})") from error

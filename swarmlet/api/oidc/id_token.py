@@ -1,33 +1,35 @@
 """ID token validation (OpenID Connect Core 1.0, §3.1.3.7; RFC 8725). Keys and the time are passed in.
 
-- Only the provider's published RSA and EC keys are trusted, never keys or URLs in a token's header.
+- Only the provider's published RSA, EC and EdDSA keys are trusted, never keys or URLs in a token's header.
 - `aud` must contain this cluster's client id. `azp` must equal it if present, or if there are several audiences.
 - Error messages never quote the token.
 """
 
+import base64
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
 from joserfc import jws
 from joserfc.errors import JoseError
-from joserfc.jwk import ECKey, RSAKey
+from joserfc.jwk import ECKey, OKPKey, RSAKey
 from msgspec import Struct
 
 from swarmlet.errors import SwarmletError
-from swarmlet.model.access import Principal
-from swarmlet.model.oidc import OidcProvider, get_claim
+from swarmlet.model.oidc import OidcClient
 
-ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
+ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "Ed25519")
 REGISTRY = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
 CLOCK_SKEW_S = 60.0
 """How far ahead the provider's clock may be. Expiry gets no such tolerance."""
 MODULUS_LENGTH_MIN = 342
 """2048 bits in base64."""
-NAME_LENGTH_MAX = 255
+ID_TOKEN_TYPES = ("jwt", "jose", "id_token+jwt")
+"""In lower case and without the optional `application/` (RFC 7515, §4.1.9)."""
 MALFORMED = (JoseError, msgspec.DecodeError, ValueError, TypeError, KeyError, RecursionError)
 """joserfc raises Python's own errors for JSON of an unexpected shape."""
-ProviderKey = RSAKey | ECKey
+ProviderKey = RSAKey | ECKey | OKPKey
 
 
 class IdTokenRefused(SwarmletError):
@@ -35,6 +37,7 @@ class IdTokenRefused(SwarmletError):
 
     def __init__(self, cause: str) -> None:
         super().__init__(f"invalid ID token: {cause}")
+        self.cause = cause
 
 
 class _Header(Struct):
@@ -47,44 +50,68 @@ class _Header(Struct):
 
 
 class _Claims(Struct):
-    """The standard claims: issuer, subject, audience, expiry, issue time, start of validity and authorized party."""
+    """The standard claims: issuer, subject, audience, expiry, issue time, start of validity and authorized party.
+
+    `at_hash` is a hash of the access token that was issued with the ID token.
+    """
 
     iss: str
     sub: str
     aud: str | list[str]
     exp: float
     iat: float
-    nbf: float = 0.0
+    nbf: float | None = None
     azp: str | None = None
+    at_hash: str | None = None
 
 
-class IdToken:
-    """A parsed but not yet verified OIDC ID token."""
+class SignedToken:
+    """A parsed but not yet verified JWT."""
 
     def __init__(self, text: str) -> None:
         """Parse a token. Raises `IdTokenRefused`."""
+        self.text = text
         try:
             self._signed = jws.extract_compact(text.encode("ascii"), registry=REGISTRY)
             self._header = msgspec.convert(self._signed.headers(), _Header)
-            self._raw_claims = msgspec.json.decode(self._signed.payload, type=dict[str, Any])
-            self._claims = msgspec.convert(self._raw_claims, _Claims)
+            self.claims = msgspec.json.decode(self._signed.payload, type=dict[str, Any])
         except MALFORMED:
-            raise IdTokenRefused("it is malformed, or lacks one of iss, sub, aud, exp and iat") from None
+            raise IdTokenRefused("it is malformed or encrypted") from None
         if self._header.alg not in ALGORITHMS:
             raise IdTokenRefused(f"its algorithm is not one of {', '.join(ALGORITHMS)}")
-        # Only logout and other security event tokens have an `events` claim.
-        if self._header.typ.upper() != "JWT" or "events" in self._raw_claims:
-            raise IdTokenRefused("it is another kind of token, such as an access or a logout token")
 
     def is_signed_by(self, keys: Sequence[ProviderKey]) -> bool:
         """Return True if one of the keys verifies the token's signature."""
         # A token that names no key id may have been signed by any of the keys.
         return any(self._verifies(key) for key in keys if self._header.kid in (None, key.kid))
 
-    def principal(self, provider: OidcProvider, now: float) -> Principal:
-        """Validate the claims and return the principal. Verify the signature first. Raises `IdTokenRefused`."""
-        claims = self._claims
-        client = provider.client
+    def _verifies(self, key: ProviderKey) -> bool:
+        try:
+            return jws.validate_compact(self._signed, key, registry=REGISTRY)
+        except MALFORMED:
+            return False  # the key is for another algorithm or use
+
+
+class IdToken(SignedToken):
+    """A parsed but not yet verified OIDC ID token."""
+
+    def __init__(self, text: str) -> None:
+        """Parse a token. Raises `IdTokenRefused`."""
+        super().__init__(text)
+        try:
+            self._standard_claims = msgspec.convert(self.claims, _Claims)
+        except MALFORMED:
+            raise IdTokenRefused("it is malformed, or lacks one of iss, sub, aud, exp and iat") from None
+        self.subject = self._standard_claims.sub
+        self.expires_at = self._standard_claims.exp
+        # Only logout and other security event tokens have an `events` claim.
+        token_type = self._header.typ.lower().removeprefix("application/")
+        if token_type not in ID_TOKEN_TYPES or "events" in self.claims:
+            raise IdTokenRefused("it is another kind of token, such as an access or a logout token")
+
+    def check_claims(self, client: OidcClient, now: float) -> None:
+        """Raise `IdTokenRefused` unless the token has been issued to the client. The caller checks its expiry."""
+        claims = self._standard_claims
         audience = {claims.aud} if isinstance(claims.aud, str) else set(claims.aud)
 
         if claims.iss != client.issuer:
@@ -94,27 +121,20 @@ class IdToken:
         needs_authorized_party = claims.azp is not None or len(audience) > 1
         if needs_authorized_party and claims.azp != client.client_id:
             raise IdTokenRefused(f"its authorized party is not {client.client_id}")
-        if now >= claims.exp:
-            raise IdTokenRefused("it has expired; run 'swarmlet auth login'")
-        if max(claims.iat, claims.nbf) > now + CLOCK_SKEW_S:
+        if max(claims.iat, claims.nbf or 0.0) > now + CLOCK_SKEW_S:
             raise IdTokenRefused("it is not valid yet; compare the clocks of this node and of the provider")
 
-        # The configured claim names the user, and the role mappings that match the claims give the permissions.
-        name = get_claim(self._raw_claims, provider.username_claim)
-        if not (isinstance(name, str) and 0 < len(name) <= NAME_LENGTH_MAX and name.isprintable()):
-            missing = "verified email" if provider.username_claim == "email" else f"'{provider.username_claim}'"
-            raise IdTokenRefused(
-                f"it has no {missing}; an admin can identify users by another claim (--username-claim)"
-            )
-
-        grants = tuple(mapping.grant for mapping in provider.mappings if mapping.matches_claims(self._raw_claims))
-        return Principal(f"oidc:{name}", grants, claims.exp)
-
-    def _verifies(self, key: ProviderKey) -> bool:
-        try:
-            return jws.validate_compact(self._signed, key, registry=REGISTRY)
-        except MALFORMED:
-            return False  # the key is for another algorithm or use
+    def excludes(self, access_token: str) -> bool:
+        """Return whether the token says that it was issued with another access token (Core 1.0, §3.1.3.8)."""
+        expected_hash = self._standard_claims.at_hash
+        if not expected_hash:
+            return False
+        # The hash function is that of the signature, and Ed25519 uses SHA-512.
+        algorithm = self._header.alg
+        hash_name = "sha512" if algorithm.startswith("Ed") else f"sha{algorithm[-3:]}"
+        digest = hashlib.new(hash_name, access_token.encode()).digest()
+        left_half = base64.urlsafe_b64encode(digest[: len(digest) // 2]).decode()
+        return left_half.rstrip("=") != expected_hash.rstrip("=")
 
 
 def usable_signing_keys(published: Iterable[dict[str, Any]]) -> Iterator[ProviderKey]:
@@ -127,5 +147,7 @@ def usable_signing_keys(published: Iterable[dict[str, Any]]) -> Iterator[Provide
                 yield RSAKey.import_key(jwk)
             elif jwk["kty"] == "EC":
                 yield ECKey.import_key(jwk)
+            elif jwk["kty"] == "OKP":
+                yield OKPKey.import_key(jwk)
         except MALFORMED:
             continue

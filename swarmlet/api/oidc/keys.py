@@ -16,9 +16,8 @@ import structlog
 from msgspec import Struct
 
 from swarmlet.api.oidc.discovery import decode_provider_response, discover_provider
-from swarmlet.api.oidc.id_token import IdToken, IdTokenRefused, ProviderKey, usable_signing_keys
-from swarmlet.model.access import Principal
-from swarmlet.model.oidc import OidcClient, OidcProvider
+from swarmlet.api.oidc.id_token import IdTokenRefused, ProviderKey, SignedToken, usable_signing_keys
+from swarmlet.model.oidc import OidcClient
 from swarmlet.outbound.errors import RequestFailed
 from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
@@ -54,12 +53,8 @@ class SigningKeyCache:
         self._last_fetch_failed = False
         self._fetch_task: asyncio.Task[None] | None = None
 
-    async def authenticate(self, text: str, provider: OidcProvider, now: float, monotonic: float) -> Principal:
-        """Verify an ID token, refetching keys if needed, and return its principal. Raises `IdTokenRefused`.
-
-        `now` is the Unix time, for the token's claims. `monotonic` is the monotonic time, for the age of the keys.
-        """
-        token = IdToken(text)
+    async def verify(self, token: SignedToken, monotonic: float) -> None:
+        """Verify a token's signature, refetching the keys if needed. Raises `IdTokenRefused`."""
         is_signed = self._is_signed_by_cached_key(token, monotonic)
         # Fetch the keys again if the provider may have added one, or if the cached ones are old.
         if not is_signed or monotonic - self._fetched_at >= REFETCH_AFTER_S:
@@ -73,7 +68,7 @@ class SigningKeyCache:
                 is_signed = self._is_signed_by_cached_key(token, monotonic)
 
         if is_signed:
-            return token.principal(provider, now)
+            return
         if self._last_fetch_failed:
             raise IdTokenRefused("this node can't fetch the provider's keys; see its log")
         raise IdTokenRefused("it is not signed by any of the provider's keys")
@@ -84,7 +79,7 @@ class SigningKeyCache:
             self._fetch_task.cancel()
             await asyncio.wait([self._fetch_task])
 
-    def _is_signed_by_cached_key(self, token: IdToken, monotonic: float) -> bool:
+    def _is_signed_by_cached_key(self, token: SignedToken, monotonic: float) -> bool:
         return monotonic - self._fetched_at < KEY_AGE_S_MAX and token.is_signed_by(self._keys)
 
     async def _fetch(self, monotonic: float) -> None:

@@ -67,12 +67,15 @@ async def start_oidc_login(request: web.Request) -> web.Response:
     client = _require_oidc_client(request)
     outbound = request.app[AGENT].outbound
     provider = await discover_provider(outbound, client)
-    code = await device_flow.request_device_code(outbound, client, provider)
+    verifier = device_flow.create_code_verifier()
+    code = await device_flow.request_device_code(outbound, client, provider, verifier)
     url = code.verification_uri_complete or code.verification_uri
     if not url.startswith("https://"):
         raise web.HTTPBadGateway(text="the OIDC provider's verification URL does not start with https://")
-    timing = {"interval_s": max(code.interval, 1.0), "expires_in_s": code.expires_in}
-    return web.json_response({"device_code": code.device_code, "code": code.user_code, "url": url, **timing})
+    timing = {"interval_s": max(code.interval_s, 1.0), "expires_in_s": code.expires_in}
+    # The browser keeps the PKCE verifier with the code, so that anonymous requests leave no state on the node.
+    device_code = f"{verifier}.{code.device_code}"
+    return web.json_response({"device_code": device_code, "code": code.user_code, "url": url, **timing})
 
 
 @routes.post("/ui/session")
@@ -100,10 +103,6 @@ async def log_in(request: web.Request) -> web.Response:
 
     # Host clock: a session exists only on this node.
     now = time.time()
-    # An OIDC login is renewed after a fraction of its ID token's remaining lifetime.
-    if login.renewal is not None and principal.expires_at is not None:
-        interval_s = (principal.expires_at - now) * sessions.REFRESH_AFTER_FRACTION
-        login = replace(login, renewal=replace(login.renewal, interval_s=interval_s, due_at=now + interval_s))
 
     # Browsers share cookies between all ports of a host. The cookie's name therefore includes an id of this node and
     # origin, so that two dashboards on one host name do not overwrite each other's cookie.
@@ -164,7 +163,7 @@ def _admit_login(request: web.Request) -> str:
 async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
     """Return the credential for a login request: from a single-use link, an API token or an OIDC device code.
 
-    The expiry and the renewal times are 0 here. The caller sets them once it has authenticated the credential.
+    A new credential's expiry is 0 here. The caller sets it once it has authenticated the credential.
     """
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -180,17 +179,14 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
         await session_store.remove(secret)
         return login
 
-    # The times of 0 below are placeholders, which `log_in` replaces.
     if not body.device_code:
         return sessions.BrowserLogin(expires_at=0.0, authorization=f"Bearer {body.token}")
     client = _require_oidc_client(request)
     outbound = request.app[AGENT].outbound
     provider = await discover_provider(outbound, client)
-    issued = await device_flow.redeem_device_code(outbound, client, provider, body.device_code)
-    renewal = sessions.TokenRenewal(client.model_dump_json(), issued.refresh_token, interval_s=0.0, due_at=0.0)
-    return sessions.BrowserLogin(
-        expires_at=0.0, authorization=f"Bearer {issued.id_token}", renewal=renewal if issued.refresh_token else None
-    )
+    verifier, _, device_code = body.device_code.partition(".")
+    issued = await device_flow.redeem_device_code(outbound, client, provider, device_code, verifier)
+    return sessions.add_oidc_tokens(sessions.BrowserLogin(expires_at=0.0), client, issued)
 
 
 def _require_oidc_client(request: web.Request) -> OidcClient:

@@ -11,7 +11,8 @@ from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, si
 from lab.outbound import LOOPBACK_RULES
 from swarmlet.api.oidc.device_flow import OAuthGrantRefused, log_in, refresh
 from swarmlet.api.oidc.id_token import IdTokenRefused
-from swarmlet.api.oidc.keys import FETCH_INTERVAL_S_MIN, KEY_AGE_S_MAX, REFETCH_AFTER_S, SigningKeyCache, fetch_keys
+from swarmlet.api.oidc.keys import FETCH_INTERVAL_S_MIN, KEY_AGE_S_MAX, REFETCH_AFTER_S, fetch_keys
+from swarmlet.api.oidc.verifier import LoginVerifier
 from swarmlet.model.oidc import OidcClient, OidcProvider
 from swarmlet.outbound.errors import RequestFailed
 
@@ -30,14 +31,14 @@ def client(provider: OpenIdProvider) -> OidcClient:
 
 
 @pytest.fixture
-async def keys(provider: OpenIdProvider, client: OidcClient) -> AsyncIterator[SigningKeyCache]:
-    created = SigningKeyCache(LOOPBACK_RULES, client)
+async def keys(provider: OpenIdProvider, client: OidcClient) -> AsyncIterator[LoginVerifier]:
+    created = LoginVerifier(LOOPBACK_RULES, client)
     assert await verdict(created, provider.token(), 0) == ADA
     yield created
     await created.close()
 
 
-async def verdict(keys: SigningKeyCache, token: str, at: float) -> str:
+async def verdict(keys: LoginVerifier, token: str, at: float) -> str:
     try:
         return (await keys.authenticate(token, OidcProvider(client=keys.client), time.time(), at)).name
     except IdTokenRefused as refused:
@@ -45,13 +46,13 @@ async def verdict(keys: SigningKeyCache, token: str, at: float) -> str:
 
 
 @pytest.mark.parametrize("kid", ["first", "second"])
-async def test_a_new_key_works_also_under_an_old_id(keys: SigningKeyCache, provider: OpenIdProvider, kid: str) -> None:
+async def test_a_new_key_works_also_under_an_old_id(keys: LoginVerifier, provider: OpenIdProvider, kid: str) -> None:
     provider.keys[kid] = ec_key()
 
     assert await verdict(keys, provider.token(), FETCH_INTERVAL_S_MIN) == ADA
 
 
-async def test_t5_10_flood_of_unknown_key_ids_causes_one_fetch(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
+async def test_t5_10_flood_of_unknown_key_ids_causes_one_fetch(keys: LoginVerifier, provider: OpenIdProvider) -> None:
     tokens = [signed(provider.claims(), ec_key(), kid=str(number)) for number in range(100)]
 
     for _ in range(2):
@@ -64,7 +65,7 @@ async def test_t5_10_flood_of_unknown_key_ids_causes_one_fetch(keys: SigningKeyC
 
 
 async def test_t5_10_cancelled_request_does_not_prevent_fetching_a_new_key(
-    keys: SigningKeyCache, provider: OpenIdProvider
+    keys: LoginVerifier, provider: OpenIdProvider
 ) -> None:
     provider.keys["second"] = ec_key()
     stranger = asyncio.create_task(verdict(keys, signed(provider.claims(), ec_key()), FETCH_INTERVAL_S_MIN))
@@ -74,14 +75,14 @@ async def test_t5_10_cancelled_request_does_not_prevent_fetching_a_new_key(
     assert await verdict(keys, provider.token(), FETCH_INTERVAL_S_MIN) == ADA
 
 
-async def test_t5_11_withdrawn_key_stops_being_accepted(keys: SigningKeyCache, provider: OpenIdProvider) -> None:
+async def test_t5_11_withdrawn_key_stops_being_accepted(keys: LoginVerifier, provider: OpenIdProvider) -> None:
     token, provider.keys = provider.token(), {}
 
     assert "not signed by" in await verdict(keys, token, REFETCH_AFTER_S)
 
 
 async def test_t5_11_cached_keys_survive_a_provider_outage_for_a_limited_time(
-    keys: SigningKeyCache, provider: OpenIdProvider
+    keys: LoginVerifier, provider: OpenIdProvider
 ) -> None:
     provider.is_down = True
 
@@ -113,8 +114,63 @@ async def test_t5_12_a_refresh_token_follows_no_redirect(client: OidcClient, pro
     provider.metadata = {"token_endpoint": f"{provider.issuer}/moved"}
 
     with pytest.raises(RequestFailed, match="307"):
-        await refresh(LOOPBACK_RULES, client, "secret")
+        await refresh(LOOPBACK_RULES, client, "secret", provider.token())
     assert not provider.asked["/token"]
+
+
+@pytest.mark.parametrize(
+    "supported, requested",
+    [
+        (None, "openid email offline_access"),
+        (["openid", "email", "profile", "api"], "openid email profile"),
+        (["openid", "groups", "offline_access"], "openid email groups offline_access"),
+    ],
+)
+async def test_optional_scopes_are_requested_if_the_provider_lists_them(
+    client: OidcClient, provider: OpenIdProvider, supported: list[str] | None, requested: str
+) -> None:
+    provider.metadata, provider.poll_errors = {"scopes_supported": supported, "revocation_endpoint": None}, []
+
+    await log_in(LOOPBACK_RULES, client, print)
+
+    assert provider.requested_scopes == requested.split()
+
+
+@pytest.mark.parametrize(
+    "changes, pause_s, lifetime_s",
+    [({"interval": None, "refresh_token": None}, 5, 3_600), ({"interval": "2", "expires_in": "60"}, 2, 60)],
+)
+async def test_optional_fields_may_be_absent_and_numbers_may_be_strings(
+    client: OidcClient, provider: OpenIdProvider, changes: dict[str, object], pause_s: int, lifetime_s: int
+) -> None:
+    provider.response_changes, pauses = changes, []
+
+    async def note(duration_s: float) -> None:
+        pauses.append(duration_s)
+
+    assert (await log_in(LOOPBACK_RULES, client, print, note)).lifetime_s == lifetime_s
+    assert pauses == [pause_s, pause_s]
+
+
+async def test_a_refresh_may_keep_the_id_token_and_the_refresh_token(
+    client: OidcClient, provider: OpenIdProvider
+) -> None:
+    """kubernetes/kubernetes#36847."""
+    first = await log_in(LOOPBACK_RULES, client, print)
+    provider.response_changes = {"id_token": None, "refresh_token": None, "expires_in": 60}
+
+    second = await refresh(LOOPBACK_RULES, client, first.refresh_token, first.id_token)
+
+    assert (second.id_token, second.refresh_token, second.lifetime_s) == (first.id_token, first.refresh_token, 60)
+    assert second.access_token != first.access_token
+
+
+async def test_a_refresh_cannot_change_the_user(client: OidcClient, provider: OpenIdProvider) -> None:
+    first = await log_in(LOOPBACK_RULES, client, print)
+    provider.id_token_changes = {"sub": "2"}
+
+    with pytest.raises(OAuthGrantRefused, match="another user"):
+        await refresh(LOOPBACK_RULES, client, first.refresh_token, first.id_token)
 
 
 async def test_device_flow_keeps_the_longer_interval_after_slow_down(

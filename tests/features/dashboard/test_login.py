@@ -129,6 +129,19 @@ async def test_oidc_session_is_renewed_until_the_provider_revokes_it(
     assert (await visitor.ask("GET /v1/whoami"))[0] == 401
 
 
+async def test_oidc_login_without_a_role_shows_the_claims_from_user_info(
+    api: GuardedApi, provider: OpenIdProvider
+) -> None:
+    provider.id_token_changes, provider.poll_errors = {"groups": None}, []
+    provider.user_info = {"sub": "1", "groups": ["bank"]}
+    _, started = await api.ask(None, "POST /ui/device-code", json={}, headers={"Origin": ORIGIN})
+    poll = {"device_code": json.loads(started)["device_code"]}
+
+    status, body = await api.ask(None, "POST /ui/session", json=poll, headers={"Origin": ORIGIN})
+
+    assert status == 403 and 'groups=["bank"]' in json.loads(body)["detail"]
+
+
 async def test_oidc_session_outlasts_an_outage_but_not_its_role_mapping(
     api: GuardedApi, provider: OpenIdProvider, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -72,9 +72,10 @@ def login() -> None:
     tokens = asyncio.run(log_in(OutboundRules.for_cli(os.environ), oidc_client, _print_device_code))
 
     # The login is saved only after the cluster has accepted its token.
-    trial_context = context.model_copy(update={"token": tokens.id_token})
+    context_login = SavedLogin.from_tokens(oidc_client, tokens)
+    trial_context = context.model_copy(update={"token": context_login.bearer_token})
     identity = ApiClient.from_context(name, trial_context).call(WHOAMI)
-    context.login = SavedLogin.from_tokens(oidc_client, tokens.id_token, tokens.refresh_token)
+    context.login = context_login
     with edit_contexts() as saved:
         saved.contexts[name] = context
 

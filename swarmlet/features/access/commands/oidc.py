@@ -32,6 +32,8 @@ def inspect() -> None:
     view = connect().call(GET_OIDC_PROVIDER)
     if not is_machine_readable():
         print(f"{view.client.issuer}, client {view.client.client_id}; users are identified by {view.username_claim}")
+        if view.trusts_emails:
+            print("emails without email_verified are trusted")
     show_table(
         view.mappings,
         "name claim value role=grant",
@@ -45,9 +47,15 @@ def set_provider(
     issuer: Annotated[str, typer.Argument(help="The issuer URL, exactly as it appears in tokens.")],
     client_id: Annotated[str, typer.Option(help="A public client with the device flow, used only by this cluster.")],
     scopes: Annotated[
-        list[str] | None, typer.Option("--scope", help="Scopes besides openid. Default: email and offline_access.")
+        list[str] | None,
+        typer.Option(
+            "--scope", help="Scopes besides openid. Default: email, and profile, groups and offline_access if offered."
+        ),
     ] = None,
     username_claim: Annotated[str, typer.Option(help="The claim that identifies users in the audit log.")] = "email",
+    trust_emails: Annotated[
+        bool, typer.Option("--trust-emails", help="Accept emails without email_verified. Users must not choose theirs.")
+    ] = False,
     ca_file: Annotated[Path | None, typer.Option(exists=True, help="CA certificate of a private provider.")] = None,
     _dry_run: DryRunOption = False,
 ) -> None:
@@ -65,7 +73,9 @@ def set_provider(
             )
     if scopes:
         client["scopes"] = list(dict.fromkeys(["openid", *scopes]))
-    request = build_validated_request(OidcProviderRequest, client=client, username_claim=username_claim)
+    request = build_validated_request(
+        OidcProviderRequest, client=client, username_claim=username_claim, trusts_emails=trust_emails
+    )
     print_result(connect().call(SET_OIDC_PROVIDER, body=request), f"users log in at {issuer}")
 
 
@@ -85,7 +95,7 @@ def set_mapping(
     permissions: PermissionsOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Grant a role to all users whose token has a claim."""
+    """Grant a role to all users who have a claim."""
     key, _, value = claim.partition("=")
     if not value:
         raise ActionFailed("BadOption", f"{claim!r} has no value: expected CLAIM=VALUE, like groups=shop")

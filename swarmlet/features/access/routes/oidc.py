@@ -47,7 +47,7 @@ async def set_provider(call: Call[OidcProviderRequest]) -> WriteReply:
                 f"the mappings are for users of {before.value.client.issuer}: run 'swarmlet auth oidc unset' first"
             )
             raise _refused("other-issuer", message, RefusalKind.CONFLICT)
-        after = OidcProvider(client=request.client, username_claim=request.username_claim, mappings=mappings)
+        after = OidcProvider(**dict(request), mappings=mappings)
         return transaction.build_write(after, before, f"users log in at {request.client.issuer}")
 
     return await call.commit(build_transaction)

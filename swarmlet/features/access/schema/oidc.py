@@ -10,10 +10,12 @@ class OidcProviderRequest(RequestModel):
 
     client: OidcClient
     username_claim: PrintableToken = "email"
+    trusts_emails: bool = False
+    """Count an email as verified if the provider sends no `email_verified`."""
 
 
 class ClaimMappingRequest(RequestModel):
-    """A request to grant a role to users whose ID token has a given claim value."""
+    """A request to grant a role to users who have a given claim value."""
 
     claim: PrintableToken
     value: str
@@ -25,4 +27,5 @@ class OidcProviderView(ApiModel):
 
     client: OidcClient
     username_claim: str
+    trusts_emails: bool
     mappings: list[ClaimMapping]
