@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import requests
 
+from lab import conda_tools
 from lab.cluster import SWARMLET, Cluster, cluster, eventually
 from lab.real_providers import (
     CLIENT_ID,
@@ -22,7 +23,7 @@ from lab.real_providers import (
 )
 from swarmlet.model.ids import API_PORT
 
-pytestmark = [pytest.mark.full, pytest.mark.needs("npm")]
+pytestmark = pytest.mark.full
 
 
 class Site:
@@ -94,6 +95,8 @@ def lab() -> Iterator[Cluster]:
 
 
 def test_oidc_provider_serves_its_claims_only_from_user_info(lab: Cluster, tmp_path: Path) -> None:
+    if reason := conda_tools.why_unavailable("nodejs"):
+        pytest.skip(reason)
     site = Site(lab, start_oidc_provider(lab.workspace), tmp_path)
 
     refusal = site.run("auth login", "eve")
@@ -106,8 +109,8 @@ def test_oidc_provider_serves_its_claims_only_from_user_info(lab: Cluster, tmp_p
     assert "as oidc:ada@example.org: admin" in site.run("auth login", "ada")
 
 
-def test_glewlwyd_needs_pkce_and_trusted_emails_and_renews_no_id_token(lab: Cluster, tmp_path: Path) -> None:
-    """int128/kubelogin#1470 and #536."""
+def test_glewlwyd_needs_trusted_emails_and_renews_no_id_token(lab: Cluster, tmp_path: Path) -> None:
+    """int128/kubelogin#536."""
     site = Site(lab, start_glewlwyd(lab.workspace), tmp_path)
 
     refusal = site.run("auth login", "ada")

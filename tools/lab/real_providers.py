@@ -59,8 +59,9 @@ def start_oidc_provider(workspace: Workspace) -> RealProvider:
     directory.mkdir()
     certificate, key = write_certificate(directory)
     port = a_free_port()
-    script = _install_oidc_provider() / "provider.js"
-    workspace.spawn(["node", *map(str, (script, port, certificate, key, TOKEN_LIFETIME_S))], directory / "log")
+    node = conda_tools.install("nodejs")  # Debian 12's is too old for it
+    script = _install_oidc_provider(node) / "provider.js"
+    workspace.spawn(list(map(str, (node, script, port, certificate, key, TOKEN_LIFETIME_S))), directory / "log")
     eventually("oidc-provider listens", lambda: is_port_listening("127.0.0.1", port), DEADLINE_S)
 
     def confirm(url: str, user: str) -> None:
@@ -79,7 +80,7 @@ def start_oidc_provider(workspace: Workspace) -> RealProvider:
 
 
 def start_glewlwyd(workspace: Workspace) -> RealProvider:
-    """Start glewlwyd, which sends no `email_verified`, and no ID token at a refresh."""
+    """Start glewlwyd, which sends no `email_verified`, and only an access token at a refresh."""
     packages = [name for name in list_dependencies("glewlwyd") if re.match("glewlwyd|lib.*[0-9]", name)]
     root = unpack_packages("glewlwyd", packages)
     directory = workspace.path / "glewlwyd"
@@ -114,7 +115,7 @@ def start_glewlwyd(workspace: Workspace) -> RealProvider:
 
 
 def _list_glewlwyd_objects(issuer: str, directory: Path) -> list[tuple[str, dict[str, object]]]:
-    """Return the API paths and bodies that set up OIDC with mandatory PKCE, the client and the users."""
+    """Return the API paths and bodies that set up OIDC, the client and the users."""
     run("openssl", "genrsa", "-out", f"{directory}/signing.key", "2048")
     parameters = {
         "iss": issuer,
@@ -131,8 +132,6 @@ def _list_glewlwyd_objects(issuer: str, directory: Path) -> list[tuple[str, dict
         "auth-type-device-enabled": True,
         "allow-non-oidc": False,
         "email-claim": "mandatory",
-        "pkce-allowed": True,
-        "pkce-required": True,
     }
     client = {"client_id": CLIENT_ID, "scope": [], "authorization_type": ["device_authorization", "refresh_token"]}
     objects: list[tuple[str, dict[str, object]]] = [
@@ -153,7 +152,7 @@ def _open_browser(ca_file: Path) -> requests.Session:
     return browser
 
 
-def _install_oidc_provider() -> Path:
+def _install_oidc_provider(node: Path) -> Path:
     """Return a cached copy of `oidc_provider/` with its locked packages."""
     source = Path(__file__).with_name("oidc_provider")
     content = b"".join(path.read_bytes() for path in sorted(source.iterdir()))
@@ -164,6 +163,6 @@ def _install_oidc_provider() -> Path:
         if not directory.exists():
             unfinished = shutil.copytree(source, directory.with_suffix(f".{os.getpid()}"))
             options = ("--ignore-scripts", "--no-audit", "--no-fund", f"--prefix={unfinished}")
-            run("npm", "ci", *options, timeout_s=conda_tools.INSTALL_TIMEOUT_S)
+            run(str(node), str(node.with_name("npm")), "ci", *options, timeout_s=conda_tools.INSTALL_TIMEOUT_S)
             unfinished.rename(directory)
     return directory
