@@ -204,6 +204,10 @@ class Incident(StoredModel, key=INCIDENTS + "{id}"):
     resolved_at: float | None = None
     flaps: int = 0
     """Number of incidents with the same rule and subject shortly before this one."""
+    is_inhibited: bool = False
+    """Another incident explains this one, which has therefore not fired and is not sent."""
+    is_clearing: bool = False
+    """The condition no longer holds. The incident is resolved unless it returns within the quiet period."""
     deliveries: dict[PublicName, AlertDelivery] = Field(default_factory=dict)
     """Keyed by receiver name."""
 

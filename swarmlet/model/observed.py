@@ -16,7 +16,7 @@ Only the owner writes a record, and every peer holds a copy of all records. The 
 - `pool_decisions`: `PoolDecisions`, published by the leader
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from typing import Annotated
 
@@ -542,6 +542,18 @@ class ObservedState(Struct, frozen=True):
         """Return a node's liveness, or None if the node is unknown."""
         observed_node = self.nodes.get(node)
         return observed_node.liveness if observed_node else None
+
+    def list_join_addresses(self, voters: Iterable[NodeId]) -> list[str]:
+        """Return all addresses of the live voters, the advertised ones first.
+
+        None may be left out, because a new host may reach only one of them, such as that on a private network.
+        """
+        live_voters = [self.nodes[node] for node in voters if self.liveness(node) is Liveness.ALIVE]
+        live_voters.sort(key=lambda voter: voter.address)
+        addresses = [voter.address for voter in live_voters]
+        for voter in live_voters:
+            addresses.extend(voter.connectivity.other_addresses)
+        return [str(address) for address in dict.fromkeys(addresses)]
 
     def distance_ms(self, source: NodeId, target: NodeId) -> int:
         """Return the round-trip time that `source` has measured to `target`, or 0 unless it is known to be distant."""

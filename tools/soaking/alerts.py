@@ -34,6 +34,8 @@ OF_ANY = {
     "volume-failover": {*SILENCING, "agent_killed"},
     "volume-disk-full": {"disk_full"},
 }
+SEVERAL_PER_SUBJECT = ("rollout-failed", "disk-filling", "volume-disk-full")
+"""The rules with an incident for each revision, kind of fault or disk."""
 
 
 class FaultSpan(Struct):
@@ -92,8 +94,9 @@ class AlertJudge:
         id_, why = posted.headers["Idempotency-Key"], explanation(rule, subject, posted.at, self._spans)
         # The faults may have held the delivery up, too.
         why = why or explanation(rule, subject, posted.at - (time.time() - posted.body["opened_at"]), self._spans)
-        # Each revision that fails is an incident of its own.
-        key = rule, posted.body["incident"] if rule == "rollout-failed" else subject
+        # A warning that becomes critical is a second incident.
+        name = f"{subject} {posted.body.get('severity')}"
+        key = rule, posted.body["incident"] if rule in SEVERAL_PER_SUBJECT else name
         is_open = posted.at < self._open_until.get(key, 0.0)
         if status == "resolved":
             objection = "told twice" if id_ in self._seen else ""

@@ -247,6 +247,8 @@ def _derive_alerts(state: ClusterState) -> Iterator[Activity]:
     """Yield an entry for the opening of each incident, and another for its resolution."""
     for stored in state.tables[INCIDENTS].objects.values():
         incident = stored.value
+        if incident.is_inhibited:
+            continue
         dedup_key = f"{incident.id} {incident.opened_at}"
         text = f"{incident.rule} is firing: {incident.summary}"
         yield create_activity(dedup_key, incident.opened_at, incident.stack, text, ActivityKind.ALERT, is_failure=True)

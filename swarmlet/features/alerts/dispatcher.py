@@ -18,7 +18,7 @@ from swarmlet.features.alerts.core.deliveries import DeliveryAttempt, Notificati
 from swarmlet.features.alerts.core.incidents import AlertCondition, IncidentTracker, truncate_alert_text
 from swarmlet.features.alerts.incident_store import IncidentStore
 from swarmlet.features.alerts.sending import AlertNotification, NotificationNotDelivered, notify_receiver
-from swarmlet.model.alerts import RECEIVERS, AlertDelivery, Incident
+from swarmlet.model.alerts import RECEIVERS, SILENCES, AlertDelivery, Incident
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.rules import OutboundRules
@@ -74,15 +74,17 @@ class AlertDispatcher:
         # Write through the current term's store, which stops writing when this node's leadership ends.
         store = self._term_store
         before = {incident.id: incident for incident in self._store.all()}
-        changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), unix_now)
+        silences = [stored.value for stored in self._state().tables[SILENCES].objects.values()]
+        changes = self._tracker.evaluate(conditions, list(before.values()), time.monotonic(), unix_now, silences)
 
-        for incident in await asyncio.gather(*map(self._add_diagnosis, changes.opened[:CHANGES_PER_PASS_MAX])):
-            if await store.compare_and_swap(None, incident):
+        writes = changes.opened[:CHANGES_PER_PASS_MAX] + changes.changed[:CHANGES_PER_PASS_MAX]
+        for incident in await asyncio.gather(*map(self._add_diagnosis, writes)):
+            previous = before.get(incident.id)
+            is_firing_now = not incident.is_inhibited and (previous is None or previous.is_inhibited)
+            if await store.compare_and_swap(previous, incident) and is_firing_now:
                 log.warning(
                     "incident_opened", rule=incident.rule.value, subject=incident.subject, summary=incident.summary
                 )
-        for incident in changes.changed[:CHANGES_PER_PASS_MAX]:
-            await store.compare_and_swap(before[incident.id], incident)
         for incident in changes.deleted[:CHANGES_PER_PASS_MAX]:
             await store.compare_and_swap(incident, None)
 
@@ -102,6 +104,8 @@ class AlertDispatcher:
 
     async def _add_diagnosis(self, incident: Incident) -> Incident:
         """Return the incident with its likely cause (`verdict`), or unchanged if there is no diagnosis in time."""
+        if incident.is_inhibited or incident.is_clearing or incident.resolved_at is not None:
+            return incident
         # Only services are diagnosed.
         if not incident.stack or incident.rule.startswith(RULE_PREFIXES_WITHOUT_SERVICE):
             return incident

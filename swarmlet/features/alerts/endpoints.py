@@ -7,7 +7,7 @@ from swarmlet.model.access import Permission
 
 
 class AlertsQuery(Query):
-    """The query parameter that includes resolved incidents."""
+    """The query parameter that includes inhibited and resolved incidents."""
 
     all: Flag = False
 

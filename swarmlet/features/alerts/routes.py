@@ -35,10 +35,10 @@ routes = Routes()
 
 @routes.view(endpoints.LIST_ALERTS)
 def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> list[IncidentView]:
-    """List open incidents, newest first, and with `all` also resolved ones."""
+    """List open incidents, newest first, and with `all` also inhibited and resolved ones."""
     views = []
     for incident in sorted(stored_incidents(snapshot.state), key=lambda incident: -incident.opened_at):
-        is_requested = call.query.all or incident.resolved_at is None
+        is_requested = call.query.all or (incident.resolved_at is None and not incident.is_inhibited)
         if is_requested and call.principal.has_permission(Permission.READ, incident.stack or None):
             views.append(_view(snapshot, incident))
     return views
@@ -47,6 +47,10 @@ def list_alerts(snapshot: ClusterSnapshot, call: Call[None, AlertsQuery]) -> lis
 def _view(snapshot: ClusterSnapshot, incident: Incident) -> IncidentView:
     if incident.resolved_at:
         state = "resolved"
+    elif incident.is_inhibited:
+        state = "inhibited"
+    elif incident.is_clearing:
+        state = "clearing"
     elif find_silence(snapshot.state, incident, snapshot.now):
         state = "silenced"
     else:

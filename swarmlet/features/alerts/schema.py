@@ -9,7 +9,7 @@ SILENCE_S_MAX = 366 * 86_400
 
 
 class IncidentView(ApiModel):
-    """An alert that is firing, silenced or resolved."""
+    """An alert that is open or resolved."""
 
     id: str
     rule: str
@@ -17,10 +17,10 @@ class IncidentView(ApiModel):
     """A service id, node name, certificate host, or `cluster`."""
     severity: str
     state: str
-    """`firing`, `silenced` or `resolved`."""
+    """`firing`, `silenced`, `inhibited` by the incident that explains it, `clearing` since its fault is gone, or `resolved`."""
     summary: str
     verdict: str
-    """The cause as diagnosed when the incident opened."""
+    """The cause as diagnosed when the summary was last written."""
     command: str
     opened_at: float
     resolved_at: float | None

@@ -156,7 +156,7 @@ def _refuse_provider_change(state: ClusterState, pool: NodePool) -> None:
 async def _fetch_offers(
     inputs: ReconcileInput, pool: NodePool, credentials: Mapping[str, str]
 ) -> tuple[MachineOffer, ...]:
-    """Fetch the server sizes that a pool's provider offers. Raises `AdmissionError`.
+    """Check a pool's settings with its provider, and return the server sizes that it offers. Raises `AdmissionError`.
 
     The cluster must store a release for each offered architecture, and the provider must list the pool's running
     machines.
@@ -171,8 +171,9 @@ async def _fetch_offers(
 
     def fetch(provider: Provider) -> tuple[list[MachineOffer], list[Server]]:
         offers = provider.list_offers()
-        servers = provider.list_servers(tag) if running_machines else []
-        return offers, servers
+        provider.check_settings(offers)
+        # The first pool has no tag yet, and lists only to prove that it may.
+        return offers, provider.list_servers(tag or "none")
 
     try:
         offers, servers = await call_provider(pool, credentials, fetch, CHECK_TIMEOUT_S)

@@ -43,7 +43,7 @@ from swarmlet.features.pools.core import (
 from swarmlet.model.frozen import encode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.machines import NodePool
-from swarmlet.model.observed import POOL_DECISIONS_KEY, Liveness, PoolDecision, PoolDecisions
+from swarmlet.model.observed import POOL_DECISIONS_KEY, PoolDecision, PoolDecisions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 PAUSE_S = 0.5
@@ -202,15 +202,10 @@ def _bind_call(call: ListServers | DeleteServer, server_tag: str) -> Callable[[P
 def _build_request(purchase: Purchase, inputs: ReconcileInput, token: str) -> ServerRequest:
     """Build the provider request for a new server, with the scripts that install swarmlet and join the cluster."""
     machine = purchase.machine
-    observed = inputs.observed
     if (release := get_releases(inputs.state).current) is None:
         raise ProviderRefused("the cluster stores no release for new servers")
 
-    voter_addresses = []
-    for node in inputs.voters:
-        if observed.liveness(node) is Liveness.ALIVE:
-            voter_addresses.append(str(observed.nodes[node].address))
-    voter_addresses.sort()
+    voter_addresses = inputs.observed.list_join_addresses(inputs.voters)
     user_data = render_user_data(token, voter_addresses, release, machine.name)
     setup_script = render_setup_script(token, voter_addresses, release, machine.name)
     return ServerRequest(inputs.state.server_tag, machine.id, machine.name, machine.offer, user_data, setup_script)

@@ -18,7 +18,7 @@ app.add_typer(silence.app)
 @app.command("ls")
 @listing_command
 def list_alerts(
-    everything: Annotated[bool, typer.Option("--all", "-a", help="Include resolved alerts.")] = False,
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Include inhibited and resolved alerts.")] = False,
 ) -> None:
     """List open alerts and the delivery status of their notifications."""
     alerts = connect().call(LIST_ALERTS, query=AlertsQuery(all=everything))

@@ -75,8 +75,11 @@ class AlertContext(Struct, frozen=True):
 
     def node_failure_alerts(self, node: NodeId) -> tuple[AlertKey, ...]:
         """Return the keys of the alerts that would explain why a node is not working."""
-        disk_alerts = [self.node_alert_key(AlertRule.DISK_FILLING, node)] if self.problems(node).disk_failed else []
-        return self.node_alert_key(AlertRule.NODE_LOST, node), *disk_alerts
+        return self.node_alert_key(AlertRule.NODE_LOST, node), self.failed_disk_key(node)
+
+    def failed_disk_key(self, node: NodeId) -> AlertKey:
+        """Return the key of the alert that a node's disk is not writable, as opposed to nearly full."""
+        return AlertKey(AlertRule.DISK_FILLING, self.node_name(node), "unwritable")
 
     def failing_voters(self) -> list[NodeId]:
         """Return the voters that are unresponsive or have a failed disk."""
@@ -171,21 +174,21 @@ def check_disk_filling(context: AlertContext) -> Iterator[AlertCondition]:
     for node in context.state.nodes:
         problems = context.problems(node)
         name = context.node_name(node)
-        disk = problems.readings.disk
+        command = f"swarmlet diagnose {name}"
+        failed_disk_key = context.failed_disk_key(node)
         if problems.disk_failed:
             summary = f"the disk of {name} is not writable{context.describe_quorum_risk(node)}"
-        elif disk is not None:
+            yield AlertCondition(failed_disk_key, summary, command, is_critical=True)
+        if disk := problems.readings.disk:
             when = f"will be full in about {format_duration(disk.full_in_s)}" if disk.full_in_s else "is nearly full"
-            summary = f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}"
-        else:
-            continue
-        yield AlertCondition(
-            context.node_alert_key(AlertRule.DISK_FILLING, node),
-            summary,
-            f"swarmlet diagnose {name}",
-            # A disk that is nearly full already has a `full_in_s` of 0, so it is critical too.
-            is_critical=problems.disk_failed or (disk is not None and disk.full_in_s < DISK_CRITICAL_S),
-        )
+            yield AlertCondition(
+                context.node_alert_key(AlertRule.DISK_FILLING, node),
+                f"the disk of {name} {when}: {format_size(disk.free_bytes)} are free at {disk.path}",
+                command,
+                # A disk that is nearly full already has a `full_in_s` of 0, so it is critical too.
+                is_critical=disk.full_in_s < DISK_CRITICAL_S,
+                explained_by=(failed_disk_key,),
+            )
 
 
 def check_clock_skew(context: AlertContext) -> Iterator[AlertCondition]:
@@ -207,12 +210,12 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
     """
     hold_s = CLOCK_JUMP_HOLD_S if abs(context.now - context.clock_jumped_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
 
-    def build_expiry_condition(name: str, expires_at: float, command: str, *causes: AlertKey) -> AlertCondition:
+    def build_expiry_condition(kind: str, name: str, expires_at: float, command: str, *causes: AlertKey) -> AlertCondition:
         summary = (
             f"the certificate of {name} {'expires' if expires_at > context.now else 'expired'} "
             f"on {format_time(expires_at, 'day')}"
         )
-        key = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name)
+        key = AlertKey(AlertRule.CERTIFICATE_EXPIRING, name, kind)
         is_urgent = expires_at < context.now + 2 * DAY_S
         return AlertCondition(key, summary, command, hold_s, is_urgent, explained_by=causes)
 
@@ -223,20 +226,21 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
         lifetime_s = certificate.expires_at - certificate.valid_from
         needs_operator = not is_auto_renewed or left_s < ACME_LIFETIME_LEFT_FRACTION * lifetime_s
         if left_s < EXPIRY_WARNING_S and needs_operator:
-            yield build_expiry_condition(certificate.name, certificate.expires_at, "swarmlet network cert ls")
+            yield build_expiry_condition("ingress", certificate.name, certificate.expires_at, "swarmlet network cert ls")
     for node, stored in context.state.tables[NODE_CERTIFICATES].objects.items():
         if node in context.state.nodes and stored.value.expires_at < context.now + NODE_CERTIFICATE_LEFT_S:
             yield build_expiry_condition(
-                context.node_name(node), stored.value.expires_at, "swarmlet doctor", *context.node_failure_alerts(node)
+                "node", context.node_name(node), stored.value.expires_at, "swarmlet doctor", *context.node_failure_alerts(node)
             )
 
 
 def check_backups(context: AlertContext) -> Iterator[AlertCondition]:
-    """Yield a condition for each volume whose backup, test restore or restore failed, or whose backup is overdue."""
+    """Yield a condition for each kind of problem with the backups of a stack or a repository."""
     # A jump of the clock can make every backup look overdue, so the alert then waits longer.
     hold_s = CLOCK_JUMP_HOLD_S if abs(context.now - context.clock_jumped_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
     for problem in find_problems(context.state, context.now):
-        key = AlertKey(AlertRule.BACKUP_OVERDUE if problem.is_overdue else AlertRule.BACKUP_FAILED, problem.subject)
+        rule = AlertRule.BACKUP_OVERDUE if problem.is_overdue else AlertRule.BACKUP_FAILED
+        key = AlertKey(rule, problem.subject, problem.kind)
         yield AlertCondition(
             key, problem.message, problem.next_command, hold_s, is_critical=problem.is_overdue, stack=problem.stack
         )

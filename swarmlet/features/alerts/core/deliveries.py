@@ -1,6 +1,6 @@
 """Decides which alert notifications are due.
 
-- A receiver is notified of an incident once, while its condition holds and no silence covers it.
+- A receiver is notified of an incident once, while its condition holds and it is neither inhibited nor silenced.
 - A receiver that wants resolutions gets them only for incidents it was notified of, even under a silence.
 - A failed attempt is retried after `RETRY`, up to `ATTEMPTS_MAX` attempts. An attempt with no recorded outcome is
   retried after `UNKNOWN_OUTCOME_RETRY_S`, so that the former leader that made it has time to record the outcome.
@@ -51,6 +51,8 @@ class NotificationSchedule:
         """
         required_delays_s: dict[DeliveryAttempt, float] = {}
         for incident in incidents:
+            if incident.is_inhibited:
+                continue
             is_silenced = bool(find_silence(state, incident, unix_now))
             is_active = incident.resolved_at is None and AlertKey.from_incident(incident) in active_keys
             for name, receiver in state.tables[RECEIVERS].objects.items():

@@ -12,8 +12,7 @@ from swarmlet.model.images import owning_stack
 
 
 def check_image_copies(context: AlertContext) -> Iterator[AlertCondition]:
-    """Yield a condition for each repository with an image that is unavailable or has too few copies."""
-    conditions: dict[AlertKey, AlertCondition] = {}
+    """Yield a condition for each image that is unavailable or has too few copies."""
     for name, image in find_irreplaceable_images(context.state):
         copies = count_copies(context.state, image)
         if not copies.problem:
@@ -26,7 +25,7 @@ def check_image_copies(context: AlertContext) -> Iterator[AlertCondition]:
         causes = []
         if is_lost:
             causes = [context.node_alert_key(AlertRule.NODE_LOST, node) for node in copies.holders]
-        conditions[key] = AlertCondition(
+        yield AlertCondition(
             key,
             f"{subject} {name}: {copies.problem}",
             f"swarmlet image inspect {name}",
@@ -35,4 +34,3 @@ def check_image_copies(context: AlertContext) -> Iterator[AlertCondition]:
             stack=owning_stack(image.repository) or "",
             explained_by=tuple(causes),
         )
-    yield from conditions.values()

@@ -2,20 +2,28 @@
 
 - Starting tasks cause an alert only after minutes. Failing or unschedulable tasks cause one after seconds.
 - A service that has served and now has no ready task causes one after a normal restart's time, also in a rollout.
+- An expected wait (`expected_waits`) causes one only once it has made no progress for its deadline.
 - A rollout that can roll back or pause evaluates its new tasks itself, and only its outcome causes an alert.
-- A failed rollout inhibits a crash loop alert, and both inhibit a degraded service alert. So does a failing dependency
-  or node.
+- A failed rollout inhibits a crash loop alert, and both inhibit a degraded service alert. So does a failed node, an
+  unavailable volume, or a dependency that has no ready task.
+- An outage is critical, and is reported by whichever of the crash loop and the degraded service fires first.
 - A node's reports count only for the tasks that are assigned to it.
 """
 
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_name_list
+from swarmlet.features.alerts.core.expected_waits import ExpectedWaits, list_volumes
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
+from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS
 from swarmlet.model.alerts import AlertRule
+from swarmlet.model.ids import service_id
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.quantities import format_size
+from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, RevisionOutcome, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
@@ -97,8 +105,7 @@ class ServiceAlertRules:
             return
 
         summary = f"revision {number} has failed and {outcome}"
-        is_down = rollout.state is RolloutState.PAUSED and not self._ready_count()
-        yield self._build_condition(AlertRule.ROLLOUT_FAILED, summary, is_critical=is_down, dedup_key=str(number))
+        yield self._build_condition(AlertRule.ROLLOUT_FAILED, summary, dedup_key=str(number))
 
     def check_crash_loop(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is in a crash loop."""
@@ -112,12 +119,17 @@ class ServiceAlertRules:
         should_page = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
         nodes = format_name_list(self._context.node_name(task.node) for task in looping_tasks)
         summary = f"{len(looping_tasks)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
-        # If the user asked to be paged for a crash loop, no alert about a possible cause may suppress this one.
-        causes = () if should_page else self._possible_causes(looping_tasks)
-        is_down = len(looping_tasks) == len(self._tasks)
-        yield self._build_condition(
-            AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=should_page or is_down
-        )
+        if should_page:  # no alert about a possible cause may suppress this one
+            yield self._build_condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, is_critical=True)
+            return
+
+        # An init service serves nothing. If its failure keeps another service down, that service's alert is critical.
+        is_down = len(looping_tasks) == len(self._tasks) and not is_init_service(self._service.spec)
+        causes = self._possible_causes(looping_tasks)
+        condition = self._build_condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, causes, is_critical=is_down)
+        # Tasks that crash slowly are found to be in a loop only after their outage has been reported.
+        duplicates = (AlertKey(AlertRule.SERVICE_DEGRADED, self._service.id),) if is_down else ()
+        yield replace(condition, duplicate_of=duplicates)
 
     def check_degraded(self) -> Iterator[AlertCondition]:
         """Yield conditions if fewer tasks are ready than desired."""
@@ -134,9 +146,7 @@ class ServiceAlertRules:
             context.state.desired_replicas_of(service) if spec.mode is ServiceMode.REPLICATED else placed_count
         )
         ready_count = self._ready_count()
-        # `service.hold` means that new tasks may not start yet. That explains missing tasks, but not failing ones.
-        is_held_without_tasks = bool(service.hold) and not self._tasks
-        if ready_count >= desired_count or is_held_without_tasks:
+        if ready_count >= desired_count:
             return
 
         # The alert is suppressed while the alert for one of its possible `causes` is active.
@@ -150,32 +160,35 @@ class ServiceAlertRules:
             summary += f": {problem.message}"
             causes += self._nodes_lost_since_deploy()
 
-        # A hold time is how long a condition must last before its alert fires. Tasks get a long one in order to start.
-        # If they are failing or cannot be placed, a second condition with a short one makes the alert fire sooner.
-        health_check = spec.template.health_check
-        if self._is_rolling:
-            grace_s = spec.rollout.deadline_s
-        elif health_check:
-            grace_s = health_check.start_period_s
-        else:
-            grace_s = 0.0
-        hold_times_s = [STARTUP_GRACE_S + grace_s]
+        is_critical = not ready_count and not is_init_service(spec)
+        condition = self._build_condition(AlertRule.SERVICE_DEGRADED, summary, 0.0, causes, is_critical=is_critical)
+
+        # A hold time is how long a condition must last before its alert fires. Failing tasks get a short one.
+        waits = ExpectedWaits(context, service)
         is_failing = any(
             _is_failing(status) and context.is_alive(task.node) and not self._is_handled_by_rollout(task)
             for task, status in unready
         )
+        if is_failing and not waits.is_frozen():
+            yield replace(condition, hold_s=MEDIUM_HOLD_S)
+
         lacks_capacity = unplaceable_count > 0 and placed_count < desired_count
+        is_outage = is_down and outage.has_served(context.state, service)
+        wait = waits.find_wait([task for task, _ in unready], lacks_capacity=lacks_capacity, is_outage=is_outage)
+        if wait is not None:
+            yield replace(condition, hold_s=STARTUP_GRACE_S + wait.deadline_s, progress=wait.progress)
+            return
+
         # A stopping task will soon free its resources, so a lack of capacity may then be temporary.
-        if is_failing or (lacks_capacity and not self._has_stopping_task()):
-            hold_times_s.append(MEDIUM_HOLD_S)
-        if is_down and outage.has_served(context.state, service):
+        if lacks_capacity and not self._has_stopping_task():
+            yield replace(condition, hold_s=MEDIUM_HOLD_S)
+        if is_outage:
             # The gap of a healthy stop-first update lasts from the old task's drain until the new task is ready.
             stop_s = spec.template.drain_s + spec.template.stop_grace_period_s
-            hold_times_s.append(stop_s + outage.tolerated_start_s(service))
-        for hold_s in hold_times_s:
-            yield self._build_condition(
-                AlertRule.SERVICE_DEGRADED, summary, hold_s, causes, is_critical=not ready_count
-            )
+            yield replace(condition, hold_s=stop_s + outage.tolerated_start_s(service))
+        # The longest hold time always applies, so it also catches a service whose outages are each too short.
+        grace_s = spec.rollout.deadline_s if self._is_rolling else outage.declared_start_s(service)
+        yield replace(condition, hold_s=STARTUP_GRACE_S + grace_s)
 
     def check_memory_near_limit(self) -> Iterator[AlertCondition]:
         """Yield a condition if any of the service's tasks is near its memory limit."""
@@ -236,8 +249,13 @@ class ServiceAlertRules:
         if self._rollout is not None and self._rollout.state is RolloutState.PAUSED:
             yield AlertKey(AlertRule.ROLLOUT_FAILED, service.id, str(self._rollout.number))
         for name in service.spec.depends_on:
-            for rule in (AlertRule.CRASH_LOOP, AlertRule.SERVICE_DEGRADED):
-                yield AlertKey(rule, f"{service.stack}.{name}")
+            dependency = context.state.services.get(service_id(service.stack, name))
+            # A dependency that has a ready task still serves, so its trouble explains nothing.
+            if dependency is not None and not ServiceAlertRules(context, dependency.value)._ready_count():
+                yield AlertKey(AlertRule.SERVICE_DEGRADED, dependency.value.id)
+        for volume in list_volumes(context.state, service):
+            for kind in UNAVAILABLE_KINDS:
+                yield AlertKey(AlertRule.VOLUME_UNAVAILABLE, volume.name, kind)
         # Failed nodes explain the problem only if every affected task is on such a node.
         if all(not context.is_alive(task.node) or context.problems(task.node).disk_failed for task in tasks):
             for task in tasks:

@@ -46,9 +46,10 @@ def _build_conditions(context: AlertContext, volume: Volume, fault: VolumeFault)
     match fault.kind:
         case FaultKind.NODE_LOST | FaultKind.DATA_MISSING:
             node_lost = context.node_alert_key(AlertRule.NODE_LOST, volume.node)
-            yield build(AlertRule.VOLUME_UNAVAILABLE, LONG_HOLD_S, node_lost, is_critical=True)
+            yield build(AlertRule.VOLUME_UNAVAILABLE, LONG_HOLD_S, node_lost, is_critical=True, dedup_key=fault.kind)
         case FaultKind.DISK_FULL | FaultKind.DISK_NEARLY_FULL:
-            yield build(AlertRule.VOLUME_DISK_FULL, SHORT_HOLD_S, is_critical=fault.kind is FaultKind.DISK_FULL)
+            is_full = fault.kind is FaultKind.DISK_FULL
+            yield build(AlertRule.VOLUME_DISK_FULL, SHORT_HOLD_S, is_critical=is_full, dedup_key=fault.node)
         case FaultKind.UNDER_REPLICATED:
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S)
         case FaultKind.CANNOT_FAIL_OVER:

@@ -14,8 +14,8 @@ from swarmlet.errors import ActionFailed
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.releases.archives import StoredRelease
 
-ADDRESSES_MAX = 9
-"""Keeps user data far below EC2's limit of 16 kB."""
+ADDRESSES_MAX = 72
+"""All eight addresses of each of nine voters. It keeps user data below EC2's limit of 16 kB."""
 SCRIPT_PATH = "/root/swarmlet-setup.sh"
 
 

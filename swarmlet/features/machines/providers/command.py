@@ -4,7 +4,7 @@ Only a well-formed error response counts as a refusal. See docs/reference/provid
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypeVar
 
 import msgspec
@@ -69,6 +69,9 @@ class CommandProvider:
         except ValidationError as error:
             first_error = error.errors()[0]
             raise ProviderFailed(f"invalid {first_error['loc'][0]!r} in an offer: {first_error['msg']}") from None
+
+    def check_settings(self, offers: Sequence[MachineOffer]) -> None:
+        """Check nothing more: the protocol asks the command to check its options when it lists its offers."""
 
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return the cluster's servers."""

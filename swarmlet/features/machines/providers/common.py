@@ -61,9 +61,9 @@ def build_tags(request: ServerRequest) -> dict[str, str]:
     return {CLUSTER_TAG: request.cluster_id, MACHINE_TAG: request.machine_id}
 
 
-def build_server(server_id: str, tags: Mapping[str, str], address: str = "") -> Server:
+def build_server(server_id: str, tags: Mapping[str, str], address: str = "", problem: str = "") -> Server:
     """Return a server with the IDs from its tags. A missing tag gives an empty ID."""
-    return Server(server_id, tags.get(CLUSTER_TAG, ""), tags.get(MACHINE_TAG, ""), address)
+    return Server(server_id, tags.get(CLUSTER_TAG, ""), tags.get(MACHINE_TAG, ""), address, problem)
 
 
 def is_same_server(actual: Server, expected: Server) -> bool:

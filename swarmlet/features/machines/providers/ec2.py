@@ -6,7 +6,7 @@ Only the pool's credentials and settings apply: no profile, instance role or end
 import hashlib
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -41,7 +41,8 @@ from swarmlet.model.machines import MachineOffer
 
 PAGE_SIZE = 100
 ARCHITECTURES = {"x86_64": "amd64", "arm64": "arm64"}
-LIVE_STATES = ("pending", "running", "shutting-down", "stopping", "stopped")
+STOPPED_STATES = ("shutting-down", "stopping", "stopped")
+LIVE_STATES = ("pending", "running", *STOPPED_STATES)
 SOLD_OUT_CODES = ("InsufficientInstanceCapacity", "InsufficientFreeAddressesInSubnet", "Unsupported")
 UNCERTAIN_CODES = ("IdempotentParameterMismatch", "IdempotentInstanceTerminated", "RequestTimeout")
 """Error codes with a 4xx status after which an instance may exist nevertheless, so they are no refusals."""
@@ -76,6 +77,7 @@ class Ec2Provider:
 
     def __init__(self, settings: Settings, credentials: Mapping[str, str]) -> None:
         self._settings = settings
+        self._disk_gib = -(-settings.disk // 2**30)  # rounded up
         logging.getLogger("botocore").setLevel(logging.WARNING)  # its debug log contains requests
         # Ignore this host's AWS profile and files. Each tuple is (config key, environment variable, default,
         # converter).
@@ -123,42 +125,42 @@ class Ec2Provider:
                 offers.append(offer)
         return offers
 
+    def check_settings(self, offers: Sequence[MachineOffer]) -> None:
+        """Check the security groups, the key pair and the disk size, and dry-run a launch of each size."""
+        settings = self._settings
+        subnets = self._list("describe_subnets", "Subnets", SubnetIds=settings.subnets)
+        groups = self._list("describe_security_groups", "SecurityGroups", GroupIds=settings.security_groups)
+        if len({resource["VpcId"] for resource in subnets + groups}) > 1:
+            raise ProviderRefused("the subnets and security groups are in different VPCs: choose those of one")
+        if settings.ssh_key:
+            with _classify_errors():
+                self._client.describe_key_pairs(KeyNames=[settings.ssh_key])
+
+        image = self._describe_image()
+        for mapping in image["BlockDeviceMappings"]:
+            size_gib = mapping.get("Ebs", {}).get("VolumeSize", 0)
+            if mapping["DeviceName"] == image["RootDeviceName"] and size_gib > self._disk_gib:
+                raise ProviderRefused(f"image {settings.image} needs a larger disk: set 'disk' to {size_gib}g or more")
+
+        # Policies often restrict the instance types.
+        for offer in {offer.size: offer for offer in offers}.values():
+            launch = self._build_launch(ServerRequest("check", "check", "check", offer, "#cloud-config\n{}\n"))
+            with _classify_errors():
+                try:
+                    self._client.run_instances(**launch, DryRun=True)
+                except ClientError as error:
+                    if error.response.get("Error", {}).get("Code") != "DryRunOperation":  # EC2's way to say yes
+                        raise
+
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return the cluster's instances that are not terminated."""
         return self._find_servers(f"tag:{CLUSTER_TAG}", cluster_id)
 
     def create_server(self, request: ServerRequest) -> Server:
         """Launch an instance. Its client token keeps a repeated request from launching another."""
-        settings = self._settings
-        offer = request.offer
-        with report_failures_as_refusals():
-            root_device = self._describe_image()["RootDeviceName"]
-            subnets = self._describe_subnets()
-        if offer.location not in subnets:
-            raise ProviderRefused(f"none of the subnets is in {offer.location}: save the pool again")
-
-        tag_values = {**build_tags(request), "Name": request.name}
-        tags = [{"Key": key, "Value": value} for key, value in tag_values.items()]
-        identity = f"{request.cluster_id}/{request.machine_id}/{offer.size}/{offer.location}"
-        disk_gib = -(-settings.disk // 2**30)  # rounded up
-        volume = {"VolumeSize": disk_gib, "VolumeType": "gp3", "Encrypted": True}
-        interface = {"DeviceIndex": 0, "SubnetId": subnets[offer.location], "Groups": settings.security_groups}
-
+        launch = self._build_launch(request)
         with _classify_errors():
-            response = self._client.run_instances(
-                ClientToken=hashlib.sha256(identity.encode()).hexdigest(),
-                ImageId=settings.image,
-                InstanceType=offer.size,
-                MinCount=1,
-                MaxCount=1,
-                UserData=request.user_data,
-                # The user data contains the join token. A hop limit of 1 keeps containers from reading it.
-                MetadataOptions={"HttpTokens": "required", "HttpPutResponseHopLimit": 1, "HttpEndpoint": "enabled"},
-                NetworkInterfaces=[{**interface, "AssociatePublicIpAddress": settings.public_ipv4}],
-                BlockDeviceMappings=[{"DeviceName": root_device, "Ebs": {**volume, "DeleteOnTermination": True}}],
-                TagSpecifications=[{"ResourceType": kind, "Tags": tags} for kind in ("instance", "volume")],
-                **({"KeyName": settings.ssh_key} if settings.ssh_key else {}),
-            )
+            response = self._client.run_instances(**launch)
         instance = response["Instances"][0]
         return build_server(instance["InstanceId"], build_tags(request), self._select_address(instance))
 
@@ -171,6 +173,37 @@ class Ec2Provider:
             with _classify_errors():
                 self._client.terminate_instances(InstanceIds=[server.id])
 
+    def _build_launch(self, request: ServerRequest) -> dict[str, Any]:
+        """Return the parameters of `RunInstances`. Raises only `ProviderRefused`, since nothing is launched yet."""
+        settings = self._settings
+        offer = request.offer
+        with report_failures_as_refusals():
+            root_device = self._describe_image()["RootDeviceName"]
+            subnets = self._describe_subnets()
+        if offer.location not in subnets:
+            raise ProviderRefused(f"none of the subnets is in {offer.location}: save the pool again")
+
+        tag_values = {**build_tags(request), "Name": request.name}
+        tags = [{"Key": key, "Value": value} for key, value in tag_values.items()]
+        identity = f"{request.cluster_id}/{request.machine_id}/{offer.size}/{offer.location}"
+        volume = {"VolumeSize": self._disk_gib, "VolumeType": "gp3", "Encrypted": True}
+        interface = {"DeviceIndex": 0, "SubnetId": subnets[offer.location], "Groups": settings.security_groups}
+
+        return {
+            "ClientToken": hashlib.sha256(identity.encode()).hexdigest(),
+            "ImageId": settings.image,
+            "InstanceType": offer.size,
+            "MinCount": 1,
+            "MaxCount": 1,
+            "UserData": request.user_data,
+            # The user data contains the join token. A hop limit of 1 keeps containers from reading it.
+            "MetadataOptions": {"HttpTokens": "required", "HttpPutResponseHopLimit": 1, "HttpEndpoint": "enabled"},
+            "NetworkInterfaces": [{**interface, "AssociatePublicIpAddress": settings.public_ipv4}],
+            "BlockDeviceMappings": [{"DeviceName": root_device, "Ebs": {**volume, "DeleteOnTermination": True}}],
+            "TagSpecifications": [{"ResourceType": kind, "Tags": tags} for kind in ("instance", "volume")],
+            **({"KeyName": settings.ssh_key} if settings.ssh_key else {}),
+        }
+
     def _find_servers(self, name: str, value: str) -> list[Server]:
         """Return the instances that are not terminated and match the EC2 filter `name` with `value`."""
         filters = [{"Name": name, "Values": [value]}, {"Name": "instance-state-name", "Values": LIVE_STATES}]
@@ -178,7 +211,9 @@ class Ec2Provider:
         for reservation in self._list("describe_instances", "Reservations", Filters=filters, MaxResults=PAGE_SIZE):
             for instance in reservation["Instances"]:
                 tags = {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
-                servers.append(build_server(instance["InstanceId"], tags, self._select_address(instance)))
+                state = instance["State"]["Name"]
+                problem = f"its state is {state}" if state in STOPPED_STATES else ""
+                servers.append(build_server(instance["InstanceId"], tags, self._select_address(instance), problem))
         return servers
 
     def _select_address(self, instance: Mapping[str, Any]) -> str:

@@ -7,6 +7,8 @@ attach the request to it.
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.machines.providers.interface import Provider, ProviderFailed, Server, ServerRequest
 from swarmlet.model.machines import MachineOffer
@@ -30,15 +32,22 @@ class GuardedProvider:
         """Return the allowed sizes and locations."""
         return self._call(self._provider.list_offers)
 
+    def check_settings(self, offers: Sequence[MachineOffer]) -> None:
+        """Check the settings and credentials."""
+        self._call(lambda: self._provider.check_settings(offers))
+
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return the cluster's servers."""
         servers = self._call(lambda: self._provider.list_servers(cluster_id))
         # The autoscaler deletes servers based on this list, so the provider's own filtering is not trusted.
-        return [server for server in servers if server.cluster_id == cluster_id and server.machine_id]
+        own_servers = [server for server in servers if server.cluster_id == cluster_id and server.machine_id]
+        return [self._redact_problem(server) for server in own_servers]
 
     def create_server(self, request: ServerRequest) -> Server:
         """Create a server."""
-        return self._call(lambda: self._provider.create_server(request), request.user_data, request.setup_script)
+        documents = (request.user_data, request.setup_script)
+        server = self._call(lambda: self._provider.create_server(request), *documents)
+        return self._redact_problem(server, *documents)
 
     def delete_server(self, server: Server) -> None:
         """Delete a server."""
@@ -55,6 +64,13 @@ class GuardedProvider:
             error_type = ProviderFailed
             message = f"{type(error).__name__}: {error}"
         # The new error is raised outside the `except` blocks, so that it has no reference to the original.
+        raise error_type(self._redact(message, secret_documents))
+
+    def _redact_problem(self, server: Server, *secret_documents: str) -> Server:
+        return replace(server, problem=self._redact(server.problem, secret_documents)) if server.problem else server
+
+    def _redact(self, message: str, secret_documents: Sequence[str]) -> str:
+        """Return a provider's message as one bounded line without secrets, prefixed with the provider's name."""
         redactor = Redactor(self._secrets, quoted_in_part=[*self._secrets, *secret_documents])
         cause = " ".join(redactor.redact_start(message, READ_CHARS_MAX).split())
-        raise error_type(f"{self._name}: {escape_unprintable(cause[:MESSAGE_CHARS_MAX])}")
+        return f"{self._name}: {escape_unprintable(cause[:MESSAGE_CHARS_MAX])}"

@@ -1,14 +1,17 @@
 """Servers in Hetzner Cloud. API reference: https://docs.hetzner.cloud/reference/cloud.
 
-A project may make 3,600 requests an hour. So nothing is retried, actions are not polled, and the SDK's resource
-classes, which load missing attributes with further requests, are not used.
+A project may make 3,600 requests an hour. So nothing is retried, only a create's actions are polled, and the SDK's
+resource classes, which load missing attributes with further requests, are not used.
 """
 
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from ipaddress import IPv6Network
 from typing import Any
 
 import hcloud
+from msgspec.structs import replace
 from pydantic import PositiveInt
 
 from swarmlet.features.machines.providers.common import (
@@ -35,10 +38,13 @@ from swarmlet.model.machines import MachineOffer
 
 PAGE_SIZE = 50
 ARCHITECTURES = {"x86": "amd64", "arm": "arm64"}
+ACTION_PAUSES_S = (0.0, 2.0, 3.0, 5.0, 5.0, 5.0, 10.0, 15.0, 15.0)
+"""The pauses before each look at a new server's actions. The pool's listings follow a slower creation."""
+STOPPED_STATUSES = ("off", "stopping", "deleting")
 SOLD_OUT_CODES = ("resource_unavailable", "placement_error")
 REFUSAL_CODES = (
     *("unauthorized", "forbidden", "token_readonly", "rate_limit_exceeded", "resource_limit_exceeded"),
-    *("invalid_input", "json_error", "invalid_server_type", "no_subnet_available", "locked", "protected"),
+    *("json_error", "invalid_server_type", "no_subnet_available", "locked", "protected"),
 )
 """Error codes of requests that had no effect. After any other code, the effect is unknown."""
 
@@ -68,6 +74,10 @@ class _NotFound(ProviderRefused):
     """The requested resource does not exist."""
 
 
+class _InvalidInput(ProviderRefused):
+    """The request lacks a field or has a wrong one."""
+
+
 class _NameTaken(ProviderRefused):
     """The project already has a server with that name."""
 
@@ -76,6 +86,7 @@ ERROR_TYPES = {
     **dict.fromkeys(REFUSAL_CODES, ProviderRefused),
     **dict.fromkeys(SOLD_OUT_CODES, SoldOut),
     "not_found": _NotFound,
+    "invalid_input": _InvalidInput,
     "uniqueness_error": _NameTaken,
 }
 
@@ -94,8 +105,12 @@ class HetznerProvider:
         """Return the allowed server types in the allowed locations, with net prices."""
         offers = []
         for server_type in self._list("server_types"):
+            if server_type["name"] not in self._settings.sizes:
+                continue
+            # A type may have a price in a location that does not support it.
+            supported_locations = {location["name"] for location in server_type["locations"]}
             for price in server_type["prices"]:
-                if server_type["name"] not in self._settings.sizes or price["location"] not in self._settings.locations:
+                if price["location"] not in supported_locations.intersection(self._settings.locations):
                     continue
                 offer = MachineOffer(
                     size=server_type["name"],
@@ -113,6 +128,24 @@ class HetznerProvider:
         if unmatched_names:
             raise ProviderRefused(f"no offer for {', '.join(sorted(unmatched_names))}: see 'hcloud server-type list'")
         return offers
+
+    def check_settings(self, offers: Sequence[MachineOffer]) -> None:
+        """Check that the token may write, and that the SSH keys, firewalls, networks and image exist and fit."""
+        settings = self._settings
+        # The API has no dry run. This request can create nothing, and is examined only if the token may write.
+        with suppress(_InvalidInput, _NotFound):
+            self._request("POST", "/ssh_keys", json={})
+
+        known_keys = set()
+        for key in self._list("ssh_keys") if settings.ssh_keys else ():
+            known_keys.update((key["name"], str(key["id"])))
+        for name in settings.ssh_keys:
+            if name not in known_keys:
+                raise ProviderRefused(f"the project has no SSH key {name}: see 'hcloud ssh-key list'")
+        for firewall in settings.firewalls:
+            self._get_resource("firewall", firewall)
+        self._check_networks()
+        self._check_image(offers)
 
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return the cluster's servers, with one request for every 50."""
@@ -135,20 +168,12 @@ class HetznerProvider:
             "public_net": {"enable_ipv4": settings.public_ipv4, "enable_ipv6": True},
         }
         try:
-            return _parse_server(self._request("POST", "/servers", json=body)["server"])
+            response = self._request("POST", "/servers", json=body)
         except _NameTaken:
-            pass
-
-        # The name is taken. If an earlier request for this machine created that server, return it.
-        try:
-            servers = self.list_servers(request.cluster_id)
-        except ProviderFailed:
-            servers = []
-        for server in servers:
-            if server.machine_id == request.machine_id:
-                return server
-        # This is not reported as a refusal: the server may be ours, and merely missing from a lagging listing.
-        raise ProviderFailed(f"a server named {request.name} already exists")
+            return self._find_earlier_server(request)
+        # A new server may be off until its actions have started it.
+        server = replace(_parse_server(response["server"]), problem="")
+        return self._await_actions(server, [response["action"], *response["next_actions"]])
 
     def delete_server(self, server: Server) -> None:
         """Delete a server by ID after checking its labels."""
@@ -161,6 +186,88 @@ class HetznerProvider:
             self._request("DELETE", f"/servers/{server.id}")
         except _NotFound:
             return
+
+    def _check_networks(self) -> None:
+        """Check that each network has a subnet in the network zone of each location."""
+        if not self._settings.networks:
+            return
+        locations = [location for location in self._list("locations") if location["name"] in self._settings.locations]
+        for network in self._settings.networks:
+            zones = {subnet["network_zone"] for subnet in self._get_resource("network", network)["subnets"]}
+            for location in locations:
+                if location["network_zone"] not in zones:
+                    place = f"{location['network_zone']}, the zone of {location['name']}"
+                    raise ProviderRefused(f"network {network} has no subnet in {place}: add one, or drop the location")
+
+    def _check_image(self, offers: Sequence[MachineOffer]) -> None:
+        """Check that the image exists for the architecture of each offer."""
+        name = self._settings.image
+        if name.isdecimal():
+            images = [self._get_resource("image", int(name))]
+        else:
+            images = self._list("images", name=name, include_deprecated="true")
+        architectures = {ARCHITECTURES[image["architecture"]] for image in images}
+        for offer in offers:
+            if offer.architecture not in architectures:
+                raise ProviderRefused(f"there is no {offer.architecture} image {name}: see 'hcloud image list'")
+
+    def _get_resource(self, kind: str, id_: int) -> dict[str, Any]:
+        """Return the firewall, network or image that the settings name by ID."""
+        try:
+            return dict(self._request("GET", f"/{kind}s/{id_}")[kind])
+        except _NotFound:
+            raise ProviderRefused(f"the project has no {kind} {id_}: see 'hcloud {kind} list'") from None
+
+    def _await_actions(self, server: Server, actions: list[dict[str, Any]]) -> Server:
+        """Follow the actions that create, attach and start a server, and return it with the problem that they met.
+
+        Raises `ProviderRefused` if an action has failed and the server is gone, as when its placement fails.
+        """
+        failed_action = None
+        with suppress(ProviderFailed):  # the server exists even if its actions cannot be read
+            failed_action = self._find_failed_action(actions)
+        if failed_action is None:
+            return server
+
+        error = failed_action["error"]
+        problem = f"{failed_action['command']} failed: {error['message']} ({error['code']})"
+        if self._is_gone(server):
+            raise (SoldOut if error["code"] in SOLD_OUT_CODES else ProviderRefused)(problem)
+        return replace(server, problem=problem)
+
+    def _find_failed_action(self, actions: list[dict[str, Any]]) -> dict[str, Any] | None:
+        """Poll actions in order until one has failed, all have succeeded, or `ACTION_PAUSES_S` is used up."""
+        deadline = Deadline()
+        pauses_s = list(ACTION_PAUSES_S)
+        for action in actions:
+            current = action
+            while current["status"] == "running" and pauses_s:
+                time.sleep(pauses_s.pop(0))
+                deadline.check()
+                current = self._request("GET", f"/actions/{action['id']}")["action"]
+            if current["status"] == "error":
+                return current
+        return None
+
+    def _is_gone(self, server: Server) -> bool:
+        """Return whether the API confirms that a server does not exist."""
+        try:
+            self._request("GET", f"/servers/{server.id}")
+        except ProviderFailed as error:
+            return isinstance(error, _NotFound)
+        return False
+
+    def _find_earlier_server(self, request: ServerRequest) -> Server:
+        """Return the server that has the requested name, if an earlier request for this machine created it."""
+        try:
+            servers = self.list_servers(request.cluster_id)
+        except ProviderFailed:
+            servers = []
+        for server in servers:
+            if server.machine_id == request.machine_id:
+                return replace(server, problem="")  # a listed problem is not final
+        # This is not reported as a refusal: the server may be ours, and merely missing from a lagging listing.
+        raise ProviderFailed(f"a server named {request.name} already exists")
 
     def _list(self, resource: str, **parameters: str) -> list[dict[str, Any]]:
         """Return a resource's items from all pages. Raises `ProviderFailed` if their number changes meanwhile."""
@@ -200,7 +307,8 @@ def _parse_server(server: Mapping[str, Any]) -> Server:
     if public["ipv6"]:
         # The API reports the server's IPv6 network, in which the server has the address ::1.
         addresses.append(str(IPv6Network(public["ipv6"]["ip"])[1]))
-    return build_server(str(server["id"]), server["labels"], addresses[0] if addresses else "")
+    problem = f"its status is {server['status']}" if server["status"] in STOPPED_STATUSES else ""
+    return build_server(str(server["id"]), server["labels"], addresses[0] if addresses else "", problem)
 
 
 build_provider = HetznerProvider

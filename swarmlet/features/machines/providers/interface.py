@@ -4,6 +4,7 @@ Calls block, so the agent runs them in a thread. Each has its own deadline and n
 Providers keep no state that a new leader would need, and their errors contain neither credentials nor user data.
 """
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from msgspec import Struct
@@ -52,6 +53,8 @@ class Server(Struct, frozen=True):
     machine_id: str
     address: str = ""
     """An IP address for SSH, once it has one."""
+    problem: str = ""
+    """Why the server is not running or starting. It is final in the result of a create, but may pass in a listing."""
 
 
 class Provider(Protocol):
@@ -59,6 +62,9 @@ class Provider(Protocol):
 
     def list_offers(self) -> list[MachineOffer]:
         """Return the sizes and locations that the pool's settings allow."""
+
+    def check_settings(self, offers: Sequence[MachineOffer]) -> None:
+        """Check that the settings and credentials allow servers of these offers, without creating anything."""
 
     def list_servers(self, cluster_id: str) -> list[Server]:
         """Return all servers that are tagged with the cluster's ID. Recent changes may be missing.

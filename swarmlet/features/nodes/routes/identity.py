@@ -24,7 +24,6 @@ from swarmlet.features.nodes.schema.identity import (
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse
 from swarmlet.model.observed import Liveness
 
-JOIN_ADDRESSES_MAX = 10
 
 routes = Routes()
 
@@ -62,14 +61,8 @@ async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
         )
 
     snapshot = agent.take_snapshot()
-    observed = snapshot.observed
-    live_voters = [observed.nodes[node] for node in snapshot.voters if observed.liveness(node) is Liveness.ALIVE]
-    live_voters.sort(key=lambda voter: voter.address)
-    # The list is cut to `JOIN_ADDRESSES_MAX`, so all voters' main addresses come before their additional ones.
-    addresses = [str(voter.address) for voter in live_voters]
-    for voter in live_voters:
-        addresses.extend(map(str, voter.connectivity.other_addresses))
-    return NewJoinToken(id=stored.id, token=token_text, addresses=addresses[:JOIN_ADDRESSES_MAX])
+    addresses = snapshot.observed.list_join_addresses(snapshot.voters)
+    return NewJoinToken(id=stored.id, token=token_text, addresses=addresses)
 
 
 @routes.handle(endpoints.REVOKE_JOIN_TOKEN)

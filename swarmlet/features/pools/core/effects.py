@@ -24,6 +24,7 @@ class ProblemKind(StrEnum):
     """A condition that needs an operator."""
 
     PROVIDER_FAILING = "provider-failing"
+    DELETION_FAILING = "deletion-failing"
     PURCHASE_FAILED = "purchase-failed"
     """A server could not be created, or never joined."""
     DEMAND_UNMET = "demand-unmet"

@@ -220,6 +220,8 @@ def _await_join(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine])
         start_deletion(run, pool, stored, excess)
     elif duplicates := pool.describe_duplicates(machine):
         start_deletion(run, pool, stored, duplicates, is_failure=True)
+    elif problem := _find_server_problem(pool, machine):
+        start_deletion(run, pool, stored, f"its server has failed ({problem})", is_failure=True)
     elif machine.server_id or _is_creating(pool, machine) or pool.log.latest.started_at < machine.since + UNCONFIRMED_S:
         # The server exists, is being created, or may still show up in a listing, so keep waiting.
         run.explain(pool, f"is {machine.state} as {format_offer(machine.offer)}, {machine.reason}", machine)
@@ -228,6 +230,16 @@ def _await_join(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine])
         # error. If this leader has no such call, an earlier leader made it.
         cause = pool.log.creates.get(machine.id) or "the leader changed"
         start_deletion(run, pool, stored, f"its server did not appear ({cause})", is_failure=True)
+
+
+def _find_server_problem(pool: PoolView, machine: Machine) -> str:
+    """Return why a server that the provider has accepted will not boot, or an empty string if it still may."""
+    if not machine.server_id or _is_creating(pool, machine):
+        return ""
+    result = pool.log.creates.get(machine.id)
+    if isinstance(result, Server) and result.problem:
+        return result.problem
+    return pool.log.find_lasting_problem(machine.id, machine.since)
 
 
 def _replace_if_dead(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine]) -> None:
@@ -243,6 +255,8 @@ def _replace_if_dead(run: AutoscalerPass, pool: PoolView, stored: Versioned[Mach
         run.explain(pool, f"is {node.value.status}, and is kept because an operator cordoned it", machine)
     elif run.has_elapsed(node.value.status_since, DEAD_AFTER_S):
         start_deletion(run, pool, stored, f"its node has been away for more than {DEAD_AFTER_S:g} s")
+    elif obstacle := find_removal_obstacle(inputs, machine.node):
+        run.explain(pool, f"is {node.value.status}, and is kept because {obstacle}", machine)
     else:
         run.explain(
             pool, f"is {node.value.status}, and is deleted unless it returns within {DEAD_AFTER_S:g} s", machine
@@ -325,7 +339,7 @@ def _delete_servers(run: AutoscalerPass, pool: PoolView, servers: Iterable[Serve
     for server in sorted(servers, key=lambda server: server.id):
         call = deletes.get(server) or CallRecord()
         if call.error and call.repeats > FAILURES_TOLERATED:
-            run.explain(pool, f"cannot delete server {server.id}: {call.error}", problem=ProblemKind.PROVIDER_FAILING)
+            run.explain(pool, f"cannot delete server {server.id}: {call.error}", problem=ProblemKind.DELETION_FAILING)
 
         # Call again after a failure. After a success, call again only if a newer listing still shows the server.
         is_needed = call.error is not None or pool.log.latest.started_at >= call.ended_at

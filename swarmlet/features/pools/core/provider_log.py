@@ -73,3 +73,16 @@ class ProviderLog(Struct):
         if len(self.listings) != LISTINGS_KEPT:
             return False
         return all(listing.started_at >= since and machine_id not in listing.servers for listing in self.listings)
+
+    def find_lasting_problem(self, machine_id: str, since: float) -> str:
+        """Return why a machine's server is not running, if the last `LISTINGS_KEPT` listings after `since` agree.
+
+        One listing is no proof: it may lag behind the creation, and a new server may be off before its first start.
+        """
+        if len(self.listings) != LISTINGS_KEPT or self.listings[0].started_at < since:
+            return ""
+        for listing in self.listings:
+            if any(not server.problem for server in listing.servers.get(machine_id, ())):
+                return ""
+        servers = self.latest.servers.get(machine_id)
+        return servers[0].problem if servers else "the provider does not list it"

@@ -16,7 +16,7 @@ from swarmlet.features.volumes.core.cluster import (
     node_name,
 )
 from swarmlet.features.volumes.core.operations import describe_operation, find_failures
-from swarmlet.model.ids import VolumeId
+from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
 from swarmlet.model.quantities import format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
@@ -64,6 +64,8 @@ class VolumeFault(Struct, frozen=True):
     kind: FaultKind
     summary: str
     advice: str
+    node: NodeId = NO_NODE
+    """The node whose disk is (nearly) full. Empty for other faults, and if the limit is the volume's own size."""
 
     def __str__(self) -> str:
         return f"{self.summary}: {self.advice}"
@@ -248,6 +250,7 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
                 f"the disk of volume {volume.name} on {node_name(inputs.state, node)} has only "
                 f"{format_size(free_bytes)} of {format_size(capacity_bytes)} free",
                 f"remove snapshots ('swarmlet volume ls --snapshots'), or run 'swarmlet volume move {volume.name}'",
+                node,
             )
 
 

@@ -39,6 +39,8 @@ class BackupProblem(NamedTuple):
     subject: str
     """The name of the stack or repository."""
     stack: str
+    kind: str
+    """The kind of fault. Each kind has its own alert, so that a lasting fault does not hide the next one."""
     message: str
     next_command: str
     is_overdue: bool = False
@@ -93,56 +95,57 @@ def describe_problems(state: ClusterState, now: float) -> list[str]:
 
 
 def _check_stack(state: ClusterState, stack: StackName) -> Iterator[BackupProblem]:
-    """Yield one problem with all faults of a stack's backups, if there are any."""
-    volumes_by_fault = defaultdict[str, list[str]](list)
+    """Yield one problem for each kind of fault of a stack's backups."""
+    faults_by_kind: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
         record = record_of(state, volume)
         if record is None or volume.options.is_left_out_of_backups:
             continue
-        for fault in _describe_faults(state, record, volume):
-            volumes_by_fault[fault].append(volume.name)
+        for kind, fault in _describe_faults(state, record, volume):
+            faults_by_kind[kind][fault].append(volume.name)
 
-    # A failed run or test is recorded for each of its volumes, and is reported once.
-    phrases = []
-    affected_volumes = set()
-    for fault, names in volumes_by_fault.items():
-        subject = f"volume {names[0]}" if len(names) == 1 else f"stack {stack}"
-        phrases.append(f"{subject}: {fault}")
-        affected_volumes.update(names)
-    if phrases:
+    for kind, volumes_by_fault in faults_by_kind.items():
+        # A failed run or test is recorded for each of its volumes, and is reported once.
+        phrases = []
+        affected_volumes = set()
+        for fault, names in volumes_by_fault.items():
+            subject = f"volume {names[0]}" if len(names) == 1 else f"stack {stack}"
+            phrases.append(f"{subject}: {fault}")
+            affected_volumes.update(names)
         volumes = tuple(sorted(affected_volumes))
-        yield BackupProblem(stack, stack, "; ".join(phrases), f"swarmlet backup ls {stack}", volumes=volumes)
+        yield BackupProblem(stack, stack, kind, "; ".join(phrases), f"swarmlet backup ls {stack}", volumes=volumes)
 
 
-def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[str]:
-    """Yield a phrase for each problem with the backups of one volume."""
+def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[tuple[str, str]]:
+    """Yield the kind and a phrase for each problem with the backups of one volume."""
     newest_backup_node = record.backups[-1].node if record.backups else NO_NODE
     newest = record.newest_of(volume.id)
     own_backups = [backup for backup in record.backups if record.owner_of(backup) == volume.id]
     if newest_backup_node and newest_backup_node not in state.nodes:
-        yield "its newest backup is gone: its node was removed"
+        yield "node-removed", "its newest backup is gone: its node was removed"
     if record.missing:
-        yield f"the repository no longer has its backup {format_name_list(record.missing)}"
+        yield "missing", f"the repository no longer has its backup {format_name_list(record.missing)}"
     if own_backups and all(backup.is_on_volumes_disk and backup.node == volume.node for backup in own_backups):
-        yield f"its data and all its backups are on one disk of {node_name(state, volume.node)}"
+        yield "one-disk", f"its data and all its backups are on one disk of {node_name(state, volume.node)}"
 
     test = record.last_test_of(volume.id)
     test_error = test.error if test else ""
     warning = newest.warning if newest else ""
     if (test_error or warning) and is_left_behind(state, volume, newest):
         test_error = warning = ""  # no later backup would clear them, and a restore still states them
-    test_outcome = "was not completed" if test and test.is_inconclusive else "failed"
-    failures = {
-        "its backups could not be checked": record.check_error,
-        "its last backup failed": record.error,
-        "its newest backup is suspect": warning,
-        f"its test restore {test_outcome}": test_error,
-        "its expired backups were not deleted": record.prune_error,
-        "it could not be restored": record.restore_error,
-    }
-    for summary, cause in failures.items():
+    is_inconclusive = test is not None and test.is_inconclusive
+    failures = (
+        ("check", "its backups could not be checked", record.check_error),
+        ("backup", "its last backup failed", record.error),
+        ("suspect", "its newest backup is suspect", warning),
+        ("test-failed", "its test restore failed", "" if is_inconclusive else test_error),
+        ("test-inconclusive", "its test restore was not completed", test_error if is_inconclusive else ""),
+        ("prune", "its expired backups were not deleted", record.prune_error),
+        ("restore", "it could not be restored", record.restore_error),
+    )
+    for kind, summary, cause in failures:
         if cause:
-            yield f"{summary}: {cause}"
+            yield kind, f"{summary}: {cause}"
 
 
 def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
@@ -163,7 +166,8 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
         if now > due_at + OVERDUE_AFTER_S:
             message = f"stack {stack} has had no backup since {format_time(since)}"
             names = tuple(volume.name for volume in volumes)
-            yield BackupProblem(stack, stack, message, f"swarmlet backup run {stack}", is_overdue=True, volumes=names)
+            command = f"swarmlet backup run {stack}"
+            yield BackupProblem(stack, stack, "overdue", message, command, is_overdue=True, volumes=names)
 
 
 def _check_repository(repository: BackupRepository, now: float) -> Iterator[BackupProblem]:
@@ -172,12 +176,13 @@ def _check_repository(repository: BackupRepository, now: float) -> Iterator[Back
     listing = "swarmlet backup repository ls"
     if repository.is_read_only:
         message = f"backup repository {name} is read-only, because another cluster may use it, so NO BACKUPS go there"
-        yield BackupProblem(name, "", message, "swarmlet backup repository take-over --help")
-    elif repository.state_error:
+        yield BackupProblem(name, "", "read-only", message, "swarmlet backup repository take-over --help")
+        return
+    if repository.state_error:
         message = f"the cluster state could not be saved in backup repository {name}: {repository.state_error}"
-        yield BackupProblem(name, "", message, listing)
+        yield BackupProblem(name, "", "state", message, listing)
     # A time of 0 means that the saved state is up to date.
-    elif 0 < repository.state_outdated_at < now - STATE_OVERDUE_AFTER_S:
+    if 0 < repository.state_outdated_at < now - STATE_OVERDUE_AFTER_S:
         since = format_time(repository.state_outdated_at)
         message = f"the cluster state in backup repository {name} has been out of date since {since}"
-        yield BackupProblem(name, "", message, listing, is_overdue=True)
+        yield BackupProblem(name, "", "state-overdue", message, listing, is_overdue=True)

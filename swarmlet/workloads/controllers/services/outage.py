@@ -25,5 +25,11 @@ def has_served(state: ClusterState, service: Service) -> bool:
 
 def tolerated_start_s(service: Service) -> float:
     """Return how long a service may have no ready task while a new one starts, as in a stop-first update."""
-    health_check = service.spec.template.health_check
-    return START_GAP_S + (health_check.start_period_s if health_check else 0.0)
+    return START_GAP_S + declared_start_s(service)
+
+
+def declared_start_s(service: Service) -> float:
+    """Return the longest start period of a service's health check and readiness probe."""
+    template = service.spec.template
+    checks = (template.health_check, template.readiness)
+    return max((check.start_period_s for check in checks if check), default=0.0)

@@ -1,9 +1,10 @@
 """Turning alert conditions into incidents and notifications, and measurements into node readings."""
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.features.alerts.core.deliveries import ATTEMPTS_MAX, NotificationSchedule, delivery_problems
-from swarmlet.features.alerts.core.incidents import RESOLVED_MAX, AlertCondition, AlertKey, IncidentTracker
+from swarmlet.features.alerts.core.incidents import OPEN_MAX, RESOLVED_MAX, AlertCondition, AlertKey, IncidentTracker
 from swarmlet.features.alerts.core.readings import DiskFullForecast, estimate_clock_skew_s, tasks_near_memory_limit
 from swarmlet.model.alerts import AlertReceiver, AlertRule, AlertSilence, Incident
 from swarmlet.model.frozen import StoredModel, encode
@@ -78,6 +79,90 @@ def test_an_inhibited_alert_is_sent_if_it_outlasts_its_cause() -> None:
     leader = Leader()
 
     assert leader.sends(10, SICK, LOST) + leader.sends(70, SICK) == ["lost", "sick"]
+
+
+DOWN = replace(SICK, summary="down", is_critical=True)
+
+
+def test_a_warning_does_not_inhibit_a_critical_alert() -> None:
+    leader = Leader(only_critical=True)
+
+    assert leader.sends(10, DOWN, replace(LOST, is_critical=False)) == ["down"]
+
+
+def test_a_cause_that_has_become_a_warning_stops_inhibiting_a_critical_alert() -> None:
+    leader = Leader(only_critical=True)
+
+    assert leader.sends(10, DOWN, LOST) + leader.sends(70, DOWN, replace(LOST, is_critical=False)) == ["lost", "down"]
+
+
+def test_a_cause_that_keeps_clearing_before_it_fires_delays_an_alert_only_for_a_while() -> None:
+    leader = Leader()
+
+    sent = [leader.sends(1, DOWN, LOST) + leader.sends(2, DOWN) for _ in range(60)]
+
+    assert [summaries for summaries in sent if summaries] == [["down"]]
+
+
+def test_the_long_quiet_period_of_a_flapping_cause_inhibits_nothing() -> None:
+    leader = Leader()
+    for well_s in (120, 300, 1):
+        leader.sends(5, LOST)
+        leader.sends(well_s)
+
+    assert leader.sends(10, DOWN) == ["down"]
+
+
+def test_alerts_that_explain_each_other_are_not_both_hidden() -> None:
+    leader = Leader()
+
+    assert "lost" in leader.sends(200, DOWN, replace(LOST, explained_by=(DOWN.key,)))
+
+
+def test_each_outage_of_a_degraded_service_is_sent_and_resolved() -> None:
+    leader = Leader(send_resolved=True)
+    assert leader.sends(10, SICK) == ["sick"]
+
+    for _ in range(2):
+        assert leader.sends(10, DOWN) + leader.sends(300, SICK) == ["down", "over"]
+
+
+def test_a_fault_whose_severity_alternates_still_fires() -> None:
+    leader = Leader()
+
+    sent = [leader.sends(3, SICK) + leader.sends(3, DOWN) for _ in range(30)]
+
+    assert [summaries for summaries in sent if summaries] == [["sick"]]
+
+
+def test_many_warnings_do_not_crowd_out_a_critical_alert() -> None:
+    leader = Leader(only_critical=True)
+    warnings = [replace(SICK, key=SICK.key._replace(subject=str(index)), hold_s=0) for index in range(OPEN_MAX + 1)]
+    leader.sends(1, *warnings)
+
+    assert leader.sends(1, *warnings, replace(DOWN, hold_s=0)) == ["down"]
+    assert len(leader.incidents) == OPEN_MAX + 1
+
+
+def test_an_incident_is_clearing_while_its_fault_is_gone() -> None:
+    leader = Leader()
+    leader.sends(3, LOST)
+
+    for conditions in ((), (LOST,)):
+        assert leader.sends(15, *conditions) == []
+        assert [incident.is_clearing for incident in leader.incidents.values()] == [not conditions]
+
+
+def test_a_summary_follows_its_condition_without_a_write_for_every_change() -> None:
+    leader = Leader()
+    leader.sends(3, LOST)
+
+    summaries = set()
+    for second in range(60):
+        assert leader.sends(1, replace(LOST, summary=f"lost for {second} s")) == []
+        summaries.update(incident.summary for incident in leader.incidents.values())
+
+    assert 5 <= len(summaries) <= 7
 
 
 @pytest.mark.parametrize(("well_s", "told"), [(30, 1), (120, 2), (600, 3)])

@@ -50,20 +50,27 @@ class World(FakeCluster):
         return AlertContext(self.state, self.observed, own, self.now, frozenset(self.nodes), frozenset(silent))
 
     def after(self, seconds: int, *, nodes_act: bool = False) -> list[str]:
-        """Run for `seconds` and return all incidents so far."""
+        """Run for `seconds` and return all incidents that have fired so far."""
         for _ in range(seconds):
             self.nodes["n1"] = replace(self.nodes["n1"], problems=self.reconcile().problems)
             conditions = [*evaluate_cluster_rules(facts := self.facts()), *evaluate_service_rules(facts)]
             changes = self.tracker.evaluate(conditions, [*self.incidents.values()], self.now, self.now)
             self.incidents |= {incident.id: incident for incident in (*changes.opened, *changes.changed)}
+            for incident in changes.deleted:
+                del self.incidents[incident.id]
             if nodes_act:
                 self.nodes_act()
             self.now += 1
-        return [f"{incident.rule} {incident.subject}" for incident in self.incidents.values()]
+        return [f"{incident.rule} {incident.subject}" for incident in self.fired]
+
+    @property
+    def fired(self) -> list[Incident]:
+        fired = [incident for incident in self.incidents.values() if not incident.is_inhibited]
+        return sorted(fired, key=lambda incident: incident.opened_at)
 
     @property
     def last(self) -> Incident:
-        return [*self.incidents.values()][-1]
+        return self.fired[-1]
 
     def loop(self, service: str = APP) -> None:
         self.publish(self.running(service)[-1], Phase.BACKOFF, crash_looping=True, restarts=4, message="exits with 3")
@@ -104,11 +111,14 @@ def test_a_killed_task_is_an_alert_only_if_it_does_not_come_back(world: World) -
     assert world.after(30) == ["service-degraded web.app"]
 
 
-def test_a_degraded_service_that_goes_down_is_the_same_incident_and_critical(world: World) -> None:
-    for task, severity in zip(world.running(), ("warning", "warning", "critical"), strict=True):
+def test_a_degraded_service_that_goes_down_gets_a_critical_incident_beside_its_warning(world: World) -> None:
+    severities = []
+    for task in world.running():
         world.publish(task, Phase.RUNNING, Health.UNHEALTHY)
+        assert set(world.after(6)) == {"service-degraded web.app"}
+        severities.append([incident.severity for incident in world.fired])
 
-        assert (world.after(6), world.last.severity) == (["service-degraded web.app"], severity)
+    assert severities == [["warning"], ["warning"], ["warning", "critical"]]
 
 
 def begin_stop_first_update(world: World) -> None:
@@ -140,12 +150,14 @@ def test_a_held_service_whose_tasks_fail_is_degraded(world: World) -> None:
     assert world.after(6) == ["service-degraded web.app"]
 
 
-def test_a_held_service_without_tasks_is_not_down(world: World) -> None:
+def test_a_held_service_without_tasks_is_an_alert_only_after_its_deadline(world: World) -> None:
     for stored in list(world.state.tasks_of(APP)):
         world.commit(stored.build_update(desired=DesiredTaskState.STOP))
     world.commit(world.state.services[APP].build_update(hold="its data is being restored"))
 
-    assert list(evaluate_service_rules(world.facts())) == []
+    conditions = evaluate_service_rules(world.facts())
+
+    assert [condition.hold_s > RolloutPolicy().deadline_s for condition in conditions] == [True]
 
 
 def test_a_slow_first_deploy_is_an_alert_only_once_it_is_misconfigured(world: World) -> None:

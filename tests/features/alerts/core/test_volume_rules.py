@@ -47,6 +47,17 @@ def test_missing_data_and_a_filling_disk_are_alerts() -> None:
         assert rules(cluster) == expected
 
 
+def test_the_size_limit_and_each_disk_of_a_volume_have_their_own_alerts() -> None:
+    cluster = deployed(stateful())
+    changes = {"options": VolumeOptions(replicas=2, size_bytes=GIB), "replica_nodes": ("n1",)}
+    cluster.commit(cluster.state.volumes["web_data"].build_update(**changes))
+    disk = {"free_bytes": GIB // 2, "capacity_bytes": 10 * GIB}
+    report(cluster, **disk)
+    report(cluster, "n1", role="replica", synced_at=cluster.now, **disk)
+
+    assert len({condition.key for condition in conditions(cluster)}) == 3
+
+
 def test_a_missing_or_lagging_replica_is_an_alert() -> None:
     cluster = deployed(stateful())
     changes = {"options": VolumeOptions(replicas=2), "replica_nodes": ("n1",)}

@@ -33,6 +33,11 @@ def list_ids(provider: Provider, cluster_id: str) -> list[tuple[str, str]]:
 
 
 class Contract:
+    def test_checking_good_settings_creates_nothing(self, connect: Connect) -> None:
+        provider = connect()
+        provider.check_settings(provider.list_offers())
+        assert provider.list_servers("check") == []
+
     def test_a_new_leader_lists_and_deletes_a_server(self, connect: Connect) -> None:
         request = a_request(connect())
         server = connect().create_server(request)

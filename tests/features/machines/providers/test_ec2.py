@@ -125,7 +125,25 @@ def test_listing_reads_all_pages_and_includes_stopped_instances(cloud: Cloud, mo
     offer_request = a_request(provider)
     created = [provider.create_server(a_request(provider, offer_request.cluster_id)).id for _ in range(6)]
     cloud.client.stop_instances(InstanceIds=created[:1])
-    assert {server.id for server in provider.list_servers(offer_request.cluster_id)} == set(created)
+    servers = provider.list_servers(offer_request.cluster_id)
+    assert {server.id for server in servers} == set(created)
+    assert {server.id: server.problem for server in servers if server.problem} == {created[0]: "ec2: its state is stopped"}
+
+
+def test_the_check_finds_what_would_fail_a_launch(cloud: Cloud) -> None:
+    vpc = cloud.client.create_vpc(CidrBlock="10.9.0.0/16")["Vpc"]["VpcId"]
+    foreign_group = cloud.client.create_security_group(GroupName="other", Description="other", VpcId=vpc)["GroupId"]
+    for settings, cloud.launch_error, message in [
+        ({"security_groups": ["sg-00000000"]}, None, "sg-00000000"),
+        ({"security_groups": [foreign_group]}, None, "different VPCs"),
+        ({"ssh_key": "bob"}, None, "bob"),
+        ({"disk": "1g"}, None, "needs a larger disk"),
+        ({"ssh_key": "ada"}, (403, "UnauthorizedOperation"), "UnauthorizedOperation"),
+    ]:
+        provider = cloud.connect(**settings)
+        with pytest.raises(ProviderRefused, match=message):
+            provider.check_settings(provider.list_offers())
+    assert [launch["DryRun"] for launch in cloud.launches] == ["true"]
 
 
 def test_failed_launches_are_classified_and_not_repeated(cloud: Cloud) -> None:

@@ -8,6 +8,8 @@ from itertools import count
 from math import inf
 from random import Random
 
+from msgspec.structs import replace
+
 from swarmlet.features.machines.providers.interface import ProviderFailed, ProviderRefused, Server, SoldOut
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.machines import Machine
@@ -49,6 +51,8 @@ class TrueServer:
     created_at: float
     deleted_at: float = inf
     node: NodeId = NO_NODE
+    is_off: bool = False
+    """It was never started."""
     is_excused: bool = False
     """No client could have counted it: it came after the settling time, or the provider confirmed a false deletion."""
 
@@ -98,6 +102,13 @@ class Cloud:
         if self.happens("create very late", 0.3):
             self.time.after(self.rng.uniform(900, 3000), lambda: self._add(machine, is_excused=True))
             return ProviderFailed("timed out")
+        if self.happens("create undone", 0.3):
+            self.servers.append(TrueServer(self._tag(machine), machine, self.time.now, deleted_at=self.time.now))
+            return self.servers[-1].tags
+        if self.happens("start failed", 0.3):
+            return replace(self._add(machine, is_off=True), problem="start_server failed")
+        if self.happens("start failed unnoticed", 0.3):
+            return self._add(machine, is_off=True)
         if self.happens("create duplicated", 0.5):
             self.time.after(self.rng.uniform(0, 20), lambda: self._add(machine, is_excused=True))
         server = self._add(machine)
@@ -113,7 +124,8 @@ class Cloud:
             may_omit = self._omissions[key] < OMISSIONS_IN_A_ROW_MAX
             is_omitted = may_omit and (is_empty or self.rng.random() < self.fault_rate)
             self._omissions[key] = self._omissions[key] + 1 if is_omitted else 0
-            listed += [] if is_omitted else [server.tags]
+            is_off = server.is_off or self.happens("listing shows off", 0.3)
+            listed += [] if is_omitted else [replace(server.tags, problem="it is off" if is_off else "")]
         foreign = [server for server in self.servers if not server.machine]
         if foreign and self.own and self.happens("listing with wrong tags", 0.2):
             wrong = Server(self.rng.choice(foreign).tags.id, CLUSTER, self.own[-1].tags.machine_id)
@@ -124,7 +136,7 @@ class Cloud:
         server = next(server for server in self.servers if server.tags.id == target.id)
         if server.deleted_at < inf:
             return None
-        if server.tags != target or self.happens("delete refused", 0.5):
+        if server.tags != replace(target, problem="") or self.happens("delete refused", 0.5):
             return ProviderRefused("its tags differ, or it is locked")
         if self.happens("delete lost"):
             return ProviderFailed("timed out")
@@ -137,8 +149,11 @@ class Cloud:
             self.on_deleted(server)
         return ProviderFailed("timed out") if self.happens("delete unconfirmed") else None
 
-    def _add(self, machine: Machine, *, is_excused: bool = False) -> Server:
-        tags = Server(f"s{len(self.servers)}", CLUSTER, machine.id)
-        self.servers.append(TrueServer(tags, machine, self.time.now, is_excused=is_excused))
+    def _tag(self, machine: Machine) -> Server:
+        return Server(f"s{len(self.servers)}", CLUSTER, machine.id)
+
+    def _add(self, machine: Machine, *, is_excused: bool = False, is_off: bool = False) -> Server:
+        tags = self._tag(machine)
+        self.servers.append(TrueServer(tags, machine, self.time.now, is_excused=is_excused, is_off=is_off))
         self.on_created(self.servers[-1])
         return tags

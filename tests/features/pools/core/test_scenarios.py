@@ -1,5 +1,6 @@
 """The autoscaler's decisions in scripted situations, including failures that other autoscalers have had."""
 
+import re
 from itertools import pairwise
 from random import Random
 
@@ -222,6 +223,8 @@ def test_a_pod_gets_one_machine_that_fits_all_its_members() -> None:
 def test_nothing_is_bought_for_a_task_that_its_volume_pins_to_a_dead_node() -> None:
     world = grown(stateful(memory_mib=1000))
     world.set_liveness(world.machines[0].node, Liveness.DEAD)
+    world.run(60)
+    assert "is down, and is kept because it holds volume web_data" in world.explain()
     world.run(HOUR_S)
 
     assert len(world.purchases) == len(world.cloud.own) == 1
@@ -298,6 +301,40 @@ def test_one_listing_with_wrong_tags_does_not_replace_a_healthy_node() -> None:
 
     assert not world.cloud.planned
     assert len(world.purchases) == 1
+
+
+@pytest.mark.parametrize("changes_leader", [False, True])
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [("create undone", "does not list it"), ("start failed", "start_server failed|off"), ("start failed unnoticed", "off")],
+)
+def test_a_server_that_fails_after_it_was_accepted_is_replaced_elsewhere_long_before_the_join_timeout(
+    fault: str, cause: str, changes_leader: bool
+) -> None:
+    """kubernetes/autoscaler#6364."""
+    world = World()
+    elsewhere = SMALL.model_copy(update={"location": "b", "hourly_cost": 1.1})
+    world.cloud.planned.append(fault)
+    world.save_pool(offers=(SMALL, elsewhere), max_count=1)
+    world.deploy(app())
+    run_until(world, MachineState.CREATED)
+    if changes_leader:
+        world.change_leader()
+
+    assert world.run(300, until=lambda: len(world.purchases) == 2)
+    assert [machine.offer for machine in world.purchases] == [SMALL, elsewhere]
+    assert re.search(cause, world.explain(ProblemKind.PURCHASE_FAILED))
+    world.run(300)
+    assert len(world.cloud.own) == 1 and not world.pending
+
+
+@pytest.mark.parametrize("fault", ["listing empty", "listing shows off"])
+def test_a_few_wrong_listings_do_not_condemn_a_booting_server(fault: str) -> None:
+    world = grown(app(), faults=("server never joins", *[fault] * 3))
+    world.run(400)
+
+    assert world.time.seen[fault] == 3
+    assert [machine.state for machine in world.machines] == [MachineState.CREATED]
 
 
 def test_servers_that_never_join_are_deleted_and_alerted_on_with_back_off() -> None:

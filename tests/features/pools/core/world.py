@@ -297,7 +297,7 @@ class World:
         )
         if not is_within and not server.is_excused:
             raise Violation(f"a cap is exceeded: {machine.pool} has {len(costs)} servers that cost {sum(costs)}")
-        if not self.cloud.happens("server never joins", 0.7):
+        if not server.is_off and not self.cloud.happens("server never joins", 0.7):
             self.time.after(self.rng.uniform(30, 120), partial(self._join, server, machine))
 
     def _join(self, server: TrueServer, machine: Machine) -> None:

@@ -55,6 +55,7 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
     missing = sorted(users.keys() - existing_servers.keys())
     if missing:
         offers = _select_offers(provider, size)
+        provider.check_settings(offers)
         plan = f"{', '.join(missing)} at {provider_file.provider}, as {offers[0].size}"
         if DRY_RUN.get():
             progress.update(f"dry run: create {plan}")
@@ -102,9 +103,13 @@ def _create_server(provider: Provider, name: str, offers: Sequence[MachineOffer]
             cluster_id=STATIC_TAG, machine_id=name, name=name, offer=offer, user_data="#cloud-config\n{}\n"
         )
         try:
-            provider.create_server(request)
+            server = provider.create_server(request)
         except SoldOut:
             continue  # try the next location
+        if server.problem:
+            # Otherwise the next run would find this server, and wait for it in vain.
+            provider.delete_server(server)
+            raise ActionFailed("ServerFailed", f"{name} could not be started ({server.problem}): run this again")
         return
     raise ActionFailed("SoldOut", f"{name}: {offers[0].size} is sold out: run this again later, or with another --size")
 
