@@ -210,7 +210,9 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
     """
     hold_s = CLOCK_JUMP_HOLD_S if abs(context.now - context.clock_jumped_at) < CLOCK_JUMP_HOLD_S else SHORT_HOLD_S
 
-    def build_expiry_condition(kind: str, name: str, expires_at: float, command: str, *causes: AlertKey) -> AlertCondition:
+    def build_expiry_condition(
+        kind: str, name: str, expires_at: float, command: str, *causes: AlertKey
+    ) -> AlertCondition:
         summary = (
             f"the certificate of {name} {'expires' if expires_at > context.now else 'expired'} "
             f"on {format_time(expires_at, 'day')}"
@@ -226,11 +228,17 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
         lifetime_s = certificate.expires_at - certificate.valid_from
         needs_operator = not is_auto_renewed or left_s < ACME_LIFETIME_LEFT_FRACTION * lifetime_s
         if left_s < EXPIRY_WARNING_S and needs_operator:
-            yield build_expiry_condition("ingress", certificate.name, certificate.expires_at, "swarmlet network cert ls")
+            yield build_expiry_condition(
+                "ingress", certificate.name, certificate.expires_at, "swarmlet network cert ls"
+            )
     for node, stored in context.state.tables[NODE_CERTIFICATES].objects.items():
         if node in context.state.nodes and stored.value.expires_at < context.now + NODE_CERTIFICATE_LEFT_S:
             yield build_expiry_condition(
-                "node", context.node_name(node), stored.value.expires_at, "swarmlet doctor", *context.node_failure_alerts(node)
+                "node",
+                context.node_name(node),
+                stored.value.expires_at,
+                "swarmlet doctor",
+                *context.node_failure_alerts(node),
             )
 
 

@@ -22,8 +22,6 @@ from swarmlet.features.nodes.schema.identity import (
     NodeCertificateView,
 )
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse
-from swarmlet.model.observed import Liveness
-
 
 routes = Routes()
 

@@ -140,7 +140,8 @@ class Autoscaler:
         else:
             log.listing_call.finish(now, result)
             if isinstance(result, Sequence):  # the listing succeeded, which also resets its back-off
-                log.listings.append(Listing(call.started_at, self._group_own_servers(result)))
+                problems = {server.id: server.problem for server in result if server.problem}
+                log.listings.append(Listing(call.started_at, self._group_own_servers(result), problems))
                 log.listing_call.repeats = 0
 
     def _group_own_servers(self, listed_servers: Sequence[Server]) -> dict[str, list[Server]]:
@@ -149,7 +150,7 @@ class Autoscaler:
         own_servers = defaultdict[str, list[Server]](list)
         for server in servers_by_id.values():
             if server.cluster_id == self._cluster_id:
-                # Leave out the address, so that the server equals one that is built from a machine's record.
+                # Keep only the IDs, so that the server equals one that is built from a machine's record.
                 own_servers[server.machine_id].append(Server(server.id, server.cluster_id, server.machine_id))
         return dict(own_servers)
 

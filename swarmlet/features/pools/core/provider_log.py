@@ -27,6 +27,8 @@ class Listing(Struct, frozen=True):
     started_at: float
     servers: Mapping[str, Sequence[Server]]
     """Keyed by machine ID."""
+    problems: Mapping[str, str] = {}
+    """Why servers are not running, by server ID."""
 
 
 class CallRecord(Struct):
@@ -82,7 +84,7 @@ class ProviderLog(Struct):
         if len(self.listings) != LISTINGS_KEPT or self.listings[0].started_at < since:
             return ""
         for listing in self.listings:
-            if any(not server.problem for server in listing.servers.get(machine_id, ())):
+            if any(server.id not in listing.problems for server in listing.servers.get(machine_id, ())):
                 return ""
         servers = self.latest.servers.get(machine_id)
-        return servers[0].problem if servers else "the provider does not list it"
+        return self.latest.problems[servers[0].id] if servers else "the provider does not list it"

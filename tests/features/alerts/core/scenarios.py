@@ -340,7 +340,9 @@ def drain(sim: Simulation) -> None:
 
 def stop_and_slow_start(sim: Simulation) -> None:
     spec = sim.specs["db"]
-    template = spec.template.model_copy(update={"health_check": HealthCheck(probe=HttpProbe(port=80), start_period_s=300)})
+    template = spec.template.model_copy(
+        update={"health_check": HealthCheck(probe=HttpProbe(port=80), start_period_s=300)}
+    )
     sim.redeploy(spec.model_copy(update={"template": template}))
     sim.run(30)
     with sim.expect_pages():
@@ -366,7 +368,9 @@ def pool_buys_a_machine(sim: Simulation) -> None:
     with sim.expect_pages():
         sim.redeploy(a_service("big", template=a_template(memory_mib=8000)))
         sim.run(2)
-        sim.commit(build_write(pool, None).merge(build_write(Machine(id="m", pool="burst", offer=offer, **fields), None)))
+        sim.commit(
+            build_write(pool, None).merge(build_write(Machine(id="m", pool="burst", offer=offer, **fields), None))
+        )
         sim.run(800)
         sim.add_node("n5", memory_mib=16_000)
 

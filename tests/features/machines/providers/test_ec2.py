@@ -127,7 +127,9 @@ def test_listing_reads_all_pages_and_includes_stopped_instances(cloud: Cloud, mo
     cloud.client.stop_instances(InstanceIds=created[:1])
     servers = provider.list_servers(offer_request.cluster_id)
     assert {server.id for server in servers} == set(created)
-    assert {server.id: server.problem for server in servers if server.problem} == {created[0]: "ec2: its state is stopped"}
+    assert {server.id: server.problem for server in servers if server.problem} == {
+        created[0]: "ec2: its state is stopped"
+    }
 
 
 def test_the_check_finds_what_would_fail_a_launch(cloud: Cloud) -> None:

@@ -136,7 +136,7 @@ class Cloud:
         server = next(server for server in self.servers if server.tags.id == target.id)
         if server.deleted_at < inf:
             return None
-        if server.tags != replace(target, problem="") or self.happens("delete refused", 0.5):
+        if server.tags != target or self.happens("delete refused", 0.5):
             return ProviderRefused("its tags differ, or it is locked")
         if self.happens("delete lost"):
             return ProviderFailed("timed out")

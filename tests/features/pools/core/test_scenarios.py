@@ -306,7 +306,11 @@ def test_one_listing_with_wrong_tags_does_not_replace_a_healthy_node() -> None:
 @pytest.mark.parametrize("changes_leader", [False, True])
 @pytest.mark.parametrize(
     ("fault", "cause"),
-    [("create undone", "does not list it"), ("start failed", "start_server failed|off"), ("start failed unnoticed", "off")],
+    [
+        ("create undone", "does not list it"),
+        ("start failed", "start_server failed|off"),
+        ("start failed unnoticed", "off"),
+    ],
 )
 def test_a_server_that_fails_after_it_was_accepted_is_replaced_elsewhere_long_before_the_join_timeout(
     fault: str, cause: str, changes_leader: bool
