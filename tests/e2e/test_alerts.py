@@ -58,6 +58,36 @@ def test_feed_and_deploy_results_survive_a_leader_change() -> None:
         assert "broken" not in other.cli("events", "shop", "--since", "1h").stdout
 
 
+@pytest.mark.full
+def test_an_outage_pages_although_a_dependency_has_a_warning() -> None:
+    with cluster(1, "process") as lab, closing(Webhook(lab)) as webhook:
+        lab.start()
+        (agent,) = lab.agents
+        webhook.subscribe(only_critical=True)
+        broken = lab.workspace.path / "broken"
+        script = f"while [ ! -e {broken} ]; do sleep 0.2; done; exit 3"
+        breakable = {"image": image.NAME, "command": ["/bin/sh", "-c", script], "restart": "always"}
+        cache = {"image": image.NAME, "command": ["counter"], "deploy": {"placement": {"max_replicas_per_node": 1}}}
+        services = {"cache": cache, "web": breakable | {"depends_on": ["cache"]}}
+        services["proxy"] = breakable | {"depends_on": ["web"]}
+        lab.deploy("shop", json.dumps({"services": services}))
+        eventually("all serve", lambda: agent.get("/v1/services/shop.proxy")["state"] == "healthy", WITHIN_S)
+
+        def list_states(query: str = "") -> set[tuple[str, str, str]]:
+            alerts = agent.get(f"/v1/alerts{query}")["items"]
+            return {(alert["subject"], alert["severity"], alert["state"]) for alert in alerts}
+
+        agent.cli("service", "scale", "shop.cache", "2", "--detach")
+        eventually("the cache is degraded", lambda: list_states() == {("shop.cache", "warning", "firing")}, WITHIN_S)
+        broken.touch()
+
+        eventually("the outage pages", lambda: webhook.posts, WITHIN_S)
+        inhibited = ("shop.proxy", "critical", "inhibited")
+        eventually("its dependent is inhibited", lambda: inhibited in list_states("?all=true"), WITHIN_S)
+        assert list_states() == {("shop.cache", "warning", "firing"), ("shop.web", "critical", "firing")}
+        assert [post.body["subject"] for post in webhook.posts] == ["shop.web"]
+
+
 def test_incident_is_sent_once_despite_receiver_failure_and_leader_change() -> None:
     with cluster(3, "process") as lab, closing(Webhook(lab)) as webhook:
         lab.start()

@@ -17,7 +17,7 @@ class IncidentView(ApiModel):
     """A service id, node name, certificate host, or `cluster`."""
     severity: str
     state: str
-    """`firing`, `silenced`, `inhibited` (another incident explains it), `clearing` (its fault is gone) or `resolved`."""
+    """`firing`, `silenced`, `inhibited` (by the alert for its cause), `clearing` (its fault is gone) or `resolved`."""
     summary: str
     verdict: str
     """The cause as diagnosed when the summary was last written."""

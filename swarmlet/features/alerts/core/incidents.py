@@ -267,12 +267,15 @@ class IncidentTracker:
         """Return the conditions that are not inhibited, waiting for a cause to fire, or recovering from a cause."""
         uninhibited = [condition for condition in conditions if condition.incident_key not in inhibited]
         # These timers run whatever the causes do, so a cause that comes and goes without firing hides nothing for good.
-        waited_s = self._delay_timers.update_durations((condition.key for condition in uninhibited), now)
+        waiting_keys: set[IncidentKey] = set()
+        for condition in uninhibited:
+            waiting_keys |= condition.implied_keys
+        waited_s = self._delay_timers.update_durations(waiting_keys, now)
         delayed_keys = set()
         undelayed_keys = set()
         for condition in uninhibited:
             delay_s = graph.find_delay_s(condition)
-            if delay_s is not None and waited_s[condition.key] <= delay_s:
+            if delay_s is not None and waited_s[condition.incident_key] <= delay_s:
                 delayed_keys.add(condition.incident_key)
             else:
                 undelayed_keys.add(condition.incident_key)

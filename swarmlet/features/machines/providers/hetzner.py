@@ -136,7 +136,7 @@ class HetznerProvider:
         with suppress(_InvalidInput, _NotFound):
             self._request("POST", "/ssh_keys", json={})
 
-        known_keys = set()
+        known_keys: set[str] = set()
         for key in self._list("ssh_keys") if settings.ssh_keys else ():
             known_keys.update((key["name"], str(key["id"])))
         for name in settings.ssh_keys:

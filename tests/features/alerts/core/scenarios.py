@@ -109,6 +109,14 @@ def dependency_fails(sim: Simulation) -> None:
         sim.set_status(APP, sim.random.choice((LOOPING, UNHEALTHY)))
 
 
+def dependency_of_a_degraded_service_fails(sim: Simulation) -> None:
+    sim.set_status(APP, UNHEALTHY, slot=1)
+    sim.run(HOUR_S)
+    with sim.expect_pages(DB):
+        sim.set_status(DB, RESTARTING)
+        sim.set_status(APP, UNHEALTHY)
+
+
 def dependent_recovers_after_its_dependency(sim: Simulation) -> None:
     dependency_fails(sim)
     with sim.expect_pages():
@@ -210,6 +218,7 @@ FAULTS: tuple[Scenario, ...] = (
     two_outages_during_one_warning,
     outage_beside_a_dependency_that_pages_but_serves,
     dependency_fails,
+    dependency_of_a_degraded_service_fails,
     dependent_recovers_after_its_dependency,
     dependent_outlasts_its_dependency,
     dependent_fails_long_after_its_dependency,

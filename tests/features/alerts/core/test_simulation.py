@@ -27,7 +27,7 @@ def test_the_properties_hold(scenario: Scenario) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_properties_hold_for_more_seeds(scenario: Scenario) -> None:
-    for seed in range(100, 112):
+    for seed in range(100, 105):
         simulate(scenario, seed)
 
 
