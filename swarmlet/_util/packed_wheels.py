@@ -13,6 +13,8 @@ from pathlib import Path
 
 PACKED = Path(__file__).parents[2] / ".packed"
 """Written by `features/machines/release/unpack.py`. An installation by pip has no such directory."""
+LIBRARIES = "libraries"
+"""The directory for unpacked wheels, within a node's data directory."""
 RESERVE_BYTES = 64 << 20
 """The space that unpacking must leave for the Raft log."""
 SYNC_TIMEOUT_S = 120.0

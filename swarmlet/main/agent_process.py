@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from swarmlet._util import interpreter
 from swarmlet._util.diagnostic_threads import start_diagnostic_threads
 from swarmlet._util.logging import configure_logging
-from swarmlet._util.packed_wheels import PackedWheelFinder
+from swarmlet._util.packed_wheels import LIBRARIES, PackedWheelFinder
 from swarmlet._util.waiting import wait_for_event
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.component import AgentParts
@@ -48,7 +48,7 @@ def run_agent(config: Config) -> int:
     os.umask(0o077)
     interpreter.forbid_core_dumps()
     # Some libraries are shipped as packed wheels. This finder unpacks each one when it is first imported.
-    sys.meta_path.append(PackedWheelFinder(config.data_dir.absolute() / "libraries"))
+    sys.meta_path.append(PackedWheelFinder(config.data_dir.absolute() / LIBRARIES))
     features = load_features()
     build_models()
     interpreter.tune_interpreter()

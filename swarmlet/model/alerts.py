@@ -64,6 +64,7 @@ class AlertRule(StrEnum):
     LOG_SINK_FAILING = "log-sink-failing"
     CLOCK_SKEW = "clock-skew"
     CERTIFICATE_EXPIRING = "certificate-expiring"
+    CERTIFICATE_MISSING = "certificate-missing"
     QUORUM_AT_RISK = "quorum-at-risk"
     QUORUM_LOST = "quorum-lost"
     UPGRADE_FAILED = "upgrade-failed"

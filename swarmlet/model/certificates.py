@@ -86,11 +86,23 @@ class CertificateOrder(StoredModel, key=ORDERS + "{name}"):
     challenges: tuple[Challenge, ...] = ()
     """The challenges that every node responds to."""
     failures: int = Field(default=0, ge=0)
-    """Number of consecutive failures."""
+    """Number of consecutive failures since the cause was last thought to be fixed."""
     problem: EncryptedText = ""
     """Error message of the last failure."""
     wait_until: float = 0.0
-    """The earliest time for the next attempt after a failure."""
+    """When the next attempt is due after a failure."""
+    failed_at: float = 0.0
+    """When the last attempt failed."""
+    not_before: float = 0.0
+    """The earliest time for the next attempt that the CA has named. Nothing overrides it."""
+    allowance_full_at: float = 0.0
+    """When the CA's rate limit will have forgotten all failures of these names."""
+    failed_revision: int = 0
+    """The store revision of the last failed attempt. A later deploy or change of settings is a reason to retry."""
+    addresses: tuple[PublicLocation, ...] | None = None
+    """The addresses that the failing name was last known to resolve to. None before the first lookup."""
+    address_changes: int = 0
+    """How often a change of `addresses` has caused a retry."""
 
 
 class AcmeAccount(StoredModel, key=ACCOUNTS + "{directory}"):

@@ -8,8 +8,8 @@ import swarmlet
 
 PACKAGE = Path(swarmlet.__file__).parent
 CLIENT_LIBRARIES = {
-    *("aiosmtplib", "apprise", "boto3", "botocore", "ftplib", "grpc", "hcloud", "httpx", "podman", "requests"),
-    *("smtplib", "urllib3", "websockets", "urllib.request", "aiohttp.client", "aiohttp.request"),
+    *("aiosmtplib", "apprise", "boto3", "botocore", "ftplib", "grpc", "hcloud", "httpx", "lexicon", "podman"),
+    *("requests", "smtplib", "urllib3", "websockets", "urllib.request", "aiohttp.client", "aiohttp.request"),
 }
 CONNECTING_NAMES = {
     *("ClientSession", "TCPConnector", "HTTPConnection", "HTTPSConnection"),
@@ -26,6 +26,7 @@ EXCEPTIONS = {
     "node/usage/scraper.py": "a task's own address, without redirects",
     "features/sessions/node_sessions.py": "a port inside a task's network namespace",
     "features/alerts/apprise_child.py": "it can connect only to `outbound.guard`",
+    "features/ingress/certificates/dns_child.py": "it can connect only to `outbound.guard` and to DNS servers",
     "features/machines/providers/ec2.py": "only an admin sets the endpoint, and a pool may run any command anyway",
     "features/machines/providers/hetzner.py": "as for EC2",
 }

@@ -59,11 +59,12 @@ class CertificateAuthority:
 
 @contextmanager
 def certificate_authority(
-    directory: Path, pem: bytes, ca_pem: str, http_port: int, https_port: int, life_s: int = 90 * 86_400
+    directory: Path, pem: bytes, ca_pem: str, http_port: int, https_port: int, life_s: int = 90 * 86_400, dns: str = ""
 ) -> Iterator[CertificateAuthority]:
     """Run Pebble, which validates challenges on the two given ports.
 
-    `pem` is its certificate for `localhost`, and `ca_pem` is that certificate's issuer.
+    `pem` is its certificate for `localhost`, and `ca_pem` is that certificate's issuer. `dns` is the address of a DNS
+    server to use instead of Pebble's own.
     """
     port, own_port, names_port, dns_port = (a_free_port() for _ in range(4))
     authority = CertificateAuthority(directory, port, own_port, names_port)
@@ -82,7 +83,7 @@ def certificate_authority(
     config.write_text(json.dumps({"pebble": settings}))
     names = ["pebble-challtestsrv", "-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv6", ""]
     names += ["-dns01", f"127.0.0.1:{dns_port}", "-management", f"127.0.0.1:{names_port}"]
-    arguments = ["pebble", "-config", str(config), "-dnsserver", f"127.0.0.1:{dns_port}"]
+    arguments = ["pebble", "-config", str(config), "-dnsserver", f"{dns}:53" if dns else f"127.0.0.1:{dns_port}"]
     environment = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": REFUSED_NONCES, "PEBBLE_AUTHZREUSE": "0"}
     with ExitStack() as stack, (directory / "pebble.log").open("wb") as log:
         for argv in (names, arguments):

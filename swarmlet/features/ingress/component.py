@@ -1,13 +1,14 @@
 """TLS certificates for the ingress: ACME orders, imports, and delivery to the data plane."""
 
+import asyncio
 import time
-from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from typing_extensions import override
 
+from swarmlet._util.packed_wheels import LIBRARIES
 from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import ChangeSignal
 from swarmlet.agent.component import AgentComponent
@@ -15,21 +16,22 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.cluster.pki.key_cache import KeyCache
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.ingress.certificates.acme import AcmeClient
+from swarmlet.features.ingress.certificates.address_watch import AddressWatcher
 from swarmlet.features.ingress.certificates.core.planning import AcmeOptions
 from swarmlet.features.ingress.certificates.core.problems import list_certificate_problems
 from swarmlet.features.ingress.certificates.dns import DnsChallengeRecords
+from swarmlet.features.ingress.certificates.dns_provider import LexiconProvider
 from swarmlet.features.ingress.certificates.host import IngressCertificates
 from swarmlet.features.ingress.certificates.imports import CertificateFileWatcher, CertificateImporter
 from swarmlet.features.ingress.certificates.key_rpc import CertificateKeyRpc
 from swarmlet.features.ingress.certificates.leader import CertificateController
 from swarmlet.features.ingress.certificates.ordering import AcmeOrderManager
 from swarmlet.features.ingress.certificates.records import CertificateStore, RaftCertificateStore
+from swarmlet.features.ingress.lookup import resolve_hosts
 from swarmlet.features.secrets.component import SecretsComponent
 from swarmlet.node.config import Config
 from swarmlet.node.config.settings import AcmeSettings
-from swarmlet.outbound.rules import OutboundRules
 
 
 class CertificatesComponent(AgentComponent):
@@ -65,8 +67,8 @@ class CertificatesComponent(AgentComponent):
         self._serves_ingress = config.serves_ingress
         if config.ingress.acme != self._acme:
             self._acme = config.ingress.acme
-            ordering = acme_ordering_factory(config, self._outbound, self._cluster.vault, self._cluster.clocks.now)
-            self._controller.set_ordering(ordering)
+            is_enabled = bool(self._acme.email)
+            self._controller.set_ordering(partial(self._create_order_manager, self._acme) if is_enabled else None)
 
     @override
     def loops(self) -> list[Loop]:
@@ -85,21 +87,28 @@ class CertificatesComponent(AgentComponent):
         problems = self._files.problems() + self._served.problems(state)
         return problems + list_certificate_problems(state, self._cluster.clocks.now())
 
+    def _create_order_manager(self, acme: AcmeSettings, records: CertificateStore) -> AcmeOrderManager:
+        """Create the leader's manager of ACME orders."""
+        cluster = self._cluster
 
-def acme_ordering_factory(
-    config: Config, outbound: OutboundRules, vault: Vault, clock: Callable[[], float]
-) -> Callable[[CertificateStore], AcmeOrderManager] | None:
-    """Return a factory for the leader's ACME certificate ordering, or None if ACME is disabled."""
-    acme = config.ingress.acme
-    if not acme.email:
-        return None
+        def connect(key: EllipticCurvePrivateKey, account: str) -> AcmeClient:
+            return AcmeClient(self._outbound, acme.directory, key, account, acme.ca_file)
 
-    def connect(key: EllipticCurvePrivateKey, account: str) -> AcmeClient:
-        return AcmeClient(outbound, acme.directory, key, account, acme.ca_file)
+        options = AcmeOptions(acme.directory, acme.dns_from or "")
+        libraries = cluster.data.path.absolute() / LIBRARIES
+        provider = LexiconProvider(options.dns_secret, lambda: cluster.state, cluster.vault, self._outbound, libraries)
+        dns = DnsChallengeRecords(provider)
+        addresses = AddressWatcher(partial(asyncio.to_thread, resolve_hosts), self._list_cluster_addresses)
+        return AcmeOrderManager(
+            options, acme.email, connect, dns, addresses, records, cluster.vault, cluster.clocks.now, SystemRandom()
+        )
 
-    def create_manager(records: CertificateStore) -> AcmeOrderManager:
-        settings = AcmeOptions(acme.directory, acme.dns_command is not None)
-        dns = DnsChallengeRecords(acme.dns_command)
-        return AcmeOrderManager(settings, acme.email, connect, dns, records, vault, clock, SystemRandom())
-
-    return create_manager
+    def _list_cluster_addresses(self) -> set[str]:
+        """Return the known addresses of the nodes that serve the ingress, and the floating IPs."""
+        addresses = set()
+        for node in self._cluster.membership.observed().nodes.values():
+            if node.serves_ingress:
+                addresses.add(node.address.host)
+                addresses.update(address.host for address in node.connectivity.other_addresses)
+                addresses.update(node.facts.vips if node.facts else ())
+        return addresses

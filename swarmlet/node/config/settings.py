@@ -133,7 +133,7 @@ class ProxySettings(ConfigSection):
 
 
 class AcmeSettings(ConfigSection):
-    """Automatic certificates for public host names, from Let's Encrypt or another ACME CA."""
+    """Automatic certificates from Let's Encrypt or another ACME CA."""
 
     email: values.Email = ""
     """Contact address for a new ACME account. Setting it enables ACME, and accepts the CA's terms of service."""
@@ -141,11 +141,10 @@ class AcmeSettings(ConfigSection):
     """URL of the CA's ACME directory. The default is Let's Encrypt."""
     ca_file: values.FilePath | None = Field(default=None, examples=["/etc/swarmlet/acme-ca.pem"])
     """File on every voter with the CA certificate (PEM) of a private ACME server. Default: the system's CAs."""
-    dns_command: values.FilePath | None = Field(default=None, examples=["/etc/swarmlet/dns"])
-    """A program that creates and removes the TXT records of DNS challenges, which wildcard certificates require.
+    dns_from: str | None = Field(default=None, pattern=f"^{EXTERNAL_NAME_PATTERN}$", examples=["dns"])
+    """The name of a secret with a DNS provider and its credentials, for DNS challenges. Wildcards require it.
 
-    It is called as `PROGRAM present|cleanup NAME VALUE`, like lego's exec provider. Install it on every node that can
-    become leader. If it is set, all names are validated by DNS.
+    It has lines such as `provider: cloudflare` and `auth_token: TOKEN`. Only the leader uses it.
     """
 
 

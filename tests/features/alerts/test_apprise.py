@@ -159,7 +159,7 @@ async def test_a_self_hosted_service_on_loopback_is_refused() -> None:
 def test_the_child_can_connect_to_nothing_but_its_guard() -> None:
     script = """
 import socket
-from swarmlet.features.alerts.apprise_child import confine_to_guard
+from swarmlet.outbound.confinement import confine_to_guard
 confine_to_guard("socks5://user:password@127.0.0.1:1")
 try:
     socket.socket().connect(("127.0.0.1", 2))

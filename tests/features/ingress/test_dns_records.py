@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from swarmlet.features.ingress import lookup
 from swarmlet.features.ingress.commands import dns_records
 
 NODES = ("198.51.100.1", "2001:db8::1")
@@ -44,7 +45,7 @@ def test_records_are_compared_with_the_nodes(
 def test_lookup_that_hangs_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     released = threading.Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: released.wait() and [])
-    monkeypatch.setattr(dns_records, "LOOKUP_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(lookup, "LOOKUP_TIMEOUT_S", 0.01)
 
     (line,) = dns_records.describe_dns(["shop.example.org"], NODES)
 

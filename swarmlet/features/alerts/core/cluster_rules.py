@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.ingress.certificates.core.planning import DAY_S
-from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_S
+from swarmlet.features.ingress.certificates.core.problems import EXPIRY_WARNING_S, find_missing_certificates, is_in_use
 from swarmlet.features.volumes.protection.problems import find_problems
 from swarmlet.model.alerts import AlertRule
 from swarmlet.model.authority import NODE_CERTIFICATES
@@ -32,6 +32,8 @@ LONG_HOLD_S = 30.0
 NO_QUORUM_HOLD_S = 15.0
 """A voter cannot distinguish a lost majority from its own network fault, so it ignores short outages."""
 CLOCK_JUMP_HOLD_S = 300.0
+MISSING_CERTIFICATE_HOLD_S = 1200.0
+"""Long enough for three attempts, which try each type of challenge."""
 NODE_CERTIFICATE_LEFT_S = 10 * DAY_S
 """With this much lifetime left, renewal has been failing for ten days."""
 ACME_LIFETIME_LEFT_FRACTION = 1 / 6
@@ -222,13 +224,21 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
         left_s = certificate.expires_at - context.now
         lifetime_s = certificate.expires_at - certificate.valid_from
         needs_operator = not is_auto_renewed or left_s < ACME_LIFETIME_LEFT_FRACTION * lifetime_s
-        if left_s < EXPIRY_WARNING_S and needs_operator:
+        if left_s < EXPIRY_WARNING_S and needs_operator and is_in_use(context.state, certificate, context.now):
             yield build_expiry_condition(certificate.name, certificate.expires_at, "swarmlet network cert ls")
     for node, stored in context.state.tables[NODE_CERTIFICATES].objects.items():
         if node in context.state.nodes and stored.value.expires_at < context.now + NODE_CERTIFICATE_LEFT_S:
             yield build_expiry_condition(
                 context.node_name(node), stored.value.expires_at, "swarmlet doctor", *context.node_failure_alerts(node)
             )
+
+
+def check_missing_certificates(context: AlertContext) -> Iterator[AlertCondition]:
+    """Yield a condition for each host whose first ACME certificate cannot be obtained."""
+    for host, problem in find_missing_certificates(context.state, context.now).items():
+        key = AlertKey(AlertRule.CERTIFICATE_MISSING, host)
+        summary = f"{host} has no trusted certificate: {problem}"
+        yield AlertCondition(key, summary, "swarmlet network cert ls", MISSING_CERTIFICATE_HOLD_S)
 
 
 def check_backups(context: AlertContext) -> Iterator[AlertCondition]:
@@ -265,6 +275,7 @@ def evaluate_cluster_rules(context: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the node, quorum and certificate rules that run on the leader."""
     for rule in (check_node_lost, check_quorum_at_risk, check_disk_filling, check_clock_skew, check_certificate_expiry):
         yield from rule(context)
+    yield from check_missing_certificates(context)
     yield from check_backups(context)
     yield from check_upgrade(context)
     yield from check_log_sink(context)

@@ -7,7 +7,7 @@
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Protocol
@@ -33,6 +33,7 @@ from swarmlet.features.ingress.certificates.acme import (
     RenewalInfo,
     jwk_thumbprint,
 )
+from swarmlet.features.ingress.certificates.address_watch import AddressWatcher
 from swarmlet.features.ingress.certificates.core import planning
 from swarmlet.features.ingress.certificates.core.orders import (
     AbandonOrder,
@@ -45,9 +46,9 @@ from swarmlet.features.ingress.certificates.core.orders import (
     fit_renewal_into_window,
     next_order_step,
     plan_certificate_storage,
-    plan_order_retry,
     renewal_time,
 )
+from swarmlet.features.ingress.certificates.core.retries import plan_early_retries, plan_order_retry
 from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed, DnsChallengeRecords
 from swarmlet.features.ingress.certificates.records import CertificateStore
 from swarmlet.model.certificates import (
@@ -58,6 +59,7 @@ from swarmlet.model.certificates import (
     Certificate,
     CertificateOrder,
     CertificateSource,
+    Challenge,
 )
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
@@ -115,6 +117,7 @@ class AcmeOrderManager:
         email: str,
         connect: Callable[[EllipticCurvePrivateKey, str], AcmeCa],
         dns: DnsChallengeRecords,
+        addresses: AddressWatcher,
         records: CertificateStore,
         vault: Vault,
         clock: Callable[[], float],
@@ -125,6 +128,7 @@ class AcmeOrderManager:
         self._email = email
         self._connect = connect
         self._dns = dns
+        self._addresses = addresses
         self._records = records
         self._vault = vault
         self._clock = clock
@@ -140,7 +144,8 @@ class AcmeOrderManager:
         self._backoff_until = 0.0
 
     async def close(self) -> None:
-        """Close the client for the CA."""
+        """Close the client for the CA, and stop the work on DNS records."""
+        await self._dns.close()
         ca_client, self._ca_client = self._ca_client, None
         if ca_client is not None:
             await ca_client.close()
@@ -151,10 +156,13 @@ class AcmeOrderManager:
         now = self._clock()
         names = planning.names_needing_acme(state, list_ingress_hosts(state), self._acme, now)
         account: Versioned[AcmeAccount] | None = state.tables[ACCOUNTS].objects.get(self._acme.directory)
+        self._dns.update(_list_challenges(state))
         if changes := self._plan_state_changes(state, names, account, now):
             for change in changes:
                 await self._records.commit(change)
             return 0.0  # the state has changed, so start a new pass at once
+        for retry in await self._addresses.plan_retries(state, now):
+            await self._records.commit(retry)
         if account is not None and now >= self._backoff_until:
             try:
                 return await self._send_due_requests(state, names, account, now)
@@ -167,6 +175,7 @@ class AcmeOrderManager:
     ) -> list[Transaction]:
         """Return the transactions to commit before any request to the CA."""
         changes = planning.plan_certificate_cleanup(state, names, self._acme, now) + self._plan_lost_key_cleanup(state)
+        changes = changes or plan_early_retries(state, self._acme, now)
         groups = planning.plan_due_orders(state, names, self._acme, now)
         # An order needs a data key, which encrypts its private key, and an account. Each is created in its own pass.
         if groups or state.tables[ORDERS].objects:
@@ -313,15 +322,9 @@ class AcmeOrderManager:
             case PublishChallenges(challenges):
                 await self._records.commit(stored.build_update("respond to an ACME challenge", challenges=challenges))
                 return CHALLENGE_PROPAGATION_S
-            case ValidateChallenges(urls):
-                await self._dns.create_records(order.challenges)
-                for url in urls:
-                    # The CA may reject the request if it has validated the challenge in the meantime.
-                    with suppress(CaRejectedRequest):
-                        await ca_client.validate_challenge(url)
-                self._submitted_challenge_urls.update(urls)
+            case ValidateChallenges(challenges_by_url):
+                await self._validate_challenges(ca_client, challenges_by_url)
             case FinalizeOrder(url):
-                await self._dns.clean_up(order.challenges)
                 key = parse_private_key(self._vault.decrypt(state, order.private_key))
                 await ca_client.finalize_order(url, create_signing_request(order.names, key))
             case DownloadCertificate(url):
@@ -330,6 +333,15 @@ class AcmeOrderManager:
             case AbandonOrder():
                 await self._abandon_order(stored, step)
         return POLL_S  # also for `WaitForCa`, which has nothing to execute
+
+    async def _validate_challenges(self, ca_client: AcmeCa, challenges_by_url: Mapping[str, Challenge]) -> None:
+        """Ask the CA to validate the challenges that are ready. Raises `DnsChallengeFailed`."""
+        for url, challenge in challenges_by_url.items():
+            if self._dns.is_ready(challenge):
+                # The CA may reject the request if it has validated the challenge in the meantime.
+                with suppress(CaRejectedRequest):
+                    await ca_client.validate_challenge(url)
+                self._submitted_challenge_urls.add(url)
 
     async def _store_certificate(self, state: ClusterState, stored: Versioned[CertificateOrder], pem: bytes) -> None:
         """Check a downloaded chain against the order's private key, then store it and delete the order."""
@@ -355,10 +367,9 @@ class AcmeOrderManager:
     async def _abandon_order(
         self, stored: Versioned[CertificateOrder], failure: AbandonOrder, not_before_s: float = 0.0
     ) -> None:
-        """Remove a failed order's DNS challenge records, and schedule its retry."""
-        await self._dns.clean_up(stored.value.challenges)
+        """Record an order's failure, and schedule its retry."""
         await self._records.commit(
-            plan_order_retry(self._records.state, stored, failure, self._clock(), self._rng, not_before_s)
+            plan_order_retry(self._records.state, stored, failure, self._acme, self._clock(), self._rng, not_before_s)
         )
         log.warning(
             "certificate_order_failed",
@@ -411,3 +422,11 @@ class AcmeOrderManager:
         renew_at = fit_renewal_into_window(certificate.renew_at, info.window, self._rng)
         if renew_at != certificate.renew_at:
             await self._records.commit(stored.build_update("the CA rescheduled a renewal", renew_at=renew_at))
+
+
+def _list_challenges(state: ClusterState) -> list[Challenge]:
+    """Return the challenges of all orders."""
+    challenges: list[Challenge] = []
+    for stored in state.tables[ORDERS].objects.values():
+        challenges += stored.value.challenges
+    return challenges

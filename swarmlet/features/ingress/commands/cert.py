@@ -65,7 +65,7 @@ def import_certificate(
 
 @app.command()
 def renew(host: HostArgument, _dry_run: DryRunOption = False) -> None:
-    """Request a new certificate now, skipping any back-off."""
+    """Request a new certificate as soon as the CA's rate limits allow."""
     reply = connect().call(RENEW_CERTIFICATE, host)
     print_result(reply, "a certificate was requested: see `swarmlet network cert ls`")
 

@@ -8,6 +8,7 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.transactions import wait_for_feature_level
 from swarmlet.features.ingress import endpoints
 from swarmlet.features.ingress.certificates.core import commands
+from swarmlet.features.ingress.certificates.core.planning import AcmeOptions
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.ingress.certificates.internal_ca import IngressCa
 from swarmlet.features.ingress.endpoints import DomainsQuery
@@ -16,10 +17,10 @@ from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, Certifica
 from swarmlet.model.settings import ENABLE_ACME
 from swarmlet.model.state import ClusterState
 from swarmlet.network.certificate_hosts import (
-    explain_not_certifiable,
     find_internal_ca,
     list_ingress_hosts,
     select_certificates,
+    wildcard_for,
 )
 from swarmlet.node.config.settings import AcmeSettings
 
@@ -43,7 +44,7 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
     renewal_at = certificate.renew_at if certificate is not None else 0.0
     order = _find_order(state, host)
     if order is not None:
-        renewal_at = order.wait_until or snapshot.now
+        renewal_at = max(order.wait_until, snapshot.now)
 
     needs_new_certificate = certificate is None or order is not None
     problem = explain_no_certificate(state, acme, host) if needs_new_certificate else ""
@@ -58,11 +59,12 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
 
 
 def _find_order(state: ClusterState, host: str) -> CertificateOrder | None:
-    """Return the pending ACME order that includes a host."""
-    for stored in state.tables[ORDERS].objects.values():
-        order: CertificateOrder = stored.value
-        if host in order.names:
-            return order
+    """Return the pending ACME order that includes a host, or else the order of its wildcard."""
+    for name in (host, wildcard_for(host)):
+        for stored in state.tables[ORDERS].objects.values():
+            order: CertificateOrder = stored.value
+            if name in order.names:
+                return order
     return None
 
 
@@ -72,9 +74,11 @@ def explain_no_certificate(state: ClusterState, acme: AcmeSettings, host: str) -
         # A problem of the account affects all orders at that CA, so it is reported in place of the order's own.
         account = state.tables[ACCOUNTS].objects.get(order.directory)
         outage = account.value.problem if account is not None else ""
-        return f"{order.directory} is unavailable ({outage})" if outage else order.problem
+        if outage:
+            return f"{order.directory} is unavailable ({outage})"
+        return f"the last attempt has failed: {order.problem}" if order.problem else ""
 
-    if reason := explain_not_certifiable(host, by_dns=acme.dns_command is not None):
+    if reason := AcmeOptions(acme.directory, acme.dns_from or "").explain_not_certifiable(host):
         return reason
     is_acme_enabled = bool(acme.email)
     return "" if is_acme_enabled else f"ACME is off: {ENABLE_ACME}"

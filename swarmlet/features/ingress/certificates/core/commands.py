@@ -2,23 +2,27 @@
 
 from functools import reduce
 
+from swarmlet.features.ingress.certificates.core.retries import restart_order
 from swarmlet.model.certificates import CERTIFICATES, ORDERS, CertificateSource
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction
-from swarmlet.network.certificate_hosts import certificates_from_sources, list_ingress_hosts
+from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.network.certificate_hosts import certificates_from_sources, list_ingress_hosts, wildcard_for
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, not_found_error
 
 
 def plan_certificate_renewal(state: ClusterState, host: str) -> Transaction:
-    """Build the transaction that renews a host's ACME certificate now, skipping any retry backoff."""
+    """Build the transaction that renews a host's ACME certificate as soon as the CA's rate limits allow."""
     reason = f"renew the certificate of {host}"
+    names = {host, wildcard_for(host)}
     # If the host already has an order, end its backoff. Otherwise make the host's certificate due for renewal.
-    orders = state.tables[ORDERS].objects.values()
-    steps = [order.build_update(reason, wait_until=0.0) for order in orders if host in order.value.names]
+    steps = []
+    for order in state.tables[ORDERS].objects.values():
+        if not names.isdisjoint(order.value.names):
+            steps.append(build_write(restart_order(order.value), order, reason))
     if not steps:
         for certificate in state.tables[CERTIFICATES].objects.values():
-            if certificate.value.source is CertificateSource.ACME and host in certificate.value.names:
+            if certificate.value.source is CertificateSource.ACME and not names.isdisjoint(certificate.value.names):
                 steps.append(certificate.build_update(reason, renew_at=0.0))
 
     if not steps:

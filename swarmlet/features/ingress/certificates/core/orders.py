@@ -2,30 +2,19 @@
 
 - Challenge responses are committed before the CA is asked to validate them, and the private key before any request. The
   CA holds the rest of an order's state, so a new leader asks the CA for it and continues the order.
-- Each failure switches the challenge type: port 443 may be reachable where port 80 is not.
-- Retries back off from 5 minutes to 12 hours, so no name fails more than four times an hour (Let's Encrypt allows
-  five).
-- If a name fails validation and has no valid certificate, its backoff grows to a month, since its DNS records probably
-  point elsewhere.
+- Each failure switches the challenge type, from HTTP to DNS to TLS: port 443 may be reachable where port 80 is not.
+- `retries` decides when a failed order is tried again.
 """
 
 from collections.abc import Collection, Mapping
-from functools import reduce
 from random import Random
 
 from msgspec import Struct
 
-from swarmlet._util.backoff import Backoff
 from swarmlet.model.certificates import Certificate, CertificateOrder, Challenge, ChallengeType
-from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
-from swarmlet.network.certificate_hosts import WILDCARD, select_certificates
+from swarmlet.network.certificate_hosts import WILDCARD
 
-RETRIES = Backoff(300.0, 43_200.0)
-UNREACHABLE_NAME_RETRIES = Backoff(RETRIES.initial_s, 30 * 86_400.0)
-"""For a name that fails validation and has no valid certificate, as when its DNS records point elsewhere."""
-JITTER = 0.2
-"""Applied in both directions, so that names that failed together are not retried together."""
 ORDER_TIMEOUT_S = 3600.0
 """How long the CA may take to complete or reject an order. It usually takes seconds."""
 RENEWAL_LIFETIME_FRACTION = 2 / 3
@@ -75,7 +64,7 @@ class PublishChallenges(Struct, frozen=True):
 class ValidateChallenges(Struct, frozen=True):
     """Order step: ask the CA to validate the challenges."""
 
-    urls: tuple[str, ...]
+    challenges_by_url: Mapping[str, Challenge]
 
 
 class FinalizeOrder(Struct, frozen=True):
@@ -151,20 +140,26 @@ def next_order_step(
     for name, offer in offers.items():
         answer = f"{offer.token}.{thumbprint}"
         challenges.append(Challenge(name=name, method=ChallengeType(offer.method), token=offer.token, answer=answer))
-    if not set(challenges) <= set(order.challenges):
+    # A DNS challenge is withdrawn once it has been validated, because another may be waiting for the same record name.
+    finished_challenges = set(order.challenges) - set(challenges)
+    has_finished_dns_challenge = any(challenge.method is ChallengeType.DNS for challenge in finished_challenges)
+    if has_finished_dns_challenge or not set(challenges) <= set(order.challenges):
         return PublishChallenges(tuple(challenges))
 
-    unsubmitted_urls = tuple(
-        offer.url for offer in offers.values() if offer.is_pending and offer.url not in submitted_urls
-    )
-    return ValidateChallenges(unsubmitted_urls) if unsubmitted_urls else WaitForCa()
+    unsubmitted = {}
+    for challenge in challenges:
+        offer = offers[challenge.name]
+        if offer.is_pending and offer.url not in submitted_urls:
+            unsubmitted[offer.url] = challenge
+    return ValidateChallenges(unsubmitted) if unsubmitted else WaitForCa()
 
 
 def _choose_challenge(authorization: AcmeAuthorization, failures: int, by_dns: bool) -> AcmeChallengeOffer | None:
     """Choose one of the challenges that the CA offers for a name, or None if the cluster can solve none of them."""
     methods = [ChallengeType.DNS] if by_dns else []
     if not authorization.name.startswith(WILDCARD):
-        methods += [ChallengeType.HTTP, ChallengeType.TLS]
+        # HTTP comes first, because the name may be outside the DNS provider's zones, like a customer's domain.
+        methods = [ChallengeType.HTTP, *methods, ChallengeType.TLS]
 
     # Each failure moves on to the next type: port 443 may be reachable where port 80 is not.
     first = failures % len(methods) if methods else 0
@@ -176,48 +171,6 @@ def _choose_challenge(authorization: AcmeAuthorization, failures: int, by_dns: b
 
 
 # Order outcomes
-
-
-def plan_order_retry(
-    state: ClusterState,
-    stored: Versioned[CertificateOrder],
-    failure: AbandonOrder,
-    now: float,
-    rng: Random,
-    not_before_s: float,
-) -> Transaction:
-    """Build the transaction that records a failed order and schedules a retry after at least `not_before_s`.
-
-    Each name that failed gets a separate order, which backs off. The remaining names are ordered again without delay.
-    """
-    order = stored.value
-    failed_names = [name for name in stored.value.names if name in failure.problems]
-    failures = order.failures + 1
-    certificates = select_certificates(state, failed_names, now)
-    has_valid_certificate = any(name in certificates and now < certificates[name].expires_at for name in failed_names)
-    # If a name fails validation and has no valid certificate, its DNS records probably point elsewhere, so its retries
-    # back off much further.
-    retries = UNREACHABLE_NAME_RETRIES if failed_names and not has_valid_certificate else RETRIES
-    wait_s = max(retries.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
-    # Forget the failed attempt's URL and challenges, so that the retry creates a new order at the CA.
-    waiting_order = order.model_copy(
-        update={"url": "", "asked_at": 0.0, "challenges": (), "failures": failures, "wait_until": now + wait_s}
-    )
-
-    # The order is retried as a whole if the failure concerns no particular name, or if it has only one name.
-    if not failed_names or len(order.names) == 1:
-        problem = next(iter(failure.problems.values()), failure.problem)
-        return build_write(waiting_order.model_copy(update={"problem": problem}), stored, "certificate order failed")
-
-    # Split the order, so that one bad name does not hold up the others. An order is stored under its `name`, so the old
-    # order is overwritten if that name has failed, and deleted otherwise. A later pass orders the other names anew.
-    transactions = []
-    for name in failed_names:
-        retry = waiting_order.model_copy(update={"name": name, "names": (name,), "problem": failure.problems[name]})
-        transactions.append(build_write(retry, stored if retry.key == stored.key else None, ""))
-    if order.name not in failed_names:
-        transactions.append(stored.build_delete())
-    return reduce(Transaction.merge, transactions)
 
 
 def plan_certificate_storage(

@@ -3,11 +3,13 @@
 - Each name gets its own certificate, so that failures are isolated. When many names of one domain need their first
   certificate at once, they share some, because CAs limit certificates per domain and week.
 - Names that were certified together are renewed together, so that the CA recognizes a renewal.
-- No name is in two orders. A failed name waits in an order of its own (`orders.plan_order_retry`).
+- No name is in two orders. A failed name waits in an order of its own (`retries.plan_order_retry`).
 - A name is not ordered if it has an imported certificate, or if its wildcard is ordered and not failing.
+- With DNS challenges, previews and clones share a wildcard, so that they do not use up production's rate limit.
 """
 
 from collections.abc import Collection, Iterator
+from urllib.parse import urlsplit
 
 from msgspec import Struct
 
@@ -18,6 +20,7 @@ from swarmlet.network.certificate_hosts import (
     WILDCARD,
     certificates_from_sources,
     explain_not_certifiable,
+    list_stacks_by_host,
     wildcard_for,
 )
 
@@ -31,14 +34,27 @@ ORDERS_MAX = 20
 """The most concurrent orders. More would gain nothing, and CAs limit them."""
 EXPIRED_RETENTION_S = 30 * DAY_S
 """How long an expired certificate is kept."""
+CLOCK_TOLERANCE_S = 600.0
+LETS_ENCRYPT_DOMAIN = ".letsencrypt.org"
 
 
 class AcmeOptions(Struct, frozen=True):
     """The ACME directory URL and the available challenge types."""
 
     directory: str
-    by_dns: bool = False
-    """Whether DNS-01 challenges are available, which wildcards require."""
+    dns_secret: str = ""
+    """The name of the secret that describes the DNS provider."""
+
+    @property
+    def by_dns(self) -> bool:
+        """Whether DNS-01 challenges are available, which wildcards require."""
+        return bool(self.dns_secret)
+
+    def explain_not_certifiable(self, host: str) -> str:
+        """Return why this CA cannot certify the host, or an empty string."""
+        # Only Let's Encrypt is known to refuse private names. Any other CA is asked, and decides for itself.
+        is_lets_encrypt = (urlsplit(self.directory).hostname or "").endswith(LETS_ENCRYPT_DOMAIN)
+        return explain_not_certifiable(host, self.by_dns, is_private_ca=not is_lets_encrypt)
 
 
 def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOptions, now: float) -> frozenset[str]:
@@ -50,8 +66,7 @@ def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOp
 
     candidates = set()
     for host in hosts:
-        obstacle = explain_not_certifiable(host, acme.by_dns)  # "" if a public CA can certify the host
-        if obstacle:
+        if acme.explain_not_certifiable(host):
             continue
         if host not in imported_names and wildcard_for(host) not in imported_names:
             candidates.add(host)
@@ -60,13 +75,22 @@ def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOp
     # and that has no valid certificate.
     failing_names: set[str] = set()
     for order in state.tables[ORDERS].objects.values():
-        if order.value.failures:
+        if order.value.problem:
             failing_names.update(order.value.names)
     for certificate in certificates_from_sources(state, CertificateSource.ACME):
         if certificate.expires_at > now:
             failing_names.difference_update(certificate.names)
     wildcards = {host for host in candidates - failing_names if host.startswith(WILDCARD)}
-    return frozenset(host for host in candidates if host in wildcards or wildcard_for(host) not in wildcards)
+    names = {host for host in candidates if host in wildcards or wildcard_for(host) not in wildcards}
+
+    # The copies' wildcard replaces only their own certificates, so that production never depends on a copy.
+    for host, stacks in list_stacks_by_host(state).items():
+        wildcard = wildcard_for(host)
+        if host in names and all(map(state.is_copy, stacks)) and not acme.explain_not_certifiable(wildcard):
+            if wildcard not in failing_names:
+                names.remove(host)
+            names.add(wildcard)
+    return frozenset(names)
 
 
 def plan_due_orders(
@@ -120,7 +144,9 @@ def plan_certificate_cleanup(
     changes = []
     for order in state.tables[ORDERS].objects.values():
         are_names_needed = set(order.value.names) <= set(names)
-        if not are_names_needed or order.value.directory != acme.directory:
+        # After the clock has been set back, the order's waits would last for as long as the clock was wrong.
+        has_failed_in_future = order.value.failed_at > now + CLOCK_TOLERANCE_S
+        if not are_names_needed or order.value.directory != acme.directory or has_failed_in_future:
             changes.append(order.build_delete("certificate no longer needed"))
 
     for stored in state.tables[CERTIFICATES].objects.values():
