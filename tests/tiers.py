@@ -83,7 +83,7 @@ AREAS = {
     "git": "git gitea risks tutorial",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls registry "
     "upstream upstream_parity",
-    "ingress": "certificates ingress",
+    "ingress": "certificates dns_challenges ingress",
     "kubernetes": "migration",
     "logs": "log_archive logs",
     "machines": "bootstrap cluster_upgrade doctor first_machine getting_started installation other_systems "

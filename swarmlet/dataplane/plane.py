@@ -227,6 +227,8 @@ class DataPlane:
         match kind:
             case ControlKind.ROUTING_UPDATE:
                 return self._apply_table_update(RoutingUpdate.unpack(fields[0]))
+            case ControlKind.CEDED_PORTS:
+                self.proxy.set_ceded_ports({PublishedAddress(*row) for row in fields})
             case ControlKind.PEERS:
                 self._update_peers(fields[0])
             case ControlKind.INGRESS:

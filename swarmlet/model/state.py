@@ -334,6 +334,10 @@ class ClusterState:
         stored = self.stacks.get(stack)
         return self.deployments.get(stack, {}).get(stored.value.deployment) if stored else None
 
+    def last_deploy_revision(self, stack: StackName) -> int:
+        """Return the store revision at which a stack's newest deployment was requested, even if it changed nothing."""
+        return max((stored.created for stored in self.deployments.get(stack, {}).values()), default=0)
+
     def list_activated_deployments(self, stack: StackName) -> list[Deployment]:
         """Return the deployments that a stack's services have been at, in that order."""
         activated = [stored.value for stored in self.deployments.get(stack, {}).values() if stored.value.position]

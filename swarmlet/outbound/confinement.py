@@ -1,4 +1,4 @@
-"""Confines a Python child program to the agent's `guard`. It patches the whole process, so the agent never imports it."""
+"""Confines a Python child program to the agent's `guard`. It patches the process, so the agent never uses it."""
 
 import os
 import socket

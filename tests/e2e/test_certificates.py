@@ -15,7 +15,7 @@ from swarmlet.features.ingress.certificates.internal_ca import IngressCa, create
 pytestmark = [pytest.mark.cluster, pytest.mark.skipif(why_no_pebble() is not None, reason=str(why_no_pebble()))]
 
 HTTP_PORT, HTTPS_PORT = 8088, 8443
-SHOP, INTERNAL = "shop.example.org", "shop.internal"
+SHOP, INTERNAL = "shop.example.org", "shop.localhost"
 COMPOSE = """
 services:
   web:

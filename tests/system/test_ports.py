@@ -126,7 +126,8 @@ def test_ports_in_use_by_agents_or_hosts_are_reported_with_the_nodes(three_hosts
         assert done.returncode == 0, done.stderr
         eventually("the node is named", lambda: "on node1:" in service(three_hosts, "other")["problem"], 20)
         assert fetch_body(three_hosts.agents[1].host.address, 2223).strip() == "here"
-    eventually("it listens there, too, once it can", lambda: not service(three_hosts, "other")["problem"], 20)
+    run_with_ports(three_hosts, tmp_path, "other", 'ports: ["2223:8080"]')
+    eventually("it listens there after another deploy", lambda: not service(three_hosts, "other")["problem"], 20)
 
 
 def test_host_network_service_binds_its_port_exclusively(three_hosts: Cluster, tmp_path: Path) -> None:

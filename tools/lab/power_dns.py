@@ -4,6 +4,7 @@ It listens on port 53 of a loopback address of its own, so it needs root.
 """
 
 import json
+import platform
 import sqlite3
 import subprocess
 import urllib.request
@@ -65,7 +66,7 @@ class DnsServer:
 @contextmanager
 def dns_server(directory: Path, *zones: str) -> Iterator[DnsServer]:
     """Run PowerDNS with empty zones."""
-    root = unpack_programs("usr", "pdns-server", "pdns-backend-sqlite3")
+    root = unpack_programs("usr", "pdns-server", "pdns-backend-sqlite3", *_list_libraries())
     database = directory / "pdns.sqlite3"
     with closing(sqlite3.connect(database)) as connection:
         connection.executescript(next(root.glob("share/**/schema.sqlite3.sql")).read_text())
@@ -85,9 +86,11 @@ def dns_server(directory: Path, *zones: str) -> Iterator[DnsServer]:
         **dict.fromkeys(("cache-ttl", "query-cache-ttl", "negquery-cache-ttl", "zone-cache-refresh-interval"), 0),
     }
     arguments = [f"--{name}={value}" for name, value in settings.items()]
+    command = [str(root / "sbin/pdns_server"), "--no-config", *arguments]
+    environment = {"LD_LIBRARY_PATH": str(next(root.glob("lib/*-linux-gnu")))}
     with (
         (directory / "pdns.log").open("wb") as log,
-        subprocess.Popen([root / "sbin/pdns_server", "--no-config", *arguments], stdout=log, stderr=log) as process,
+        subprocess.Popen(command, stdout=log, stderr=log, env=environment) as process,
     ):
         try:
             eventually("PowerDNS responds (see its log)", lambda: server.call("GET", "zones") == [], START_DEADLINE_S)
@@ -97,3 +100,8 @@ def dns_server(directory: Path, *zones: str) -> Iterator[DnsServer]:
             yield server
         finally:
             process.kill()
+
+
+def _list_libraries() -> list[str]:
+    is_bookworm = platform.freedesktop_os_release()["VERSION_CODENAME"] == "bookworm"
+    return [f"libboost-program-options{'1.74.0' if is_bookworm else '1.83.0'}", "libluajit-5.1-2", "libsodium23"]

@@ -39,6 +39,8 @@ class ControlKind(StrEnum):
 
     ROUTING_UPDATE = "update"
     """A routing table update (`table.RoutingUpdate`)."""
+    CEDED_PORTS = "ceded_ports"
+    """The ports that are left to other programs (`table.PublishedAddress`)."""
     PEERS = "peers"
     """The other nodes (`RelayPeer`)."""
     NODE_UNREACHABLE = "silent"

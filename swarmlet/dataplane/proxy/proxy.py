@@ -2,7 +2,7 @@
 
 - `update` reconciles the listeners with the routing table. It closes no connections: removed endpoints and ports drain.
 - A bind failure is reported with the system's error message, logged when that message changes, and retried on every
-  update and every `RETRY_INTERVAL_S`.
+  update and every `RETRY_INTERVAL_S`. The agent ends that for a port that belongs to another program.
 - All routes are periodically compared with the listeners, so that stale state cannot persist.
 - Any failure of one port, expected or not, affects only that port.
 - An endpoint that is itself a published port of this proxy gets no connections, since it would loop forever.
@@ -63,6 +63,13 @@ log = structlog.get_logger()
 
 class TooManyPorts(SwarmletError):
     """This process cannot open another published port."""
+
+
+class PortCeded(SwarmletError):
+    """A port is left to another program."""
+
+    def __init__(self) -> None:
+        super().__init__("it is left to another program that has used it; to take it, stop that and deploy again")
 
 
 class ProxyHooks(Struct, frozen=True, kw_only=True):
@@ -131,6 +138,7 @@ class Proxy:
         self._draining: list[Listener] = []
         """Listeners that accept no new clients but still have connections."""
         self._problems: dict[PublishedAddress, str] = {}
+        self._ceded_ports: Collection[PublishedAddress] = ()
         self._bind_hosts: dict[tuple[str, int], list[str]] = {}
         """The bind addresses for each published protocol and port."""
         self._looping_endpoints: dict[PublishedAddress, Address] = {}
@@ -175,6 +183,12 @@ class Proxy:
         if not self._closed:
             self._ingress_ports = factories
             self._reconcile(rechecks_unchanged=False)
+
+    def set_ceded_ports(self, ports: Collection[PublishedAddress]) -> None:
+        """Set the ports that are left to other programs, even while those do not listen."""
+        if self.listens and not self._closed and (ports or self._ceded_ports):
+            self._ceded_ports = ports
+            self._reconcile(rechecks_unchanged=True)
 
     def serve_client(self, published: PublishedAddress, client: socket.socket) -> None:
         """Serve a client that was accepted elsewhere. If its port is not yet known, the client waits for a route."""
@@ -418,7 +432,7 @@ class Proxy:
                 and INGRESS_ROUTE.service in {existing.route.service, route.service}  # it was or becomes the ingress's
                 and existing.route != route
             )
-            if has_changed_kind:
+            if existing is not None and (has_changed_kind or published in self._ceded_ports):
                 self._drain_port(published)
                 existing = None
             if existing is None:
@@ -447,9 +461,11 @@ class Proxy:
         return route._replace(endpoints=tuple(usable_endpoints))
 
     def _open_listener(self, published: PublishedAddress, route: Route) -> Listener:
-        """Create the listener for a port. Raises `TooManyPorts` and `CannotListen`."""
+        """Create the listener for a port. Raises `PortCeded`, `TooManyPorts` and `CannotListen`."""
         if not self.listens:  # a worker process, which gets its clients from the main process
             return self._create_tcp_port(published, route)
+        if published in self._ceded_ports:
+            raise PortCeded
         if not self._published_slots.has_room(_charged_stack(route)):
             raise TooManyPorts(f"its stack has used its share of the {LISTENERS_MAX} published ports: publish fewer")
         if published.protocol == UDP:

@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from swarmlet._util.supervision import LoopSupervisor
-from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet._util.waiting import ChangeSignal, sleep_until_next_interval, subscribe_to_signals, wait_for_event
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
+from swarmlet.dataplane.host.privileges import find_data_plane_uid
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.protocol.messages import (
     ControlKind,
@@ -25,6 +26,7 @@ from swarmlet.model.encrypted_fields import TextSource
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
+from swarmlet.network.routing.ceded_ports import CededPorts
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.encrypted_headers import HeaderDecryptor
 from swarmlet.network.routing.feeder import RoutingTableSender
@@ -35,6 +37,7 @@ from swarmlet.network.routing.supervisor import DataPlaneSupervisor
 
 RULES_WAIT_S = 5.0
 """How long starting tasks wait for the data plane to install the containers' firewall rules."""
+CEDED_PORTS_INTERVAL_S = 1.0
 
 
 class CertificateFeed(Protocol):
@@ -90,6 +93,7 @@ class DataPlaneController:
         self._routes = NodeRoutes(config)
         self._egress_builder = EgressPolicyBuilder(config.node)
         self._relay_sources = AllowedRelaySources()
+        self._ceded_ports = CededPorts(directory, config.node, find_data_plane_uid())
         self._header_decryptor = HeaderDecryptor(decryptor)
         self._sender: RoutingTableSender | None = None
         """Sends messages to the data plane process. None while no process is connected."""
@@ -123,11 +127,21 @@ class DataPlaneController:
                     self._reconcile(get_state(), get_observed(), dict(get_local_statuses()))
                     await wait_for_event(changed, self._routes.next_update_s)
 
+        await self._ceded_ports.load()
         async with asyncio.TaskGroup() as group:
             group.create_task(self.supervisor.run())
             # The decryptor fetches missing header values in the background, and then asks for the rules to be resent.
             group.create_task(self._loops.run(partial(self._header_decryptor.run, self._reconcile_requested.notify)))
+            group.create_task(self._loops.run(partial(self._follow_busy_ports, get_state)))
             await self._loops.run(follow_routes)
+
+    async def _follow_busy_ports(self, get_state: Callable[[], ClusterState]) -> None:
+        """Keep the data plane away from the ports that other programs use, until cancelled."""
+        while True:
+            failing_ports = [problem.published for problem in self.reports.port_problems]
+            if self._is_caught_up and await self._ceded_ports.update(get_state(), failing_ports, self.ingress_ports):
+                self._reconcile_requested.notify()
+            await sleep_until_next_interval(CEDED_PORTS_INTERVAL_S)
 
     def reconfigure(self, config: DataPlaneConfig) -> None:
         """Replace the data plane process with one that uses the new settings. The IP ranges must stay the same."""
@@ -262,6 +276,9 @@ class DataPlaneController:
         # Service discovery is enabled only on a node that has a service IP range (`virtual`).
         if self._config.virtual:
             self._send_task_network(sender, state_version, state, observed)
+
+        # This precedes the routes and the ingress rules, which open ports.
+        sender.send_if_changed(ControlKind.CEDED_PORTS, *sorted(self._ceded_ports.ports))
 
         # Normally only changed routes are sent. After the periodic derivation of all routes, the whole table is sent.
         if update.has_changes or update.completes_full_pass or not sender.has_sent_routes:

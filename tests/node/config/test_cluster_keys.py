@@ -73,7 +73,7 @@ def test_cluster_key_is_described_holds_no_secret_and_survives_being_stored(key:
         ("scheduling.rebalance", "gently", "scheduling.rebalance: must be 'off' or 'gentle'"),
         ("ingress.trusted_proxies", "10.0.0.0/8", 'must be a list, as in ["one", "two"]'),
         ("ingress.acme.email", "ops", "must be an email address"),
-        ("ingress.acme.dns_command", "dns", "must be an absolute path"),
+        ("ingress.acme.ca_file", "ca.pem", "must be an absolute path"),
         ("ingress.acme.directory", "https://ada:hunter2@ca.example/dir", "without a user or password"),
         ("logs.sink", "https://logs.example/v1?api_key=hunter2", "or a token"),
         ("scanning.database_url", "https://ada:hunter2@mirror.example/", "without a user or password"),

@@ -70,7 +70,8 @@ def change(action: str, record: Mapping[str, str], options: Mapping[str, str]) -
     provider_class = _load_provider(options)
     provider_options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
     settings: dict[str, Any] = {"provider_name": options["provider"], "domain": record["zone"]}
-    settings[options["provider"]] = provider_options
+    # Some providers look for the zone among their own options.
+    settings[options["provider"]] = {**provider_options, "domain": record["zone"]}
     if "ttl" in options:
         settings["ttl"] = int(options["ttl"])
 

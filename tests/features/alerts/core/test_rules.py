@@ -20,6 +20,7 @@ from swarmlet.model.transaction import build_write
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
+from tests.workloads.controllers import certificates_builders
 from tests.workloads.controllers.controllers_builders import (
     APP,
     FakeCluster,
@@ -309,6 +310,7 @@ def test_certificates_are_old_when_their_renewal_is_overdue(world: World) -> Non
             "expires_at": expires_at,
         }
         world.commit(build_write(Certificate(source=CertificateSource(source), name=name, names=(name,), **same), None))
+    world.commit(build_write(certificates_builders.a_service("a", "b", "c"), None))
     for node, left in (("n1", 19), ("n2", 9)):
         world.commit(build_write(CertificateInUse(node=node, root="", expires_at=world.now + left * DAY_S), None))
 

@@ -5,6 +5,7 @@ import datetime
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from itertools import count
 from random import Random
 from typing import Any, TypeVar
@@ -15,18 +16,20 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from swarmlet.cluster.pki.host_certificates import generate_server_key, key_pem
+from swarmlet.cluster.pki.host_certificates import base64_url, generate_server_key, key_pem
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.ingress.certificates.acme import CaRejectedRequest, CaUnreachable, RenewalInfo, jwk_thumbprint
+from swarmlet.features.ingress.certificates.address_watch import AddressWatcher
 from swarmlet.features.ingress.certificates.core.orders import AcmeAuthorization, AcmeChallengeOffer, AcmeOrderStatus
 from swarmlet.features.ingress.certificates.core.planning import AcmeOptions
-from swarmlet.features.ingress.certificates.dns import DnsChallengeRecords
+from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed, DnsChallengeRecords, TxtRecord
 from swarmlet.features.ingress.certificates.ordering import IDLE_INTERVAL_S, AcmeOrderManager
 from swarmlet.model.certificates import CERTIFICATES, ORDERS, Certificate, CertificateOrder, Challenge, ChallengeType
-from swarmlet.model.frozen import encode
+from swarmlet.model.deployments import Deployment
+from swarmlet.model.frozen import StoredModel, encode
 from swarmlet.model.identity import NodeIdentity, NodeRole
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.network.certificate_hosts import select_certificates
@@ -37,7 +40,8 @@ DIRECTORY = AUTHORITY
 FAILURES_AN_HOUR_MAX, ORDERS_IN_3_HOURS_MAX = 5, 300
 """Let's Encrypt's rate limits."""
 T = TypeVar("T")
-ACME = AcmeOptions(DIRECTORY)
+ACME, BY_DNS = AcmeOptions(DIRECTORY), AcmeOptions(DIRECTORY, "dns")
+NODE_ADDRESS = "192.0.2.1"
 
 
 def vault_of_only_voter(state: ClusterState) -> Vault:
@@ -52,18 +56,58 @@ class Killed(BaseException):
     """The leader crashed in the middle of an operation."""
 
 
+class SimulatedDns:
+    """The public DNS, and a provider that keeps one value for each record name."""
+
+    def __init__(self) -> None:
+        self.addresses: Callable[[str], set[str]] = lambda _name: set()
+        self.aliases: dict[str, str] = {}
+        self.texts: dict[str, str] = {}
+        self.problem = ""
+        self.is_stalled = False
+
+    async def resolve(self, names: Sequence[str]) -> dict[str, set[str]]:
+        return {name: self.addresses(name) for name in names}
+
+    async def locate(self, name: str, value: str) -> TxtRecord:
+        return TxtRecord("", self.aliases.get(name, name), value)
+
+    async def create(self, record: TxtRecord) -> None:
+        if self.problem:
+            raise DnsChallengeFailed(self.problem)
+        self.texts[record.name] = record.value
+
+    async def wait_for_propagation(self, record: TxtRecord) -> None:
+        while self.is_stalled:  # noqa: ASYNC110 - it outlives each leader's event loop
+            await asyncio.sleep(0)
+
+    async def delete(self, record: TxtRecord) -> None:
+        self.texts.pop(record.name, None)
+
+    def has_answer(self, host: str, answer: str) -> bool:
+        name = f"_acme-challenge.{host.removeprefix('*.')}"
+        return self.texts.get(self.aliases.get(name, name)) == base64_url(sha256(answer.encode()).digest())
+
+
 class AcmeSimulation:
     def __init__(self, seed: int = 0) -> None:
         self.rng, self.now, self.state = Random(seed), NOW, ClusterState()
         self.vault = vault_of_only_voter(self.state)
         self.authority = SimulatedAuthority(self)
+        self.dns = SimulatedDns()
         self.observe: Callable[[], None] = lambda: None
         """Called after every advance of the clock."""
 
     def route(self, *hosts: str) -> None:
         """Route all the hosts to a single service."""
-        service = a_service(*hosts)
-        self.state.put(service.key, encode(service), self.state.revision + 1)
+        self.put(a_service(*hosts))
+
+    def deploy(self) -> None:
+        """Record a deployment that changes nothing."""
+        self.put(Deployment(stack=StackName("shop"), number=self.state.revision, created_at=self.now))
+
+    def put(self, value: StoredModel) -> None:
+        self.state.put(value.key, encode(value), self.state.revision + 1)
 
     async def commit(self, transaction: Transaction) -> bool:
         if any(self.state.revision_of(compare.key) != compare.revision for compare in transaction.compares):
@@ -105,7 +149,8 @@ class Leader:
             acme,
             "ops@example.org",
             self._connect,
-            DnsChallengeRecords(None),
+            DnsChallengeRecords(world.dns),
+            AddressWatcher(world.dns.resolve, lambda: {NODE_ADDRESS}),
             self,
             world.vault,
             lambda: world.now,
@@ -138,10 +183,14 @@ class Leader:
     async def lead(self, for_s: float, idle_s: float = 60.0) -> None:
         """Reconcile for `for_s` seconds, advancing the clock by `idle_s` whenever there is no work."""
         until = self._world.now + for_s
-        while self._world.now < until:
-            wait_s = await self.ordering.reconcile()
-            self._world.now += idle_s if wait_s == IDLE_INTERVAL_S else max(wait_s, 0.1)
-            self._world.observe()
+        try:
+            while self._world.now < until:
+                wait_s = await self.ordering.reconcile()
+                await asyncio.sleep(0)  # the work on DNS records runs in the background
+                self._world.now += idle_s if wait_s == IDLE_INTERVAL_S else max(wait_s, 0.1)
+                self._world.observe()
+        finally:
+            await self.ordering.close()
 
 
 class Pending:
@@ -174,6 +223,8 @@ class SimulatedAuthority:
         self.orders: dict[str, Pending] = {}
         self.issued: list[tuple[str, ...]] = []
         self.failures: list[tuple[float, str]] = []
+        self.methods: list[ChallengeType] = []
+        """The types of all validated challenges."""
         self.limited = 0
         """Number of orders rejected by a rate limit."""
         self.is_down, self.reuses_orders, self.life_s = False, True, 90 * DAY_S
@@ -192,9 +243,8 @@ class SimulatedAuthority:
 
     def order(self, account: str, names: Sequence[str]) -> Pending:
         now = self._world.now
-        recent = [at for at, name in self.failures if name in names and at > now - HOUR_S]
         made_lately = sum(order.made_at > now - 3 * HOUR_S for order in self.orders.values())
-        if len(recent) >= FAILURES_AN_HOUR_MAX or made_lately >= ORDERS_IN_3_HOURS_MAX:
+        if min(map(self._count_tokens, names)) < 1 or made_lately >= ORDERS_IN_3_HOURS_MAX:
             self.limited += 1
             raise CaRejectedRequest("rateLimited", "too many failures or new orders", {}, HOUR_S)
         same = (order for order in self.open_orders if order.names == tuple(names) and order.account == account)
@@ -204,17 +254,34 @@ class SimulatedAuthority:
         self.orders[created.url] = created
         return created
 
+    def _count_tokens(self, name: str) -> float:
+        """Return how many more failed validations of a name Let's Encrypt's token bucket allows now."""
+        tokens, counted_at = float(FAILURES_AN_HOUR_MAX), 0.0
+        failure_times = [at for at, failed_name in self.failures if failed_name == name]
+        for at in (*failure_times, self._world.now):
+            tokens = min(FAILURES_AN_HOUR_MAX, tokens + (at - counted_at) / HOUR_S * FAILURES_AN_HOUR_MAX) - 1
+            counted_at = at
+        return tokens + 1
+
     def look(self, order: Pending, thumbprint: str) -> None:
         """Finish the validations that are due."""
         for name, at in list(order.proving.items()):
             if at <= self._world.now:
                 del order.proving[name]
                 token = order.tokens[name]
-                answers = {challenge.token: challenge.answer for challenge in self._answered()}
-                is_proved = answers.get(token) == f"{token}.{thumbprint}" and self.finds(name)
+                challenge = next((answered for answered in self._answered() if answered.token == token), None)
+                is_proved = (
+                    challenge is not None and challenge.answer == f"{token}.{thumbprint}" and self._sees(challenge)
+                )
                 order.proved[name] = "" if is_proved else "the answer is wrong"
                 if not is_proved:
                     self.failures.append((self._world.now, name))
+
+    def _sees(self, challenge: Challenge) -> bool:
+        self.methods.append(challenge.method)
+        if challenge.method is ChallengeType.DNS:
+            return self._world.dns.has_answer(challenge.name, challenge.answer)
+        return self.finds(challenge.name)
 
     def _answered(self) -> list[Challenge]:
         return [challenge for order in self._world.orders for challenge in order.challenges]

@@ -1,11 +1,9 @@
 """Tests for each ACME challenge type against a real CA (Pebble)."""
 
 import asyncio
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -18,6 +16,7 @@ from swarmlet.cluster.pki.host_certificates import generate_server_key
 from swarmlet.dataplane.ingress.certificates import Certificates
 from swarmlet.dataplane.protocol.messages import ControlKind
 from swarmlet.features.ingress.certificates.acme import AcmeClient, CaRejectedRequest, CaUnreachable, RenewalInfo
+from swarmlet.features.ingress.certificates.address_watch import AddressWatcher
 from swarmlet.features.ingress.certificates.core.planning import AcmeOptions
 from swarmlet.features.ingress.certificates.core.problems import list_certificate_problems
 from swarmlet.features.ingress.certificates.dns import DnsChallengeRecords
@@ -29,13 +28,7 @@ from tests.features.ingress.certificates.acme_simulation import AcmeSimulation
 
 HTTP_PORT, HTTPS_PORT = a_free_port(), a_free_port()
 AUTHORITY, KEY = create_ingress_ca("test")
-SHOP, WILDCARD = "shop.example.org", "*.example.org"
-DNS_PROGRAM = """#!{python}
-import json, sys, urllib.request
-action, name, value = sys.argv[1:]
-path, said = ("set-txt", {{"value": value}}) if action == "present" else ("clear-txt", {{}})
-urllib.request.urlopen("{management}/" + path, json.dumps({{"host": name, **said}}).encode())
-"""
+SHOP = "shop.example.org"
 
 
 @pytest.fixture(scope="module")
@@ -77,14 +70,13 @@ async def a_host(world: AcmeSimulation, *, has_http: bool = True) -> AsyncIterat
         yield
 
 
-def an_ordering(
-    world: AcmeSimulation, authority: CertificateAuthority, program: Path | None = None
-) -> AcmeOrderManager:
+def an_ordering(world: AcmeSimulation, authority: CertificateAuthority) -> AcmeOrderManager:
     return AcmeOrderManager(
-        AcmeOptions(authority.url, program is not None),
+        AcmeOptions(authority.url),
         "ops@example.org",
         lambda key, account: AcmeClient(OutboundRules(), authority.url, key, account, authority.ca_file),
-        DnsChallengeRecords(program),
+        DnsChallengeRecords(world.dns),
+        AddressWatcher(world.dns.resolve, set),
         world,
         world.vault,
         time.time,
@@ -130,15 +122,14 @@ async def test_retry_uses_tls_alpn_01_when_port_80_is_closed(authority: Certific
     assert [certificate.names for certificate in world.certificates] == [(SHOP,)]
 
 
-async def test_wildcard_certificate_is_issued_with_dns_01(authority: CertificateAuthority, tmp_path: Path) -> None:
-    world, program = AcmeSimulation(), tmp_path / "dns"
-    program.write_text(DNS_PROGRAM.format(python=sys.executable, management=authority.management))
-    program.chmod(0o700)
-    world.route(WILDCARD, SHOP)
+async def test_private_ca_certifies_a_private_name(authority: CertificateAuthority) -> None:
+    world = AcmeSimulation()
+    world.route("wiki.internal")
 
-    await work(an_ordering(world, authority, program), world)
+    async with a_host(world):
+        await work(an_ordering(world, authority), world)
 
-    assert [certificate.names for certificate in world.certificates] == [(WILDCARD,)]
+    assert [certificate.names for certificate in world.certificates] == [("wiki.internal",)]
 
 
 async def test_rejected_request_and_unreachable_ca_raise_different_errors(authority: CertificateAuthority) -> None:

@@ -112,11 +112,11 @@ def test_name_that_fails_validation_is_reported_and_retried_with_backoff() -> No
     world.authority.finds = lambda name: name == "shop.example.org"
 
     run(world, for_s=DAY_S)
-    run(world, for_s=364 * DAY_S, idle_s=6 * HOUR_S)
+    run(world, for_s=30 * DAY_S, idle_s=HOUR_S)
 
     assert world.is_served("shop.example.org")
     assert 6 <= sum(at < NOW + DAY_S for at, _ in world.authority.failures) <= 10
-    assert 20 <= len(world.authority.failures) <= 30
+    assert 26 <= sum(at > NOW + DAY_S for at, _ in world.authority.failures) <= 34, "about once a day"
     assert (
         "other.example.org: no new certificate (the answer is wrong); the current one is not trusted"
         in problems_text(world)

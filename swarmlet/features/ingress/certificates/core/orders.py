@@ -146,11 +146,9 @@ def next_order_step(
     if has_finished_dns_challenge or not set(challenges) <= set(order.challenges):
         return PublishChallenges(tuple(challenges))
 
-    unsubmitted = {}
-    for challenge in challenges:
-        offer = offers[challenge.name]
-        if offer.is_pending and offer.url not in submitted_urls:
-            unsubmitted[offer.url] = challenge
+    challenges_by_name = {challenge.name: challenge for challenge in challenges}
+    pending_urls = {offer.url: name for name, offer in offers.items() if offer.is_pending}
+    unsubmitted = {url: challenges_by_name[name] for url, name in pending_urls.items() if url not in submitted_urls}
     return ValidateChallenges(unsubmitted) if unsubmitted else WaitForCa()
 
 

@@ -82,15 +82,24 @@ def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOp
             failing_names.difference_update(certificate.names)
     wildcards = {host for host in candidates - failing_names if host.startswith(WILDCARD)}
     names = {host for host in candidates if host in wildcards or wildcard_for(host) not in wildcards}
+    return _share_wildcards_among_copies(state, names, failing_names, acme)
 
-    # The copies' wildcard replaces only their own certificates, so that production never depends on a copy.
+
+def _share_wildcards_among_copies(
+    state: ClusterState, names: Collection[str], failing_names: Collection[str], acme: AcmeOptions
+) -> frozenset[str]:
+    """Return the names with wildcards in place of the hosts of previews and clones.
+
+    Production's hosts keep their own certificates even if such a wildcard covers them, so they never depend on a copy.
+    """
+    shared_names = set(names)
     for host, stacks in list_stacks_by_host(state).items():
         wildcard = wildcard_for(host)
         if host in names and all(map(state.is_copy, stacks)) and not acme.explain_not_certifiable(wildcard):
             if wildcard not in failing_names:
-                names.remove(host)
-            names.add(wildcard)
-    return frozenset(names)
+                shared_names.remove(host)
+            shared_names.add(wildcard)
+    return frozenset(shared_names)
 
 
 def plan_due_orders(

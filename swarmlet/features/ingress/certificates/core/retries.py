@@ -173,9 +173,7 @@ def _find_deployed_revisions(state: ClusterState) -> dict[str, int]:
     """Return the store revision of the last deploy for each host, and for the wildcard that may be ordered for it."""
     revisions: dict[str, int] = {}
     for host, stacks in list_stacks_by_host(state).items():
-        for stack in stacks:
-            deployments = state.deployments.get(stack, {}).values()
-            revision = max((stored.created for stored in deployments), default=0)
-            for name in (host, wildcard_for(host)):
-                revisions[name] = max(revisions.get(name, 0), revision)
+        revision = max(map(state.last_deploy_revision, stacks))
+        for name in (host, wildcard_for(host)):
+            revisions[name] = max(revisions.get(name, 0), revision)
     return revisions

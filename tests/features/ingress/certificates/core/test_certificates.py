@@ -18,16 +18,26 @@ from swarmlet.features.ingress.certificates.core.planning import (
 )
 from swarmlet.features.ingress.certificates.core.problems import list_certificate_problems
 from swarmlet.model.certificates import AcmeAccount, CertificateSource
+from swarmlet.model.clones import Clone
+from swarmlet.model.objects import Service
 from swarmlet.network.certificate_hosts import (
     ANY_HOST_NAME,
     explain_not_certifiable,
     list_ingress_hosts,
     select_certificates,
 )
+from swarmlet.node.config.settings import LETS_ENCRYPT
 from swarmlet.workloads.admission import AdmissionError
-from tests.workloads.controllers.certificates_builders import AUTHORITY, NOW, a_certificate, a_state, an_order
+from tests.workloads.controllers.certificates_builders import (
+    AUTHORITY,
+    NOW,
+    a_certificate,
+    a_service,
+    a_state,
+    an_order,
+)
 
-ACME, BY_DNS = AcmeOptions(AUTHORITY), AcmeOptions(AUTHORITY, by_dns=True)
+ACME, BY_DNS = AcmeOptions(AUTHORITY), AcmeOptions(AUTHORITY, "dns")
 SHOP, PARENT = "shop.example.org", "*.example.org"
 
 
@@ -64,12 +74,51 @@ def test_certificate_is_selected_for_its_names_under_a_catch_all_route() -> None
 @pytest.mark.parametrize("host", ["localhost", "shop", "shop.internal", "shop.local", "10.0.0.1", "*", PARENT])
 def test_no_order_for_names_that_public_cas_do_not_certify(host: str) -> None:
     assert explain_not_certifiable(host, by_dns=False)
-    assert not names_needing_acme(a_state(host), {host}, ACME, NOW)
+    assert not names_needing_acme(a_state(host), {host}, AcmeOptions(LETS_ENCRYPT), NOW)
+
+
+def test_only_other_cas_than_lets_encrypt_are_asked_for_private_names() -> None:
+    private_names = {"wiki.internal", "git.corp", "nas", "*.home.arpa"}
+    hosts = private_names | {"localhost", "shop.localhost", "10.0.0.1", ANY_HOST_NAME}
+    staging = AcmeOptions("https://acme-staging-v02.api.letsencrypt.org/directory", "dns")
+
+    assert names_needing_acme(a_state(), hosts, BY_DNS, NOW) == private_names
+    assert not names_needing_acme(a_state(), hosts, staging, NOW)
+
+
+def a_clone(name: str, host: str) -> tuple[Clone, Service]:
+    clone = Clone(name=name, parent="shop", author="ada", created_at=0, data_at=0, step_since=0)
+    return clone, a_service(host).model_copy(update={"id": f"{name}.web", "stack": name})
+
+
+def test_clones_share_a_wildcard_that_production_does_not_depend_on() -> None:
+    clones = (*a_clone("one", "one.example.org"), *a_clone("two", "two.example.org"))
+    state, hosts = a_state(SHOP, *clones), {SHOP, "one.example.org", "two.example.org"}
+    failing_state = a_state(SHOP, *clones, an_order(PARENT, problem="no such zone"))
+
+    assert names_needing_acme(state, hosts, BY_DNS, NOW) == {SHOP, PARENT}
+    assert names_needing_acme(state, hosts, ACME, NOW) == hosts
+    assert names_needing_acme(failing_state, hosts, BY_DNS, NOW) == {*hosts, PARENT}
+    assert "clones get their own certificates instead" in list_certificate_problems(failing_state, NOW)[0]
+
+
+def test_certificate_that_is_no_longer_renewed_gives_way_to_a_wildcard() -> None:
+    wildcard = a_certificate(PARENT)
+
+    assert (
+        select_certificates(a_state(SHOP, wildcard, a_certificate(SHOP, renew_at=NOW)), [SHOP], NOW)[SHOP] == wildcard
+    )
+
+
+def test_renewal_of_a_host_renews_its_wildcard() -> None:
+    (operation,) = plan_certificate_renewal(a_state(SHOP, a_certificate(PARENT)), SHOP).operations
+
+    assert operation.key == f"certificates/acme/{PARENT}"
 
 
 def test_hosts_under_a_wildcard_get_own_certificates_only_if_its_order_fails() -> None:
     state, hosts = a_state(SHOP, PARENT), {SHOP, PARENT, "a.shop.example.org"}
-    failing = an_order(PARENT, failures=1)
+    failing = an_order(PARENT, problem="no such zone")
 
     assert names_needing_acme(state, hosts, BY_DNS, NOW) == {PARENT, "a.shop.example.org"}
     assert names_needing_acme(state, hosts, ACME, NOW) == {SHOP, "a.shop.example.org"}
@@ -121,7 +170,7 @@ def test_challenge_type_rotates_after_each_failure() -> None:
         return [step.challenges[0].method for step in steps]  # type: ignore[union-attr]
 
     assert methods(ACME) == ["http-01", "tls-alpn-01", "http-01", "tls-alpn-01"]
-    assert methods(BY_DNS) == ["dns-01", "http-01", "tls-alpn-01", "dns-01"]
+    assert methods(BY_DNS) == ["http-01", "dns-01", "tls-alpn-01", "http-01"]
 
 
 def test_manual_renewal_and_removal_of_an_imported_certificate() -> None:

@@ -1,0 +1,107 @@
+"""The DNS provider's child program, with the real Lexicon against a real PowerDNS."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lab.power_dns import DnsServer, dns_server
+from swarmlet.cluster.pki.envelope import SecretEnvelope
+from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed, TxtRecord
+from swarmlet.features.ingress.certificates.dns_provider import LexiconProvider
+from swarmlet.features.secrets.changes import SecretWrites
+from swarmlet.model.ids import Address
+from swarmlet.model.secrets import Secret, SecretKind
+from swarmlet.model.transaction import Transaction
+from swarmlet.outbound.rules import ANY_PORT, OutboundRules
+from tests.features.ingress.certificates.acme_simulation import AcmeSimulation
+
+ZONE = "example.org"
+RECORD = TxtRecord(ZONE, "_acme-challenge.example.org", "-first_Value")
+LOOPBACK_ALLOWED = OutboundRules(allowed=(Address("127.0.0.1", ANY_PORT),))
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DnsServer]:
+    with dns_server(tmp_path_factory.mktemp("dns"), ZONE, "sub.example.org", "example.net") as server:
+        yield server
+
+
+async def a_provider(content: str, rules: OutboundRules = LOOPBACK_ALLOWED, name: str = "dns") -> LexiconProvider:
+    world = AcmeSimulation()
+    writes = SecretWrites(world.state, world.vault, world.now)
+    writes.set(Secret(kind=SecretKind.SECRET, name=name), SecretEnvelope.encrypt(content.encode()))
+    assert await world.commit(writes.merge_into(Transaction((), ())))
+    return LexiconProvider("dns", lambda: world.state, world.vault, rules, Path(os.devnull))
+
+
+async def describe_failure(provider: LexiconProvider) -> str:
+    with pytest.raises(DnsChallengeFailed) as failure:
+        await provider.create(RECORD)
+    return str(failure.value)
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ("hunter2", "line 1 of the secret dns is not of the form 'name: value'"),
+        ("auth_token: hunter2", "needs a line such as 'provider: cloudflare'"),
+        ("provider: cloudflair\nauth_token: hunter2", "did you mean cloudflare?"),
+        ("# Ours\r\nPROVIDER='hetzner'\r\n\r\nhunter2=\"x\"", "an unknown option; hetzner takes auth_token"),
+        ("provider: powerdns\nauth_token: hunter2\npdns_server: http://127.0.0.1:1", "a loopback or metadata address"),
+    ],
+)
+async def test_wrong_secret_is_explained_without_quoting_it(content: str, expected: str) -> None:
+    failure = await describe_failure(await a_provider(content, OutboundRules()))
+
+    assert expected in failure and "hunter2" not in failure
+
+
+async def test_missing_secret_is_explained() -> None:
+    assert "run 'swarmlet secret create dns'" in await describe_failure(await a_provider("-", name="other"))
+
+
+async def test_credential_in_the_error_of_a_provider_is_hidden() -> None:
+    failure = await describe_failure(await a_provider("provider: ddns\nttl: hunter2"))
+
+    assert "ValueError" in failure and "hunter2" not in failure
+
+
+@pytest.mark.root
+@pytest.mark.full
+@pytest.mark.parametrize("describe", [DnsServer.describe_api, DnsServer.describe_rfc_2136])
+async def test_record_is_created_and_deleted_beside_another(server: DnsServer, describe) -> None:
+    server.set_record(ZONE, RECORD.name, "TXT", '"of another client"')
+    provider = await a_provider(describe(server))
+
+    assert await provider.locate(RECORD.name, RECORD.value) == RECORD
+    for _ in range(2):
+        await provider.create(RECORD)
+    assert sorted(server.list_texts(ZONE)[RECORD.name]) == [RECORD.value, "of another client"]
+
+    for _ in range(2):
+        await provider.delete(RECORD)
+    assert server.list_texts(ZONE)[RECORD.name] == ["of another client"]
+
+
+@pytest.mark.root
+@pytest.mark.full
+async def test_wrong_credentials_are_reported(server: DnsServer) -> None:
+    assert "status 401" in await describe_failure(await a_provider(server.describe_api("wrong")))
+    assert "PeerBad" in await describe_failure(await a_provider(server.describe_rfc_2136("d3Jvbmc=")))
+
+
+@pytest.mark.root
+@pytest.mark.full
+async def test_record_is_located_through_delegations_but_not_through_a_wildcard(server: DnsServer) -> None:
+    server.set_record(ZONE, "_acme-challenge.a.example.org", "CNAME", "a.acme.example.net.")
+    server.set_record(ZONE, "*.dev.example.org", "CNAME", "ns.example.net.")
+    provider = await a_provider(server.describe_api())
+
+    for domain, zone, name in (
+        ("a.example.org", "example.net", "a.acme.example.net"),
+        ("b.c.sub.example.org", "sub.example.org", "_acme-challenge.b.c.sub.example.org"),
+        ("dev.example.org", ZONE, "_acme-challenge.dev.example.org"),
+    ):
+        assert await provider.locate(f"_acme-challenge.{domain}", "") == TxtRecord(zone, name, "")
