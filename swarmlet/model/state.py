@@ -335,8 +335,14 @@ class ClusterState:
         return self.deployments.get(stack, {}).get(stored.value.deployment) if stored else None
 
     def last_deploy_revision(self, stack: StackName) -> int:
-        """Return the store revision at which a stack's newest deployment was requested, even if it changed nothing."""
-        return max((stored.created for stored in self.deployments.get(stack, {}).values()), default=0)
+        """Return the store revision of a stack's last deploy.
+
+        A deploy that changes nothing counts too, if a failed certificate order or port is waiting for it.
+        """
+        revisions = [stored.created for stored in self.deployments.get(stack, {}).values()]
+        if stack in self.stacks:
+            revisions.append(self.stacks[stack].revision)
+        return max(revisions, default=0)
 
     def list_activated_deployments(self, stack: StackName) -> list[Deployment]:
         """Return the deployments that a stack's services have been at, in that order."""

@@ -9,12 +9,13 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.inputs import Inputs, build_input_writes
 from swarmlet.features.deployments.views import build_risk_views
 from swarmlet.features.stacks.deploy.workflow import StackUpdate
+from swarmlet.model.certificates import ORDERS
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.revisions import REASON_CHARS_MAX
@@ -114,7 +115,11 @@ class Planner:
         self._describe(current.value)
         # It still withdraws older requests: their author now wants what is running.
         withdrawal = build_supersession(state, request, self.update.effects.before.now, by="a later request")
-        return changes.merge(withdrawal)
+        transaction = changes.merge(withdrawal)
+        # People deploy again after fixing a DNS record or freeing a port. Rewriting the stack records that request.
+        if _has_retries_waiting(self.update.effects.before):
+            transaction = transaction.merge(state.stacks[request.stack].build_update())
+        return transaction
 
     def _describe(self, deployment: Deployment) -> None:
         """Add a deployment's number, status and risks to `reply`."""
@@ -164,3 +169,9 @@ def _replace_record(transaction: Transaction, deployment: Deployment) -> Transac
     for operation in transaction.operations:
         operations.append(put(deployment.key, deployment) if operation.key == deployment.key else operation)
     return replace(transaction, operations=tuple(operations))
+
+
+def _has_retries_waiting(snapshot: ClusterSnapshot) -> bool:
+    """Return whether a certificate order or a port has failed. Both are retried at a deploy."""
+    has_failed_order = any(stored.value.problem for stored in snapshot.state.tables[ORDERS].objects.values())
+    return has_failed_order or any(node.node_problems.ports for node in snapshot.observed.nodes.values())

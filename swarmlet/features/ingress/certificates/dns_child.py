@@ -41,8 +41,8 @@ SETTLE_S = 5.0
 BLIND_WAIT_S = 60.0
 """The wait if no name server can be asked, as behind a firewall that allows only the local resolver."""
 OWN_OPTIONS = ("provider", "zone", "resolver", "ttl")
-UNSUPPORTED_PROVIDERS = ("auto", "localzone")
-"""These run programs or write files on the node."""
+UNSUPPORTED_PROVIDERS = ("auto", "localzone", "gransy", "oci", "qcloud", "softlayer")
+"""The first two run programs or write files on the node. The others need libraries that are not installed."""
 
 
 class ActionFailed(Exception):
@@ -67,18 +67,20 @@ def locate(name: str, options: Mapping[str, str]) -> dict[str, str]:
 
 def change(action: str, record: Mapping[str, str], options: Mapping[str, str]) -> None:
     """Create or delete a record at the provider."""
-    provider_class = _load_provider(options)
+    provider_class, defaults = _load_provider(options)
     provider_options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
     settings: dict[str, Any] = {"provider_name": options["provider"], "domain": record["zone"]}
     # Some providers look for the zone among their own options.
-    settings[options["provider"]] = {**provider_options, "domain": record["zone"]}
+    settings[options["provider"]] = {**defaults, **provider_options, "domain": record["zone"]}
     if "ttl" in options:
         settings["ttl"] = int(options["ttl"])
 
     provider = provider_class(ConfigResolver().with_dict(settings))
     provider.authenticate()
-    operation = provider.create_record if action == "create" else provider.delete_record
-    result = operation(rtype="TXT", name=record["name"], content=record["value"])
+    if action == "create":
+        result = provider.create_record("TXT", record["name"], record["value"])
+    else:
+        result = provider.delete_record(None, "TXT", record["name"], record["value"])
     provider.cleanup()
     if result is False:
         raise ActionFailed(f"{options['provider']} has refused the change")
@@ -160,8 +162,8 @@ def _has_record(server: str, record: Mapping[str, str]) -> bool | None:
     return any(record["value"] in records.to_text() for records in response.answer)
 
 
-def _load_provider(options: Mapping[str, str]) -> Any:
-    """Return the provider's class, after checking the names of the provider and its options."""
+def _load_provider(options: Mapping[str, str]) -> tuple[Any, dict[str, Any]]:
+    """Return the provider's class and its default options, after checking the names of the provider and options."""
     name = options["provider"]
     providers = sorted(find_providers().keys() - set(UNSUPPORTED_PROVIDERS))
     if name not in providers:
@@ -172,11 +174,11 @@ def _load_provider(options: Mapping[str, str]) -> Any:
     provider_class = load_provider_module(name).Provider
     parser = ArgumentParser()
     provider_class.configure_parser(parser)
-    known_options = sorted(vars(parser.parse_args([])))
+    defaults = vars(parser.parse_args([]))
     # The unknown name is not quoted, because it could be part of a credential.
-    if not options.keys() <= {*known_options, *OWN_OPTIONS}:
-        raise ActionFailed(f"the secret has an unknown option; {name} takes {', '.join(known_options)}")
-    return provider_class
+    if not options.keys() <= {*defaults, *OWN_OPTIONS}:
+        raise ActionFailed(f"the secret has an unknown option; {name} takes {', '.join(sorted(defaults))}")
+    return provider_class, defaults
 
 
 def _describe_error(error: Exception) -> str:

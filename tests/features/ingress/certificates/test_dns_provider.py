@@ -4,10 +4,13 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import boto3
 import pytest
+from moto.server import ThreadedMotoServer
 
 from lab.power_dns import DnsServer, dns_server
 from swarmlet.cluster.pki.envelope import SecretEnvelope
+from swarmlet.features.ingress.certificates import dns_provider
 from swarmlet.features.ingress.certificates.dns import DnsChallengeFailed, TxtRecord
 from swarmlet.features.ingress.certificates.dns_provider import LexiconProvider
 from swarmlet.features.secrets.changes import SecretWrites
@@ -89,7 +92,7 @@ async def test_record_is_created_and_deleted_beside_another(server: DnsServer, d
 @pytest.mark.full
 async def test_wrong_credentials_are_reported(server: DnsServer) -> None:
     assert "status 401" in await describe_failure(await a_provider(server.describe_api("wrong")))
-    assert "PeerBad" in await describe_failure(await a_provider(server.describe_rfc_2136("d3Jvbmc=")))
+    assert "TSIG" in await describe_failure(await a_provider(server.describe_rfc_2136("d3Jvbmc=")))
 
 
 @pytest.mark.root
@@ -105,3 +108,27 @@ async def test_record_is_located_through_delegations_but_not_through_a_wildcard(
         ("dev.example.org", ZONE, "_acme-challenge.dev.example.org"),
     ):
         assert await provider.locate(f"_acme-challenge.{domain}", "") == TxtRecord(zone, name, "")
+
+
+@pytest.mark.full
+async def test_record_is_created_and_deleted_at_route_53(monkeypatch: pytest.MonkeyPatch) -> None:
+    moto = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    moto.start()
+    try:
+        environment = {
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{moto.get_host_and_port()[1]}",
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.setattr(dns_provider, "INHERITED_VARIABLES", tuple(environment))
+        client = boto3.Session("key", "secret").client("route53")
+        zone_id = client.create_hosted_zone(Name=ZONE, CallerReference="test")["HostedZone"]["Id"]
+        provider = await a_provider("provider: route53\nauth_access_key: key\nauth_access_secret: secret")
+
+        await provider.create(RECORD)
+        assert RECORD.value in str(client.list_resource_record_sets(HostedZoneId=zone_id))
+        await provider.delete(RECORD)
+        assert RECORD.value not in str(client.list_resource_record_sets(HostedZoneId=zone_id))
+    finally:
+        moto.stop()
