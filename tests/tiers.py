@@ -87,7 +87,7 @@ AREAS = {
     "kubernetes": "migration",
     "logs": "log_archive logs",
     "machines": "bootstrap cluster_upgrade doctor first_machine getting_started installation other_systems "
-    "provisioning python_packages readiness readme real_networks servers setup_script tutorial upgrade",
+    "provisioning python_packages readiness readme real_networks reboot servers setup_script tutorial upgrade",
     "mcp": "mcp risks",
     "metrics": "metrics prometheus",
     "nodes": "nodes removal settings",

@@ -67,6 +67,7 @@ class AlertRule(StrEnum):
     QUORUM_AT_RISK = "quorum-at-risk"
     QUORUM_LOST = "quorum-lost"
     UPGRADE_FAILED = "upgrade-failed"
+    REBOOT_FAILED = "reboot-failed"
 
 
 class AlertSeverity(StrEnum):

@@ -46,6 +46,7 @@ from swarmlet.model.machines import (
 )
 from swarmlet.model.oidc import OIDC, OidcProvider
 from swarmlet.model.policy import POLICIES, SecurityPolicy
+from swarmlet.model.reboots import REBOOTS, Reboot
 from swarmlet.model.releases.archives import RELEASES, ClusterReleases
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.upgrades import UPGRADES, Upgrade
@@ -259,6 +260,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(NODE_POOL_HISTORIES, NodePoolHistory, is_node_bound=True),
         ObjectKind(MACHINES, Machine, (FieldIndex("pool"),), is_node_bound=True),
         ObjectKind(UPGRADES, Upgrade, is_node_bound=True),
+        ObjectKind(REBOOTS, Reboot, is_node_bound=True),
         ObjectKind(objects.VOTERS, objects.VoterList, is_node_bound=True),
         ObjectKind(objects.PORTS, objects.PortClaimLock),
         ObjectKind(objects.ADDRESSES, objects.ServiceIp, owners=(OWNED_BY_SERVICE,), writer=AllowedWriter.LEADER),

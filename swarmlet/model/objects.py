@@ -10,6 +10,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
+from swarmlet.model.reboots import RebootStep
 from swarmlet.model.service.job import RunId, TaskOutcome
 from swarmlet.model.service.placement import Taint
 from swarmlet.model.spec import ServiceSpec, TaskTemplate, default_network_name
@@ -196,6 +197,8 @@ class Node(StoredModel, key=NODES + "{id}"):
     """No new tasks are scheduled on the node; running tasks stay."""
     drain: Drain | None = None
     """Only set while the node is also cordoned."""
+    reboot_step: RebootStep = RebootStep.WAITING
+    """The node's step in the active rolling reboot (`reboots`), if it is its turn."""
     recent_failures: tuple[float, ...] = ()
     """Unix times of the last few node failures, oldest first. The scheduler avoids flapping nodes."""
     is_worker: bool = False

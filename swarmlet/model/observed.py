@@ -31,7 +31,14 @@ from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
-from swarmlet.model.texts import PublicAddress, PublicKeyMaterial, PublicLocation, PublicName, PublicReport
+from swarmlet.model.texts import (
+    PublicAddress,
+    PublicKeyMaterial,
+    PublicLocation,
+    PublicName,
+    PublicPhrase,
+    PublicReport,
+)
 from swarmlet.model.volumes import CopyReport
 
 USAGE_KEY = "usage"
@@ -285,6 +292,8 @@ class NodeFacts(FrozenModel):
     """The floating IPs in the node's configuration (`ingress.vip`), even if it serves no ingress."""
     api_listen: PublicAddress | None = None
     """The address of the node's API (`api.listen`), for Prometheus's service discovery."""
+    reboot_reason: PublicPhrase = ""
+    """Why the host needs a reboot; empty if it does not."""
 
     def self_declared_labels(self, *, is_worker: bool) -> dict[str, str]:
         """Return the node's self-declared labels, including its zone.
@@ -537,6 +546,15 @@ class ObservedState(Struct, frozen=True):
     """The CPU, memory and metrics of each node's tasks."""
     uses: Mapping[NodeId, ServiceUseCounts] = field(default_factory=dict)
     """How often each node's clients have used the services that scale to zero."""
+
+    def list_floating_ip_standbys(self, address: str, holder: NodeId) -> list[FloatingIpStatus]:
+        """Return a floating IP's status on each live node besides `holder` that holds it or could."""
+        statuses = []
+        for node in self.nodes.values():
+            status = node.facts.vips.get(address) if node.facts else None
+            if status is not None and not status.problem and node.liveness is Liveness.ALIVE and node.id != holder:
+                statuses.append(status)
+        return statuses
 
     def liveness(self, node: NodeId) -> Liveness | None:
         """Return a node's liveness, or None if the node is unknown."""

@@ -19,6 +19,7 @@ from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskI
 from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageBlob, ImageManifest, ImageTag
 from swarmlet.model.kinds import KINDS, ObjectKind
 from swarmlet.model.machines import MACHINES, NODE_POOLS, SERVER_TAGS, Machine, NodePool
+from swarmlet.model.reboots import REBOOTS, Reboot
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.tolerant_decoding import decode_tolerantly, extract_string_field
 from swarmlet.model.releases.upgrades import UPGRADES, Upgrade
@@ -117,6 +118,10 @@ class ClusterState:
     def is_down(self, node: NodeId) -> bool:
         """Return whether a node has been declared down. Its tasks stay assigned until they are replaced."""
         return node in self.nodes and self.nodes[node].value.status is objects.NodeStatus.DOWN
+
+    def is_rebooting(self, node: NodeId) -> bool:
+        """Return whether a node is away for a planned reboot, or is still recovering from it."""
+        return node in self.nodes and self.nodes[node].value.reboot_step.excuses_absence
 
     def role_of(self, node: NodeId) -> NodeRole | None:
         """Return the node's role, or None if it is unknown or removed."""
@@ -290,6 +295,11 @@ class ClusterState:
     def upgrade(self) -> Versioned[Upgrade] | None:
         """The latest rolling upgrade, if any."""
         return self._singleton(UPGRADES)
+
+    @property
+    def reboot(self) -> Versioned[Reboot] | None:
+        """The latest rolling reboot, if any."""
+        return self._singleton(REBOOTS)
 
     def _singleton(self, prefix: str) -> Versioned[Any] | None:
         """Return the object of a singleton kind."""

@@ -198,6 +198,11 @@ class Server:
         for group in self.cgroups:
             remove_cgroup_tree(group)
 
+    @property
+    def has_shut_down(self) -> bool:
+        """Whether the server has powered off or rebooted by itself. In its PID namespace, both only end systemd."""
+        return self._outside is not None and self._outside.poll() is not None
+
     def _runs_systemd(self) -> bool:
         return all(self.path(file).exists() for file in ("/etc/dpkg/dpkg.cfg.d/lab", "/run/dbus/system_bus_socket"))
 

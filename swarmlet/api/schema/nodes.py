@@ -78,6 +78,10 @@ class NodeView(ApiModel):
     taints: list[TaintView] = Field(default_factory=list)
     drain: DrainView | None = None
     """Set from the start of a drain until the node is uncordoned."""
+    reboot_reason: str = ""
+    """Why the host needs a reboot. Empty if it does not."""
+    reboot_step: str = ""
+    """`evacuating`, `rebooting` or `recovering` during its turn in a rolling reboot, and otherwise empty."""
     data: list[str] = Field(default_factory=list)
     """The volumes whose primary is this node. If it is removed, their services wait until they are restored."""
     retained_data: list[str] = Field(default_factory=list)

@@ -16,6 +16,7 @@ from swarmlet.features.alerts.core.deployment_rules import evaluate_deployment_r
 from swarmlet.features.alerts.core.image_rules import check_image_copies
 from swarmlet.features.alerts.core.incidents import AlertCondition
 from swarmlet.features.alerts.core.pool_rules import evaluate_pool_rules
+from swarmlet.features.alerts.core.reboot_rules import check_reboot, hold_expected_conditions
 from swarmlet.features.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.features.alerts.core.volume_rules import evaluate_volume_rules
 from swarmlet.features.alerts.core.vulnerability_rules import check_new_vulnerabilities
@@ -38,6 +39,7 @@ RULES = (
     evaluate_pool_rules,
     check_image_copies,
     check_new_vulnerabilities,
+    check_reboot,
 )
 
 
@@ -97,7 +99,10 @@ class AlertEvaluator:
                     # There is a leader again. An alert that reached no receiver shows that only this voter was cut off.
                     # The leader reports that itself, so the alert is not sent late.
                     self._local_incidents.drop_undelivered()
-                conditions = [*check_quorum_lost(self._build_context())] if is_leaderless else []
+                conditions = []
+                if is_leaderless:
+                    context = self._build_context()
+                    conditions = hold_expected_conditions(context, check_quorum_lost(context))
                 await self._voter_dispatcher.process_conditions(conditions, self._clocks.now())
 
     def _begin_term(self, term: Term) -> Step:
@@ -110,7 +115,7 @@ class AlertEvaluator:
         self._deploy_results.start_due(context.now)
         conditions: list[AlertCondition] = []
         for rule in RULES:
-            conditions.extend(rule(context))
+            conditions.extend(hold_expected_conditions(context, rule(context)))
         await self._leader_dispatcher.process_conditions(conditions, context.now)
         # Conditions and open incidents have running timers, so they need another evaluation even if nothing changes.
         has_timers = conditions or any(incident.resolved_at is None for incident in self._raft_incidents.all())

@@ -1,8 +1,9 @@
-"""Endpoints for cluster checks, releases and upgrades."""
+"""Endpoints for cluster checks, releases, upgrades and reboots."""
 
 from swarmlet.api.endpoint import DryRun, Endpoint, in_cluster
 from swarmlet.features.machines.schema.doctor import CheckResultView, ProbeReply, ProbeRequest
 from swarmlet.features.machines.schema.pools import NodePoolRequest, NodePoolView
+from swarmlet.features.machines.schema.reboots import RebootPlanView, RebootRequest, RebootView
 from swarmlet.features.machines.schema.releases import ReleaseRequest, ReleasesView
 from swarmlet.features.machines.schema.upgrades import UpgradePlanView, UpgradeRequest, UpgradeView
 from swarmlet.model.access import Permission
@@ -32,6 +33,20 @@ ABORT_UPGRADE = Endpoint(
     in_cluster(Permission.ADMINISTER),
     reply=UpgradeView,
     shown_by="swarmlet cluster upgrade --status",
+)
+
+GET_REBOOT = Endpoint("GET /v1/reboot", in_cluster(Permission.ADMINISTER), reply=RebootView)
+PLAN_REBOOT = Endpoint("GET /v1/reboot/plan", in_cluster(Permission.ADMINISTER), reply=RebootPlanView, timeout_s=60)
+START_REBOOT = Endpoint(
+    "POST /v1/reboot",
+    in_cluster(Permission.ADMINISTER),
+    body=RebootRequest,
+    reply=RebootView,
+    shown_by="swarmlet status",
+    timeout_s=60,
+)
+ABORT_REBOOT = Endpoint(
+    "DELETE /v1/reboot", in_cluster(Permission.ADMINISTER), reply=RebootView, shown_by="swarmlet status"
 )
 
 # The pools feature serves these. They are declared here because `machine ls` and `rm` list the pools.

@@ -11,11 +11,13 @@ if TYPE_CHECKING:
 def _load() -> "AgentParts":
     from swarmlet.agent.component import AgentParts
     from swarmlet.features.machines.bootstrap.component import ReleasesComponent
-    from swarmlet.features.machines.routes import doctor, releases, upgrades
+    from swarmlet.features.machines.reboot.component import RebootsComponent
+    from swarmlet.features.machines.routes import doctor, reboots, releases, upgrades
     from swarmlet.features.machines.upgrade.component import UpgradesComponent
 
     return AgentParts(
-        routes=[doctor.routes, releases.routes, upgrades.routes], components=[ReleasesComponent, UpgradesComponent]
+        routes=[doctor.routes, releases.routes, upgrades.routes, reboots.routes],
+        components=[ReleasesComponent, UpgradesComponent, RebootsComponent],
     )
 
 

@@ -110,6 +110,9 @@ def _observed_metrics(agent: AgentContext) -> Iterator[Metric]:
     nodes.update((node.liveness,) for node in observed.nodes.values())
     yield _labeled_gauge("swarmlet_nodes", "Nodes by liveness, as seen from here", "liveness", nodes)
 
+    needs_reboot = bool(local_node and local_node.facts and local_node.facts.reboot_reason)
+    yield GaugeMetricFamily("swarmlet_reboot_required", "Whether this host needs a reboot", value=int(needs_reboot))
+
     round_trips_s: dict[tuple[str, ...], float] = {}
     for node in observed.nodes.values():
         # Only distant nodes have a distance other than 0.

@@ -1,8 +1,10 @@
 """Publishes this node's capacity and labels through gossip."""
 
+import asyncio
 import platform
 
 import swarmlet
+from swarmlet._util.waiting import sleep_until_next_interval
 from swarmlet.agent.from_config import allocatable_resources
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.features.machines.release import running_release_id
@@ -12,7 +14,10 @@ from swarmlet.model.observed import (
     NodeFacts,
 )
 from swarmlet.node.config import Config
+from swarmlet.node.host_reboot import find_reboot_reason
 from swarmlet.node.host_reports import CacheKeys
+
+REBOOT_CHECK_S = 30.0
 
 
 class NodeFactsPublisher:
@@ -30,6 +35,16 @@ class NodeFactsPublisher:
         """Whether the agent has just started, and may not have reported all of its running tasks yet."""
         self._vips: dict[str, FloatingIpStatus] = {}
         """The status of each floating IP, by address."""
+        self._reboot_reason = ""
+
+    async def watch_reboot_need(self) -> None:
+        """Publish whether the host needs a reboot, until cancelled."""
+        while True:
+            reason = await asyncio.to_thread(find_reboot_reason)
+            if reason != self._reboot_reason:
+                self._reboot_reason = reason
+                self.publish()
+            await sleep_until_next_interval(REBOOT_CHECK_S)
 
     def update_config(self, config: Config) -> None:
         """Publish the facts that follow from the cluster's settings."""
@@ -80,5 +95,6 @@ class NodeFactsPublisher:
                 vips=self._vips,
                 configured_vips=config.ingress.vip,
                 api_listen=config.api.listen,
+                reboot_reason=self._reboot_reason,
             ),
         )

@@ -169,6 +169,7 @@ class TasksComponent(AgentComponent):
         changed = self._cluster.consensus.replica.changed
         return [
             self._evidence.run,
+            self.facts.watch_reboot_need,
             self.exclusive.run,
             self._sessions.clean_up_previous_sessions,
             self._maintain_images,

@@ -37,6 +37,7 @@ INITIAL_ANNOUNCEMENTS = 5
 GRANTS_PER_ANNOUNCEMENT = 20
 PROBLEM_CHARS_MAX = 200
 DRAINED = "the node is drained"
+REBOOTING = "the node is about to reboot"
 NO_INGRESS = "the node serves no ingress"
 
 log = structlog.get_logger()
@@ -49,6 +50,8 @@ def floating_ip_ineligibility_reason(address: str, node: NodeId, state: ClusterS
     for other in observed.nodes.values():
         if other.address.host == address and other.id in state.nodes:
             return f"it is the address of {other.name}: choose an unused address"
+    if state.nodes[node].value.reboot_step.refuses_tasks and observed.list_floating_ip_standbys(address, node):
+        return REBOOTING
     return DRAINED if state.nodes[node].value.drain else ""
 
 
@@ -110,8 +113,8 @@ class FloatingIpController:
         await wait_for_event(self._stopped, STOP_WITHIN_S)
 
     def problems(self) -> list[str]:
-        """Return why this node cannot hold the floating IP. Being drained or without ingress is not a problem."""
-        if self._status is None or self._status.problem in ("", DRAINED, NO_INGRESS):
+        """Return why this node cannot hold the floating IP, unless that is intended."""
+        if self._status is None or self._status.problem in ("", DRAINED, REBOOTING, NO_INGRESS):
             return []
         return [f"this node can't hold the floating IP {self._address}: {self._status.problem}"]
 

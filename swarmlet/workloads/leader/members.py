@@ -99,6 +99,10 @@ class MemberController:
         liveness = self._failure_quorum.confirmed_liveness(local_liveness)
         gone_since = self._downtimes.gone_since(state.nodes, now, term.now())
 
+        # A node that reboots keeps its vote. Three voters would otherwise shrink to one, and five to three for good.
+        for node in filter(state.is_rebooting, state.nodes):
+            gone_since.pop(node, None)
+
         # A dead member without a `Node` object counts as having left. A node with too old a release is not added.
         for node in self._list_forgotten_members(liveness):
             liveness[node] = Liveness.LEFT

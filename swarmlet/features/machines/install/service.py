@@ -22,6 +22,8 @@ from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, TASK_PROFILE_
 SYSTEMCTL_TIMEOUT_S = 30.0
 SCOPE_DROP_IN = "libpod-.scope.d/swarmlet.conf"
 """A systemd drop-in that applies to the scope units of all Podman containers."""
+REBOOT_UNITS = ("swarmlet-reboot.path", "swarmlet-reboot.service")
+"""They need not be enabled, because the agent's unit starts them."""
 LOG_FILE = "agent.log"
 
 
@@ -72,6 +74,8 @@ def start_agent(config: Config) -> StartedAgent:
         return _start_detached(argv, config.data_dir / LOG_FILE)
     if is_root:
         install_volume_helper(config.volumes.dir, layout.SYSTEM_UNITS)
+        for name in REBOOT_UNITS:
+            _write_unit(layout.SYSTEM_UNITS / name, name)
         # Install the AppArmor profile even if crun is absent, because Podman switches to crun once it is installed.
         if needs_task_profile():
             TASK_PROFILE.write_text(TASK_PROFILE_SOURCE.read_text())
@@ -95,7 +99,7 @@ def install_volume_helper(directory: Path, units: Path) -> None:
 def write_release_units(volumes: Path, units: Path) -> None:
     """Write all units of an installed release, unless they exist. `volumes` is the volume helper's directory."""
     install_volume_helper(volumes, units)
-    for name in ("swarmlet.service", "swarmlet-upgrade.path", "swarmlet-upgrade.service"):
+    for name in ("swarmlet.service", "swarmlet-upgrade.path", "swarmlet-upgrade.service", *REBOOT_UNITS):
         _write_unit(units / name, name)
     _write_unit(units / SCOPE_DROP_IN, "libpod-scope.conf")
 

@@ -11,9 +11,10 @@ from swarmlet.features.machines.bootstrap.releases import build_release_change, 
 from swarmlet.features.machines.schema.upgrades import UpgradeNodeView, UpgradePlanView, UpgradeRequest, UpgradeView
 from swarmlet.features.machines.upgrade.core import begin_rollback, find_refusals
 from swarmlet.features.machines.upgrade.driver import UpgradeDriver
+from swarmlet.model.reboots import REBOOT_KEY
 from swarmlet.model.releases.upgrades import Upgrade, UpgradeState
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
 
 routes = Routes()
 
@@ -48,6 +49,8 @@ async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
     def build(state: ClusterState) -> Transaction:
         if state.upgrade and state.upgrade.value.is_active:
             raise web.HTTPConflict(text="an upgrade is in progress: see 'swarmlet cluster upgrade --status'")
+        if state.reboot and state.reboot.value.is_active:
+            raise web.HTTPConflict(text="a reboot is in progress: follow it with 'swarmlet machine reboot'")
         release = get_releases(state).uploaded
         if release is None or release.digest != request.digest:
             raise web.HTTPConflict(text=f"{request.digest[:12]} is not the latest upload: upload it first")
@@ -64,6 +67,7 @@ async def start_upgrade(call: Call[UpgradeRequest]) -> UpgradeView:
         release_change = build_release_change(state, reason, survey.now, target=release)
         # The release was checked against the current feature level, so the commit must fail if that level changes.
         preconditions = [state.feature_level.unchanged_precondition] if state.feature_level else []
+        preconditions.append(RevisionPrecondition(REBOOT_KEY, state.revision_of(REBOOT_KEY)))
         return upgrade_write.merge(release_change).with_preconditions(*preconditions)
 
     await call.commit(build)

@@ -57,6 +57,17 @@ class Survey(Struct, frozen=True):
         """Return a node's sort key for the order of restarts: workers first, then voters, and the leader last."""
         return node == self.leader, node in self.voters, self.members[node].name
 
+    def list_ready_voters(self, besides: NodeId) -> list[NodeId]:
+        """Return the other voters that are in sync with the leader."""
+        other_voters = self.members.keys() & (self.voters - {besides})
+        return [voter for voter in other_voters if self.members[voter].report.is_in_sync]
+
+    def may_restart(self, node: NodeId) -> bool:
+        """Return whether enough other voters are ready for a node to restart."""
+        # With one or two voters, the others can never form a majority, so it suffices that all of them are ready.
+        required_count = min(majority(len(self.voters)), len(self.voters) - 1)
+        return node not in self.voters or len(self.list_ready_voters(besides=node)) >= required_count
+
 
 class Decision(Struct, frozen=True):
     """The new upgrade record, to commit if it has changed, and the voter that should take over leadership, if any."""
@@ -203,15 +214,10 @@ def _roll_back(upgrade: Upgrade, survey: Survey, is_overdue: bool) -> Decision:
 def _prepare_restart(upgrade: Upgrade, survey: Survey, node: NodeId, pending: Collection[NodeId]) -> Decision | None:
     """Return what must happen before a node restarts (a wait for quorum or a leadership transfer), or None."""
     name = survey.members[node].name
-    voters = survey.voters
-    other_voters = survey.members.keys() & (voters - {node})
-    ready_voters = [voter for voter in other_voters if survey.members[voter].report.is_in_sync]
-
-    # With one or two voters, the other voters can never form a majority, so it suffices that all of them are ready.
-    required_count = min(majority(len(voters)), len(voters) - 1)
-    if node in voters and len(ready_voters) < required_count:
+    if not survey.may_restart(node):
         return _update(upgrade, f"{name}: waiting for other voters, since its restart would lose the quorum")
 
+    ready_voters = survey.list_ready_voters(besides=node)
     if node == survey.leader and ready_voters:
         # A voter that needs no further restart is preferred.
         successor = min(ready_voters, key=lambda voter: (voter in pending, voter))

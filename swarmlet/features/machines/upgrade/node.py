@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from msgspec import json
+from msgspec.structs import replace
 
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet.cluster.raft.consensus import Consensus
@@ -25,6 +26,7 @@ from swarmlet.model.objects import DesiredTaskState, NodeStatus
 from swarmlet.model.observed import Phase as TaskPhase
 from swarmlet.model.observed import TaskStatus
 from swarmlet.model.releases.upgrades import UpgradeOrder
+from swarmlet.node.host_reboot import find_reboot_obstacle, find_reboot_reason, read_boot_id
 
 GRACE_MIN_S = 30.0
 SYNC_TIMEOUT_S = 3.0
@@ -108,7 +110,8 @@ class NodeUpgrader:
         target, obstacle = await asyncio.to_thread(self._examine_host)
         status = await _read_status(request.upgrade)
         problem = self._fetch_problem or self._find_health_problem(status)
-        return NodeReport(self._running_release, target, obstacle, is_in_sync, status.phase, status.failure, problem)
+        report = NodeReport(self._running_release, target, obstacle, is_in_sync, status.phase, status.failure, problem)
+        return await asyncio.to_thread(_add_reboot_facts, report)
 
     def _find_order(self) -> tuple[str, UpgradeOrder] | None:
         """Return the upgrade's ID and this node's order in it, or None if there is no order."""
@@ -160,6 +163,12 @@ class NodeUpgrader:
             return detect_target(Path("/etc/os-release").read_text(), platform.machine(), python), ""
         except UnsupportedSystem as error:
             return None, str(error)
+
+
+def _add_reboot_facts(report: NodeReport) -> NodeReport:
+    obstacle = find_reboot_obstacle()
+    boot_id = "" if obstacle else read_boot_id()  # an agent without root may not see the init process
+    return replace(report, boot_id=boot_id, reboot_reason=find_reboot_reason(), reboot_obstacle=obstacle)
 
 
 async def _read_status(upgrade_id: str) -> GuardStatus:

@@ -86,6 +86,12 @@ class NodeReport(Struct, frozen=True):
     """Why the node reverted."""
     problem: str = ""
     """What currently delays the node."""
+    boot_id: str = ""
+    """Changes with each boot of the host. Rolling reboots use the same poll."""
+    reboot_reason: str = ""
+    """Why the host needs a reboot."""
+    reboot_obstacle: str = ""
+    """Why the agent cannot have its host rebooted."""
 
 
 class Trial:

@@ -53,7 +53,7 @@ def _format_scheduling_state(node: NodeView) -> str:
     if node.drain is not None:
         remaining_count = sum(node.drain.left.values()) + len(node.drain.moving_volumes) + node.drain.moving_blobs
         return f"draining ({remaining_count} left)" if remaining_count else "drained"
-    return "cordoned" if node.cordoned else ""
+    return "cordoned" if node.cordoned else node.reboot_step
 
 
 def _taint_text(taint: TaintView) -> str:

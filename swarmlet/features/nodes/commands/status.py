@@ -21,5 +21,9 @@ def status() -> None:
     print(f"voters    {', '.join(view.voters) or 'none'}")
     print(f"nodes     {view.nodes_alive} of {view.nodes_total} alive")
     print(f"services  {view.services}, tasks {view.tasks_ready} of {view.tasks_desired} ready")
+    if view.reboot_activity:
+        print_text(f"reboot    in progress, {view.reboot_activity}")
+    elif view.needing_reboot:
+        print_text(f"reboot    needed on {', '.join(view.needing_reboot)}: run 'swarmlet machine reboot'")
     for problem in view.problems:
         print_text(f"problem   {problem}")

@@ -49,7 +49,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
     node_problems = []
-    for node_view in node_views(snapshot):
+    all_node_views = node_views(snapshot)
+    for node_view in all_node_views:
         if node_view.id != agent.node_id:  # this node's own problems come from `agent.problems()` below
             node_problems += [f"{node_view.name}: {problem}" for problem in node_view.problems]
     for decision in snapshot.pool_decisions:
@@ -72,7 +73,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     counted_services = [service for service in all_services if is_counted(service.stack)]
     service_problems += single_voter_warnings(snapshot.state, counted_services)
 
-    if principal.has_permission(Permission.READ):  # cluster-wide
+    may_read_nodes = principal.has_permission(Permission.READ)  # cluster-wide
+    if may_read_nodes:
         problems = [*agent.problems(), *node_problems, *service_problems]
     else:
         problems = service_problems  # a caller who may read only some stacks sees no problems of nodes
@@ -103,5 +105,14 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         feature_level=snapshot.state.active_feature_level,
         platforms=sorted(platforms),
         builders=builders,
+        needing_reboot=[view.name for view in all_node_views if view.reboot_reason and may_read_nodes],
+        reboot_activity=_describe_reboot(snapshot) if may_read_nodes else "",
         problems=problems,
     )
+
+
+def _describe_reboot(snapshot: ClusterSnapshot) -> str:
+    stored = snapshot.state.reboot
+    if stored is None or not stored.value.is_active:
+        return ""
+    return stored.value.activity or "checking the next host"

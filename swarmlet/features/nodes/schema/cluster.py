@@ -33,6 +33,10 @@ class StatusView(ApiModel):
     """The platforms of the nodes, such as `linux/amd64`."""
     builders: dict[str, str] = Field(default_factory=dict)
     """For each platform that a live voter with Podman has, the name of the voter that remote builds use."""
+    needing_reboot: list[str] = Field(default_factory=list)
+    """The names of the nodes whose hosts need a reboot."""
+    reboot_activity: str = ""
+    """What the rolling reboot is doing, if one is in progress."""
     problems: list[str]
     """The current problems of this node and the cluster, one line each."""
 

@@ -89,7 +89,8 @@ class Autoscaler:
             self._stable_since = inputs.now
         is_stable = self._stable_since is not None and run.has_elapsed(self._stable_since, STABLE_S)
         is_upgrading = state.upgrade is not None and state.upgrade.value.is_active
-        run.may_remove = is_stable and not is_upgrading  # an upgrade already restarts nodes; do not also remove any
+        is_rebooting = state.reboot is not None and state.reboot.value.is_active
+        run.may_remove = is_stable and not is_upgrading and not is_rebooting  # these already restart nodes
 
         for pool in pools:
             _advance_and_report(run, pool, outage)

@@ -64,6 +64,9 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
 
 
 def _needs_failover(inputs: ReconcileInput, volume: Volume) -> bool:
+    # A host that was told to reboot returns with all its data, whereas a replica lacks the last writes.
+    if inputs.state.is_rebooting(volume.node):
+        return False
     return is_lost(inputs, volume.node, grace_s=0) or is_missing(inputs, volume)
 
 

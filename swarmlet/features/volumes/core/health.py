@@ -211,7 +211,11 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
     if volume.volume_class is not VolumeClass.HOST:
         remedies.append(f"restore it with 'swarmlet restore --volume {name}'")
 
-    if is_node_away:
+    if is_node_away and inputs.state.is_rebooting(volume.node):
+        yield VolumeFault(
+            FaultKind.NODE_LOST, f"volume {name} is on {node}, which is rebooting", "wait until it is back"
+        )
+    elif is_node_away:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"
         removal_advice = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
         remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, removal_advice]

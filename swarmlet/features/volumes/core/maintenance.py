@@ -187,7 +187,7 @@ def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes
             failing_count += 1
         elif _may_keep_replica(inputs, group, node) and not _is_draining(inputs, node):
             away_s = absence_s(inputs, node) or 0
-            if away_s < REBUILD_AFTER_S:
+            if away_s < REBUILD_AFTER_S or state.is_rebooting(node):
                 healthy_nodes.append(node)
     healthy_nodes.sort(key=lambda node: -sum(_has_current_replica(inputs, node, volume) for volume in volumes))
     chosen = healthy_nodes[:count]

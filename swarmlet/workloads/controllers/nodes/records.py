@@ -221,7 +221,7 @@ def build_scheduler_node(
         os=LINUX if facts else "",
         architecture=normalize_architecture(facts.architecture) if facts else "",
         taints=node.taints,
-        cordoned=node.cordoned,
+        cordoned=node.cordoned or node.reboot_step.refuses_tasks,
         is_below_feature_level=observed is not None and observed.level < feature_level,
         images=frozenset(facts.images if facts else ()),
         failed_pulls=failed_image_pulls(observed, now) if observed else frozenset(),

@@ -168,6 +168,8 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
     node = view.nodes.get(volume.node)
     if node is None:
         return _describe_last_resorts(volume)  # the node was removed from the cluster
+    if node.node.reboot_step.refuses_tasks:
+        return "wait until it has rebooted"
     if not node.is_alive:
         return f"bring the node back; only if its host is gone for good, {_describe_last_resorts(volume)}"
 

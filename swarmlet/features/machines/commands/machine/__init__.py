@@ -2,8 +2,9 @@
 
 import typer
 
-from swarmlet.features.machines.commands.machine import cloud_init, hosts
+from swarmlet.features.machines.commands.machine import cloud_init, hosts, reboot
 
 app = typer.Typer(name="machine", no_args_is_help=True, help="Set up servers as nodes, and manage node pools.")
 app.add_typer(hosts.app)
+app.add_typer(reboot.app)
 app.add_typer(cloud_init.app)

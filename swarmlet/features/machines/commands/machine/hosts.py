@@ -199,7 +199,8 @@ def list_machines() -> None:
 
     show_table(
         [*nodes, *unjoined_servers],
-        "name ssh pool address liveness role version architecture | id labels",  # `-o wide` adds those after `|`
+        "name ssh pool address liveness role version architecture reboot | id labels",  # `-o wide` adds those after `|`
+        reboot=lambda node: node.reboot_step or ("needed" if node.reboot_reason else ""),
         pool=lambda node: pool_by_machine.get(node.name),
         role=lambda node: "worker" if node.node_role == "node" else node.role,
     )

@@ -180,6 +180,7 @@ export function NodePage({ id }: { id: string }) {
                   ...Object.fromEntries(hostColumns.map(({ title, cell }) => [title, cell!(node)])),
                   "Used by tasks": `${formatNumber(node.cpus_used)} cores, ${formatBytes(node.memory_used_bytes)}`,
                   Version: node.version,
+                  Reboot: node.reboot_step || (node.reboot_reason !== "" && `needed: ${node.reboot_reason}`),
                   Runtime: `${node.runtime} ${node.architecture}`,
                   Volumes: node.data.length > 0 && <Links to="volumes" ids={node.data} />,
                   Labels: chips(labelsOf(node)),

@@ -1,0 +1,98 @@
+"""The meaning of "healthy again": whatever worked before a node's turn works afterwards.
+
+Demanding a cluster without any problem instead would let one broken service prevent every kernel update.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from swarmlet.features.machines.reboot.impact import is_serving
+from swarmlet.features.volumes.core.cluster import has_role
+from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, FaultKind, find_faults
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import Service
+from swarmlet.model.reboots import HealthBaseline
+from swarmlet.model.spec import ServiceMode
+from swarmlet.model.volumes import MANAGED_CLASSES, CopyRole, Volume
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+
+MISSING_COPY_KINDS = (*UNAVAILABLE_KINDS, FaultKind.UNDER_REPLICATED)
+
+
+def measure_baseline(inputs: ReconcileInput, node: NodeId) -> HealthBaseline:
+    """Return the parts of the cluster that work now, as far as a node's reboot could break them."""
+    volumes = []
+    for name, stored in sorted(inputs.state.volumes.items()):
+        volume = stored.value
+        if node in (volume.node, *volume.replica_nodes) and not _find_missing_copy(inputs, volume):
+            volumes.append(name)
+    return HealthBaseline(
+        ready_counts=dict(_count_ready_tasks(inputs)),
+        volumes=tuple(volumes),
+        had_node_problems=bool(_list_node_problems(inputs, node)),
+    )
+
+
+def find_regressions(inputs: ReconcileInput, node: NodeId, baseline: HealthBaseline) -> Iterator[str]:
+    """Yield a description of each part that works less well than in the baseline, causes first."""
+    if not baseline.had_node_problems:
+        yield from _list_node_problems(inputs, node)
+    for name in baseline.volumes:
+        stored = inputs.state.volumes.get(name)
+        if stored and (fault := _find_missing_copy(inputs, stored.value)):
+            yield fault
+    yield from find_degraded_services(inputs, baseline)
+
+
+def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> Iterator[str]:
+    """Yield a description of each service that has fewer ready tasks than in the baseline, and should have more."""
+    ready_counts = _count_ready_tasks(inputs)
+    for service, earlier_count in sorted(baseline.ready_counts.items()):
+        stored = inputs.state.services.get(service)
+        if stored is None:
+            continue
+        expected_count = min(earlier_count, _count_desired_tasks(inputs, stored.value))
+        if ready_counts[service] < expected_count:
+            yield f"{service} has {ready_counts[service]} of {expected_count} tasks ready"
+
+
+def _count_ready_tasks(inputs: ReconcileInput) -> Counter[ServiceId]:
+    """Return the number of serving replicas of each service. A task and its replacement count once."""
+    slots = set()
+    for stored in inputs.state.tasks.values():
+        task = stored.value
+        if is_serving(inputs, task):
+            slots.add((task.service, task.slot or task.node))  # all tasks of a global service have slot 0
+    return Counter(service for service, _ in slots)
+
+
+def _count_desired_tasks(inputs: ReconcileInput, service: Service) -> int:
+    """Return an upper bound on the tasks that a service should have now. It may have been scaled down or finished."""
+    if service.is_stopped:
+        return 0
+    tasks = [stored.value for stored in inputs.state.tasks_of(service.id)]
+    finished_count = sum(task.final_exit_code == 0 for task in tasks)
+    if service.spec.mode is ServiceMode.GLOBAL:
+        return len(inputs.state.nodes) - finished_count
+    return inputs.state.desired_replicas_of(service) - finished_count
+
+
+def _find_missing_copy(inputs: ReconcileInput, volume: Volume) -> str:
+    """Return why a volume lacks its data or one of its copies, or "" if it has all."""
+    for fault in find_faults(inputs, volume):
+        if fault.kind in MISSING_COPY_KINDS:
+            return fault.summary
+    has_data = volume.is_provisioned and volume.volume_class in MANAGED_CLASSES
+    if has_data and not has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
+        return f"volume {volume.name} has not been reported by its node"
+    return ""
+
+
+def _list_node_problems(inputs: ReconcileInput, node: NodeId) -> list[str]:
+    observed = inputs.observed.nodes.get(node)
+    if observed is None or observed.facts is None:
+        return ["it has not reported its state"]
+    problems = list(observed.node_problems.messages)
+    for port, reason in sorted(observed.node_problems.ports.items()):
+        problems.append(f"published port {port}: {reason}")
+    return problems
