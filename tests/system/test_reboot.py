@@ -23,7 +23,7 @@ from lab.servers import Server, ServerLab, server_lab
 from swarmlet.api.relay import SYSTEM_SOCKET
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError
-from swarmlet.features.alerts.endpoints import LIST_ALERTS
+from swarmlet.features.alerts.endpoints import LIST_ALERTS, AlertsQuery
 from swarmlet.features.machines.endpoints import GET_REBOOT
 from swarmlet.features.machines.release import Target, build_release
 from swarmlet.features.nodes.endpoints import GET_STATUS
@@ -81,7 +81,7 @@ def lab() -> Iterator[ServerLab]:
         with server_lab() as lab, ThreadPoolExecutor() as pool:
             first, *others = [lab.create(preinstalled=True) for _ in range(3)]
             list(pool.map(install, lab.servers))
-            own_settings = f"""{SETTINGS} --set 'ingress.vip=["{floating_ip(lab)}"]'"""
+            own_settings = f"{SETTINGS} --set ingress.vip={floating_ip(lab)}"
             first.run(f"swarmlet init {own_settings} --set scheduling.agent_grace=30")
             join = first.run("swarmlet cluster join-token create --role voter --uses 2")
             list(pool.map(lambda server: server.run(f"{join} {own_settings}"), others))
@@ -112,7 +112,7 @@ def inspect_volume(server: Server) -> Any:
 
 def list_alerts(server: Server) -> list[str]:
     """Return the rules of all incidents so far that the absence of a host can cause."""
-    incidents = connect(server).call(LIST_ALERTS, query={"all": True})
+    incidents = connect(server).call(LIST_ALERTS, query=AlertsQuery(all=True))
     return sorted(incident.rule for incident in incidents if incident.rule.startswith(ABSENCE_RULES))
 
 
@@ -144,7 +144,7 @@ def wait_for_shutdown(lab: ServerLab, command: "subprocess.Popen[str]") -> Serve
 
 
 class Load:
-    """Requests to each server and to the floating IP, as from a load balancer that skips the server whose turn it is."""
+    """Requests to each server and to the floating IP. Those to the server whose turn it is may fail."""
 
     def __init__(self, lab: ServerLab) -> None:
         self._lab = lab
@@ -199,12 +199,11 @@ class Load:
 
 
 def test_status_names_the_hosts_that_need_a_reboot(lab: ServerLab) -> None:
-    first, second, third = lab.servers
+    first = lab.servers[0]
     assert first.run("swarmlet machine reboot").startswith("No host needs a reboot")
 
-    first.run("touch /run/reboot-required")
-    second.run("touch /run/reboot-required")
-    third.run("touch /run/reboot-required")
+    for server in lab.servers:
+        server.run("touch /run/reboot-required")
 
     needing_reboot = [server.name for server in lab.servers]
     eventually("all need it", lambda: connect(first).call(GET_STATUS).needing_reboot == needing_reboot, DEADLINE_S, 1)

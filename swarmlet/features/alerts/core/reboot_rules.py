@@ -39,6 +39,7 @@ def _is_expected(context: AlertContext, reboot: Reboot, condition: AlertConditio
     """Return whether a condition follows from the absence of the node that is being rebooted."""
     node = reboot.node
     assert node is not None
+    down_stacks = {stack_of(service) for service in reboot.downtime}
     match condition.key.rule:
         case AlertRule.NODE_LOST:
             return condition.key.subject == context.node_name(node)
@@ -48,7 +49,7 @@ def _is_expected(context: AlertContext, reboot: Reboot, condition: AlertConditio
             # Only a leader enforces the time limit, and there is none.
             is_in_time = context.now - reboot.step_started_at < reboot.health_timeout_s
             return reboot.accepts_quorum_loss and is_in_time
-        case AlertRule.SERVICE_DEGRADED | AlertRule.CRASH_LOOP if condition.stack in map(stack_of, reboot.downtime):
+        case AlertRule.SERVICE_DEGRADED | AlertRule.CRASH_LOOP if condition.stack in down_stacks:
             return True  # an application fails with its database, whether or not it declares the dependency
         case AlertRule.SERVICE_DEGRADED | AlertRule.VOLUME_UNDER_REPLICATED | AlertRule.IMAGE_UNDER_REPLICATED:
             return not condition.is_critical

@@ -6,7 +6,7 @@ Tasks with local data stay, because moving a volume takes longer than a reboot a
 from collections.abc import Iterator
 from functools import cached_property
 
-from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import ServiceMode
@@ -96,7 +96,7 @@ class RebootImpact:
         return VolumeRelations.of(self._state)
 
     @cached_property
-    def _pods(self) -> dict[tuple[str, str], list[Service]]:
+    def _pods(self) -> dict[tuple[StackName, str], list[Service]]:
         return services_by_pod(self._state)
 
     @cached_property

@@ -74,10 +74,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     service_problems += single_voter_warnings(snapshot.state, counted_services)
 
     may_read_nodes = principal.has_permission(Permission.READ)  # cluster-wide
-    if may_read_nodes:
-        problems = [*agent.problems(), *node_problems, *service_problems]
-    else:
-        problems = service_problems  # a caller who may read only some stacks sees no problems of nodes
+    # A caller who may read only some stacks sees nothing about nodes.
+    problems = [*agent.problems(), *node_problems, *service_problems] if may_read_nodes else service_problems
 
     architectures = [node.facts.architecture for node in nodes if node.facts]
     platforms = {f"linux/{normalize_architecture(name)}" for name in architectures if name}
