@@ -1,16 +1,18 @@
 """Backups tell the truth about real databases, can be restored beside them, and do not hurt them."""
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from lab.cluster import Cluster, eventually
+from lab import disk
+from lab.cluster import Cluster, cluster, eventually
 from lab.ledger import DATA, PASSWORD
 from lab.volumes import SHORT_LEASE, boot, read_marker, volume_cluster, volumes_directory
 from lab.workspace import run
-from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, only_on, output
+from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, output
 from tests.system.recorded_writes import DATABASES, SECOND, read_rows, run_client
 
 pytestmark = pytest.mark.full
@@ -20,7 +22,7 @@ BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
 REPLICATED = {"x-swarmlet": {"replicas": 2, "sync_interval": "1s", "lease": SHORT_LEASE}}
 NOT_BACKED_UP = {"x-swarmlet": {"backup": False}}
 ONLY_REPLICATED = {"x-swarmlet": REPLICATED["x-swarmlet"] | {"backup": False}}
-SMALL_DISK = "size=4g"
+SMALL_DISK_MIB = 1024
 POWER_CUTS = 20
 UNLOADABLE = """
 CREATE TABLE allowed AS SELECT 1 AS n;
@@ -33,17 +35,10 @@ INSERT INTO checked VALUES (1)
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(image_store()) as cluster:
-        last = cluster.agents[-1]
-        disk = volumes_directory(last)
-        disk.mkdir(mode=0o700)
-        cluster.workspace.record("mount", path=str(disk))
-        run("mount", "-t", "tmpfs", "-o", f"{SMALL_DISK},mode=0700", "tmpfs", str(disk))
-        last.host.power_off()  # a host copies the mount table when it boots
-        last.host.power_on()
-        cluster.start()
-        cluster.agents[0].cli("backup", "repository", "set", "default", "nodes")
-        yield cluster
+    with volume_cluster(image_store(), can_lose_power=True) as lab:
+        lab.start()
+        lab.agents[0].cli("backup", "repository", "set", "default", "nodes")
+        yield lab
 
 
 @pytest.fixture
@@ -256,14 +251,25 @@ def test_a_freeze_ends_when_the_agent_dies(shop: Stack) -> None:
     home.start(shop.cluster.addresses)
 
 
-def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(shop: Stack) -> None:
-    ledger, home = shop.ledger(), shop.cluster.agents[-1]
-    disk, pinned = str(volumes_directory(home)), {"deploy": only_on(home)}
-    services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
+@pytest.fixture
+def cramped_shop(tmp_path: Path) -> Iterator[Stack]:
+    """A stack on a single host that keeps its volumes on a small tmpfs."""
+    with cluster(1, "podman", image_store()) as lab:
+        lab.policy_level = None
+        disk.mount(lab.agents[0], SMALL_DISK_MIB, volumes_directory(lab.agents[0]))
+        lab.start()
+        yield Stack(lab, "shop", tmp_path)
+
+
+def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(cramped_shop: Stack) -> None:
+    shop = cramped_shop
+    ledger, (home,) = shop.ledger(), shop.cluster.agents
+    directory = volumes_directory(home)
+    services = {"db": ledger.service(f"data:{DATA}"), "app": IDLE | {"volumes": ["files:/files"]}}
     # Without CONFIG, a backup does not learn that this disk is a tmpfs, which it would report instead.
     command = [*REDIS.service["command"], "--rename-command", "CONFIG", "HIDDEN"]
     cache = Stack(shop.cluster, "cache", shop.directory)
-    cache.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]} | pinned}, data={})
+    cache.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
     shop.deploy(services, data=NOT_BACKED_UP, files={})
     run_client(cache, "db", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()
@@ -271,20 +277,17 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     ledger.create()
     shop.shell("app", "head -c 200m /dev/urandom >/files/large")
 
-    def measure_mib(column: str) -> int:
-        return int(run("df", "--block-size=1M", f"--output={column}", disk).split()[-1])
-
-    run("mount", "-o", f"remount,size={measure_mib('used') + 150}m", disk)
+    disk.leave_free(home, 150, directory)
     try:
         with ledger.writing():
             failed = shop.cli("backup", "shop", "--repository", "disk", check=False)
             assert failed.returncode == 1 and "are kept for the services" in output(failed)
-            assert measure_mib("avail") > 100
+            assert shutil.disk_usage(directory).free > 120 << 20
             suspect = shop.cli("backup", "cache", "--repository", "disk", check=False)
             assert suspect.returncode == 1 and "its disk has no room to save it" in output(suspect)
             run_client(cache, "db", REDIS, "write(1)")
     finally:
-        run("mount", "-o", f"remount,{SMALL_DISK}", disk)
+        disk.free(home, directory)
     ledger.verify()
     assert "No space left" not in shop.cli("logs", "shop.db").stdout
     assert "is in repository disk" in output(shop.cli("backup", "shop", "--repository", "disk"))

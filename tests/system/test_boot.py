@@ -13,7 +13,11 @@ from lab.tasks import containers, deploy
 
 WITHIN_S = 90.0
 HOST = "shop.example"
-SERVE = "echo started >>/data/starts; cat /run/secrets/word >/data/word; exec httpd -f -p 8080 -h /data"
+SERVE = """
+echo started >>/data/starts; busybox sync /data/starts
+cat /run/secrets/word >/data/word
+exec httpd -f -p 8080 -h /data
+"""
 
 
 def deploy_shop(lab: Cluster, agent: Agent) -> None:
@@ -22,7 +26,7 @@ def deploy_shop(lab: Cluster, agent: Agent) -> None:
         return {"image": image.NAME, "command": command, "stop_grace_period": "0s", "deploy": placement, **keys}
 
     services = {
-        "init": on_node("sh", "-c", "echo ran >>/data/inits", volumes=["data:/data"]),
+        "init": on_node("sh", "-c", "echo ran >>/data/inits; busybox sync /data/inits", volumes=["data:/data"]),
         "web": on_node(
             "sh",
             "-c",
@@ -55,7 +59,7 @@ def serves_https(agent: Agent, authority: str) -> bool:
     ],
 )
 def test_a_host_that_boots_alone_serves_its_last_known_tasks(count: int, workers: int) -> None:
-    with cluster(count, workers=workers) as lab:
+    with cluster(count, workers=workers, can_lose_power=True) as lab:
         lab.start(timeout_s=WITHIN_S)
         first, last = lab.agents[0], lab.agents[-1]
         address = last.host.address
@@ -69,10 +73,7 @@ def test_a_host_that_boots_alone_serves_its_last_known_tasks(count: int, workers
         authority = first.get("/v1/certificate-authority")["certificate"]
         eventually("it serves HTTPS", lambda: serves_https(last, authority), WITHIN_S)
         assert ("shop.single does not survive" in str(first.get("/v1/status")["problems"])) == (count == 2)
-        for agent in lab.agents:
-            agent.host.cut()
-        for agent in lab.agents:
-            agent.lose_host()
+        lab.cut_power(lab.agents)
 
         alone = copy.copy(lab)
         alone.agents = [last]  # the other hosts' engines are down

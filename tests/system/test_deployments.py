@@ -184,7 +184,7 @@ class Release:
         wait = WAIT_AT_GATE if self.stage in ("rolling out", "observing") else "true"
         migrate = {
             "build": "migration",
-            "command": ["sh", "-c", f"{wait}; echo 2 >>/data/schema"],
+            "command": ["sh", "-c", f"{wait}; echo 2 >>/data/schema; busybox sync /data/schema"],
             "restart": "no",
             "volumes": ["data:/data"],
         }
@@ -214,7 +214,7 @@ class Release:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    with volume_cluster(None) as lab:
+    with volume_cluster(None, can_lose_power=True) as lab:
         lab.use_default_node_wait()
         lab.start(timeout_s=60)
         yield lab
