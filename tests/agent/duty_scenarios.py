@@ -21,6 +21,7 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.model.images import ImageBlob
 from swarmlet.model.machines import MachineOffer, NodePool, ProviderKind
 from swarmlet.model.objects import Stack
+from swarmlet.model.reboots import Reboot
 from swarmlet.model.releases.archives import StoredRelease
 from swarmlet.model.releases.features import FEATURE_LEVEL
 from swarmlet.model.releases.upgrades import Upgrade, UpgradeState
@@ -175,6 +176,11 @@ async def an_aborted_upgrade(_leader: Agent, now: float) -> Work:
     return Work(storing(upgrade), upgrade.key, lambda state: state.upgrade and not state.upgrade.value.is_active)
 
 
+async def a_reboot_of_a_removed_node(_leader: Agent, now: float) -> Work:
+    reboot = Reboot(id="r", nodes=("gone",), node="gone", health_timeout_s=10, step_started_at=now)
+    return Work(storing(reboot), reboot.key, lambda state: state.reboot and not state.reboot.value.is_active)
+
+
 async def an_expired_join_token(_leader: Agent, _now: float) -> Work:
     return deletion_of(JoinToken(id="old", secret_hash="", root="", role=NodeRole.NODE, expires_at=0, uses=1))
 
@@ -203,6 +209,7 @@ SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "backup_checks": an_unchecked_backup,
     "backup_pruning": a_discarded_backup,
     "upgrade": an_aborted_upgrade,
+    "reboot": a_reboot_of_a_removed_node,
     "ca": an_expired_join_token,
     "secrets": an_unused_secret,
 }

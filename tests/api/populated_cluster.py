@@ -178,7 +178,7 @@ async def _add_nodes(cluster: PopulatedCluster) -> None:
     _report_node_states(cluster)
 
     async def survey() -> Survey:
-        member = Member("node1", NodeReport(release="old", target=("3.11", "amd64")))
+        member = Member("node1", NodeReport(release="old", target=("3.11", "amd64"), is_in_sync=True))
         return Survey({NODE: member}, frozenset({NODE}), NODE, time.time())
 
     cluster.api.agent.provide(SimpleNamespace(survey=survey), UpgradeDriver)  # there are no agents to poll

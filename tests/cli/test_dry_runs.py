@@ -100,6 +100,7 @@ SCENARIOS = {
     "cluster join-token rm": "{join_token}",
     "cluster ca rotate": "",
     "cluster upgrade": "--release new.tar",
+    "machine reboot": "node1",
     "auth token": "new --role admin",
     "auth certificate": "new --role admin --csr request.pem",
     "auth rm": "viewer",

@@ -1,6 +1,6 @@
 """One host's life on a real kernel with systemd, cgroup v2 and AppArmor: Debian 13 with crun, and Debian 12 with runc.
 
-A boot takes minutes, so each release has one guest, which boots three times. The tests run in order, and each leaves
+A boot takes minutes, so each release has one guest, which boots four times. The tests run in order, and each leaves
 the guest as the next expects it.
 """
 
@@ -249,6 +249,24 @@ def test_job_that_a_shutdown_interrupts_runs_again_although_it_exits_with_0(rebo
     assert (run["succeeded"], run["failed"]) == (0, 0)
     (finished,) = (task for task in rebooted.get("/v1/tasks")["items"] if task["service"] == "shop.signals")
     assert finished["exit_code"] == 0, "a task that had finished by itself keeps its result"
+
+
+def test_machine_reboot_gives_a_single_server_a_new_kernel_boot(host: VirtualMachine) -> None:
+    read_boot_id = "cat /proc/sys/kernel/random/boot_id"
+    boot_id = host.run(read_boot_id)
+    host.run("touch /boot/vmlinuz-updated")
+
+    plan = host.run("swarmlet machine reboot --detach --health-timeout 1h")
+    host.wait_until_off()
+    host.boot()
+    host.wait_until("the reboot has ended", lambda: not host.get("/v1/reboot")["is_active"])
+
+    assert "Reboot node1 (a kernel was installed since the last boot)." in plan
+    assert "Down until it is back: shop.web." in plan
+    assert host.run(read_boot_id) != boot_id
+    assert host.get("/v1/reboot")["rebooted"] == ["node1"]
+    assert host.get("/v1/status")["needing_reboot"] == []
+    assert "shop.web" in running(host)
 
 
 def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(host: VirtualMachine) -> None:

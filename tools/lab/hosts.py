@@ -10,12 +10,14 @@ process runtime, a power cut only kills processes.
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -70,6 +72,8 @@ BOOT_ID_HOOK = json.dumps(
 
 At this stage the hook runs in the container's mount namespace, with the future root as its working directory.
 """
+PROGRAM_DIRECTORIES = (Path(__file__).parents[2], Path(sys.prefix), Path(sys.base_prefix))
+"""The checkout, its virtual environment and Python, from which the hosts run their agents."""
 DROP_TABLE = "swarmlet_lab"
 CONTAINERS_CONF = """\
 [containers]
@@ -108,6 +112,18 @@ def rate_limited(link: str, megabytes_per_s: float) -> Iterator[None]:
         yield
     finally:
         run("tc", "qdisc", "del", "dev", link, "root")
+
+
+def format_srv_mounts(own_srv: Path, programs: Iterable[Path]) -> list[str]:
+    """Return the commands that give a host its own `/srv`, in which the directories of `programs` stay visible."""
+    commands = []
+    for directory in sorted({program.resolve() for program in programs}):
+        if directory.is_relative_to("/srv"):
+            source = shlex.quote(str(directory))
+            target = shlex.quote(str(own_srv / directory.relative_to("/srv")))
+            # Read-only, so that a host that clears its /srv cannot delete the checkout.
+            commands.append(f"mkdir -p {target} && mount --bind -o ro {source} {target}")
+    return [*commands, f"mount --rbind {own_srv} /srv"]
 
 
 class Host:
@@ -374,7 +390,7 @@ class NamespaceHost(Host):
         """Create the host's private mounts, which outlive its engine and last until the next boot."""
         mounted = self.directory / "mounted"
         mounted.unlink(missing_ok=True)
-        steps = [MOUNT_EMPTY, f"mount --bind {self.srv} /srv"]
+        steps = [MOUNT_EMPTY, *format_srv_mounts(self.srv, PROGRAM_DIRECTORIES)]
         if self._can_lose_power:
             steps += self._renew_boot_id()
         script = " && ".join([*steps, f"touch {mounted}", "exec sleep infinity"])

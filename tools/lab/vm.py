@@ -74,8 +74,12 @@ class VirtualMachine:
 
     def shut_down(self) -> None:
         """Shut the guest down in order, and wait until it is off."""
-        assert self._qemu is not None
         self.run("systemctl --no-block poweroff", check=False)
+        self.wait_until_off()
+
+    def wait_until_off(self) -> None:
+        """Wait until the guest has powered off or reset itself. It does not boot again without `boot`."""
+        assert self._qemu is not None
         self._qemu.wait(TIMEOUT_S)
         self.cut_power()
 

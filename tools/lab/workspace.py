@@ -16,8 +16,9 @@ from itertools import pairwise
 from pathlib import Path
 
 PREFIX = "swarmlet-lab-"
-PARENT = Path(tempfile.gettempdir() if len(tempfile.gettempdir()) <= 16 else "/tmp")
-"""Where labs are created. Podman refuses a runroot of more than 50 characters, so a long TMPDIR is ignored."""
+TMPDIR = tempfile.gettempdir()
+PARENT = Path(TMPDIR if len(TMPDIR) <= 16 and not Path(TMPDIR).is_relative_to("/srv") else "/tmp")
+"""Where labs are created. Podman refuses a runroot of more than 50 characters, and each host has its own /srv."""
 PROCESS_END_DEADLINE_S = 10.0
 RELEASE_DEADLINE_S = 60.0
 """Unmounting writes out dirty pages, which is slow on a busy disk."""

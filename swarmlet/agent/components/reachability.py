@@ -73,7 +73,9 @@ class ReachabilityComponent(AgentComponent):
     @override
     def problems(self) -> list[str]:
         problems = self.prober.describe_broken_links()
-        if self._published is not None and self._published.lacks_log:
+        # A node that is still joining lacks the log too. That keeps tasks away from it, but is no problem yet.
+        is_overdue = time.monotonic() - self._leader_heard_at >= NO_LOG_AFTER_S
+        if self._published is not None and self._published.lacks_log and is_overdue:
             problems.append("this node does not receive the cluster's log, so it gets no new tasks")
         if self._membership.is_outbound_only and self._cluster.is_voter(self._cluster.node_id):
             problems.append(

@@ -11,7 +11,7 @@ import shlex
 import subprocess
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Self
 
@@ -50,6 +50,10 @@ exit $status
 sudo's own input is only the password. A background `cat` copies the rest into a named pipe, through descriptor 3
 because a background job has no standard input. The inner shell gets the pipe as `$0`, and makes it the command's input.
 """
+BEGIN = "swarmlet-output-begins"
+END = "swarmlet-output-ends"
+FRAME = f'echo {BEGIN}; echo {BEGIN} >&2; "$@"; status=$?; echo {END}; echo {END} >&2; exit $status'
+"""Runs its arguments between two markers, since the user's login shell may print anything before and after them."""
 PREAMBLE = "export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin; umask 022; cd /\n"
 WRONG_PASSWORD = "sudo rejected the password: try again with the password of that user"
 KNOWN_FAILURES = {
@@ -141,7 +145,7 @@ class HostConnection:
         elif self.user_id != 0:
             argv = ["sudo", "-n", "--", *argv]
 
-        with self._start(argv, timeout_s) as (process, errors, made_progress):
+        with self._start(["sh", "-c", FRAME, "swarmlet", *argv], timeout_s) as (process, errors, made_progress):
             assert process.stdin is not None
             with suppress(BrokenPipeError), process.stdin:  # if the script exits early, its status is reported
                 if self.needs_password:
@@ -151,16 +155,21 @@ class HostConnection:
                     made_progress.set()
 
             lines = []
-            for line in _read_lines(process):
+            for line in _select_framed_lines(_read_lines(process)):
                 made_progress.set()
                 lines.append(line)
                 on_line(line)
             status = process.wait()
-            if status == 0:
+            before_script, marker, script_errors = _read_text(errors).partition(BEGIN)
+            if status == 0 and marker:
                 return "\n".join(lines)
-            problem = _summarize(_read_text(errors))
+            # Without the marker, the script never started, and the message is from ssh or from the login shell.
+            problem = _summarize(script_errors.partition(END)[0] if marker else before_script)
 
-        if status == SSH_FAILED or status < 0:
+        if status == 0:
+            problem = "its login shell did not run the command: log in as a user with an ordinary shell"
+
+        elif status == SSH_FAILED or status < 0:
             detail = f" ({problem})" if problem else ""
             problem = f"the connection was lost or timed out{detail}: run the command again"
         raise HostFailed(self.destination, problem or f"a command failed with status {status}")
@@ -175,7 +184,7 @@ class HostConnection:
         """
         with tempfile.TemporaryFile() as errors:
             try:
-                command = self._build_command(shlex.join(argv))
+                command = self._build_command(" ".join(map(_quote, argv)))
                 process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
             except OSError as error:
                 raise HostFailed(self.destination, f"ssh cannot be run ({error}): install OpenSSH") from error
@@ -197,6 +206,25 @@ class HostConnection:
             finally:
                 is_finished.set()
                 made_progress.set()  # wakes the watchdog, so that it ends
+
+
+def _quote(argument: str) -> str:
+    """Quote an argument for the login shell. Backslashes go outside the quotes, within which fish interprets them."""
+    return shlex.quote(argument).replace("\\", r"'\\'")
+
+
+def _select_framed_lines(lines: Iterable[str]) -> Iterator[str]:
+    """Consume all lines, and yield those between the markers. A marker follows any text that lacks a newline."""
+    is_inside = False
+    for line in lines:
+        if not is_inside:
+            is_inside = line.endswith(BEGIN)
+        elif line.endswith(END):
+            is_inside = False
+            if last_line := line.removesuffix(END).rstrip():
+                yield last_line
+        else:
+            yield line
 
 
 def _read_lines(process: "subprocess.Popen[bytes]") -> Iterator[str]:

@@ -12,6 +12,7 @@ from swarmlet.features.volumes.core.operations import NewOperation
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.objects import Drain
 from swarmlet.model.observed import ZONE_LABEL
+from swarmlet.model.reboots import RebootStep
 from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volume_claims import VolumeUsage
@@ -163,6 +164,19 @@ def test_longhorn_1035_the_primary_resumes_after_all_hosts_reboot() -> None:
 
     assert "an unknown amount of writes" in sim.operations[0].error
     assert (sim.volume().node, sim.volume().epoch, sim.volume().last_loss) == (A, 1, None)
+
+
+@pytest.mark.parametrize("is_primary", [True, False], ids=["primary", "replica"])
+def test_planned_reboot_neither_fails_over_nor_rebuilds_a_replica(is_primary: bool) -> None:
+    sim = cluster_with(2)
+    before = sim.volume()
+    node = A if is_primary else before.replica_nodes[0]
+    sim.commit(sim.state.nodes[node].build_update(reboot_step=RebootStep.REBOOTING))
+
+    sim.inject("power", node, 2 * REBUILD_AFTER_S)
+    sim.settle()
+
+    assert (sim.volume(), sim.operations) == (before, [])
 
 
 def test_an_agent_that_returns_within_its_grace_period_loses_nothing() -> None:
