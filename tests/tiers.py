@@ -58,7 +58,7 @@ EXPECTED_SKIPS = (
 
 AREAS = {
     # Core packages.
-    "agent": "boot libraries machines systemd upgrade",
+    "agent": "boot lab_hosts libraries machines systemd upgrade",
     "api": "api_memory connections openapi",
     "cli": "terminal",
     "client": "client ssh_addresses",

@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from lab.hosts import format_srv_mounts
 from lab.workspace import run
+
+pytestmark = pytest.mark.full
 
 
 def test_checkout_below_srv_stays_visible_in_a_host_s_own_srv(tmp_path: Path) -> None:

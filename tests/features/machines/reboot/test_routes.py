@@ -1,0 +1,23 @@
+"""Starting and aborting a rolling reboot through the API. No leader duty runs, so nothing follows from it."""
+
+from pathlib import Path
+
+from tests.api.api_builders import TOKEN
+from tests.api.populated_cluster import a_populated_cluster
+
+
+async def test_reboot_starts_only_with_its_consequences_accepted_and_excludes_another(tmp_path: Path) -> None:
+    async with a_populated_cluster(tmp_path) as cluster:
+        (plan,) = (await cluster.send("GET reboot/plan", None))["nodes"]
+        accepted = {"nodes": ["node1"], "accepts_quorum_loss": True, "accepted_downtime": plan["downtime"]}
+
+        async def find_refusal(request: dict[str, object]) -> str:
+            status, text = await cluster.api.ask(TOKEN, "POST /v1/reboot", json=request)
+            assert status == 409
+            return text
+
+        assert "would lose its quorum" in await find_refusal(accepted | {"accepts_quorum_loss": False})
+        assert "would be down" in await find_refusal(accepted | {"accepted_downtime": []})
+        assert (await cluster.send("POST reboot", accepted))["remaining"] == ["node1"]
+        assert "a reboot is in progress" in await find_refusal(accepted)
+        assert not (await cluster.send("DELETE reboot", None))["is_active"]
