@@ -254,7 +254,9 @@ class _Turn:
     def _describe_departure(self, task: Task) -> str:
         if task.run and task.may_start:
             return f"a run of {task.service} is in progress"
-        return f"moving {task.service}"
+        leader = self._inputs.observed.nodes.get(self._survey.leader) if self._survey.leader else None
+        problem = leader.problems.get(task.service) if leader else None
+        return f"moving {task.service}: {problem.message}" if problem else f"moving {task.service}"
 
     def _request_moves(self, leaving_tasks: Sequence[Task], *, is_settled: bool) -> list[Transaction]:
         """Return the requests to move the tasks that have not been asked yet.

@@ -4,13 +4,13 @@ Demanding a cluster without any problem instead would let one broken service pre
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from swarmlet.features.machines.reboot.impact import is_serving
 from swarmlet.features.volumes.core.cluster import has_role
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, FaultKind, find_faults
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.reboots import HealthBaseline
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.volumes import MANAGED_CLASSES, CopyRole, Volume
@@ -26,8 +26,10 @@ def measure_baseline(inputs: ReconcileInput, node: NodeId) -> HealthBaseline:
         volume = stored.value
         if node in (volume.node, *volume.replica_nodes) and not _find_missing_copy(inputs, volume):
             volumes.append(name)
+    # A task that is only between two crashes cannot be expected to stay ready.
+    stable_tasks = [task for task in _list_serving_tasks(inputs) if not _is_crash_looping(inputs, task)]
     return HealthBaseline(
-        ready_counts=dict(_count_ready_tasks(inputs)),
+        ready_counts=dict(_count_replicas(stable_tasks)),
         volumes=tuple(volumes),
         had_node_problems=bool(_list_node_problems(inputs, node)),
     )
@@ -46,7 +48,7 @@ def find_regressions(inputs: ReconcileInput, node: NodeId, baseline: HealthBasel
 
 def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> Iterator[str]:
     """Yield a description of each service that has fewer ready tasks than in the baseline, and should have more."""
-    ready_counts = _count_ready_tasks(inputs)
+    ready_counts = _count_replicas(_list_serving_tasks(inputs))
     for service, earlier_count in sorted(baseline.ready_counts.items()):
         stored = inputs.state.services.get(service)
         if stored is None:
@@ -56,13 +58,18 @@ def find_degraded_services(inputs: ReconcileInput, baseline: HealthBaseline) -> 
             yield f"{service} has {ready_counts[service]} of {expected_count} tasks ready"
 
 
-def _count_ready_tasks(inputs: ReconcileInput) -> Counter[ServiceId]:
-    """Return the number of serving replicas of each service. A task and its replacement count once."""
-    slots = set()
-    for stored in inputs.state.tasks.values():
-        task = stored.value
-        if is_serving(inputs, task):
-            slots.add((task.service, task.slot or task.node))  # all tasks of a global service have slot 0
+def _list_serving_tasks(inputs: ReconcileInput) -> list[Task]:
+    return [stored.value for stored in inputs.state.tasks.values() if is_serving(inputs, stored.value)]
+
+
+def _is_crash_looping(inputs: ReconcileInput, task: Task) -> bool:
+    status = inputs.observed.status(task.node, task.id)
+    return status is not None and status.crash_looping
+
+
+def _count_replicas(tasks: Iterable[Task]) -> Counter[ServiceId]:
+    """Return the number of replicas of each service among some tasks. A task and its replacement count once."""
+    slots = {(task.service, task.slot or task.node) for task in tasks}  # all tasks of a global service have slot 0
     return Counter(service for service, _ in slots)
 
 

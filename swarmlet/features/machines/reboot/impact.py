@@ -28,12 +28,12 @@ _ALL_FILTERS = SchedulerRules(FILTERS, ())
 
 
 def is_serving(inputs: ReconcileInput, task: Task) -> bool:
-    """Return whether a task is a replica that is ready, and not just between two crashes."""
+    """Return whether a task is a replica that its node confirms as ready."""
     status = inputs.observed.status(task.node, task.id)
     if status is None or task.run or not task.may_start:
         return False
     is_confirmed = inputs.observed.liveness(task.node) is Liveness.ALIVE and not status.is_unobserved
-    return is_confirmed and status.ready and not status.crash_looping
+    return is_confirmed and status.ready
 
 
 class RebootImpact:

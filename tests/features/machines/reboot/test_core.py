@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarmlet.features.machines.reboot.core import abort
 from swarmlet.model.ids import NodeId, ServiceId
-from swarmlet.model.observed import FloatingIpStatus, Liveness, NodeProblems
+from swarmlet.model.observed import FloatingIpStatus, Health, Liveness, NodeProblems, Phase
 from swarmlet.model.reboots import RebootStep
 from swarmlet.model.service.placement import Placement
 from swarmlet.model.service.rollout import RolloutPolicy
@@ -177,6 +177,19 @@ def test_service_that_does_not_recover_stops_the_reboot() -> None:
 
     assert "web.app has 0 of 1 tasks ready" in rolling.run().failure
     assert rolling.shutdowns == [N2]
+
+
+def test_application_that_crashed_while_its_database_was_away_has_recovered_once_it_stays_ready() -> None:
+    rolling = running(bound_to("n3"))
+    cluster = rolling.cluster
+    rolling.start("n2")
+    rolling.run(until=RebootStep.REBOOTING)
+
+    record = rolling.run(
+        lambda: cluster.publish(cluster.running()[0], Phase.RUNNING, Health.HEALTHY, crash_looping=True)
+    )
+
+    assert record.rebooted == (N2,)
 
 
 def test_new_problem_of_the_host_stops_the_reboot() -> None:
