@@ -50,6 +50,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     long_running_services = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
+    all_node_views = node_views(snapshot)
     node_problems = _list_node_problems(snapshot, agent.node_id)
     for decision in snapshot.pool_decisions:
         if decision.problem:
@@ -71,10 +72,9 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     counted_services = [service for service in all_services if is_counted(service.stack)]
     service_problems += single_voter_warnings(snapshot.state, counted_services)
 
-    if principal.has_permission(Permission.READ):  # cluster-wide
-        problems = [*agent.problems(), *node_problems, *service_problems]
-    else:
-        problems = service_problems  # a caller who may read only some stacks sees no problems of nodes
+    may_read_nodes = principal.has_permission(Permission.READ)  # cluster-wide
+    # A caller who may read only some stacks sees nothing about nodes.
+    problems = [*agent.problems(), *node_problems, *service_problems] if may_read_nodes else service_problems
 
     architectures = [node.facts.architecture for node in nodes if node.facts]
     platforms = {f"linux/{normalize_architecture(name)}" for name in architectures if name}
@@ -102,6 +102,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         feature_level=snapshot.state.active_feature_level,
         platforms=sorted(platforms),
         builders=builders,
+        needing_reboot=[view.name for view in all_node_views if view.reboot_reason and may_read_nodes],
+        reboot_activity=_describe_reboot(snapshot) if may_read_nodes else "",
         problems=problems,
     )
 
@@ -119,3 +121,10 @@ def _list_node_problems(snapshot: ClusterSnapshot, local_node: NodeId) -> list[s
     if silent_names:
         problems.append(f"This node has no contact with {format_name_list(silent_names)}. See 'swarmlet node ls'.")
     return problems
+
+
+def _describe_reboot(snapshot: ClusterSnapshot) -> str:
+    stored = snapshot.state.reboot
+    if stored is None or not stored.value.is_active:
+        return ""
+    return stored.value.activity or "checking the next host"
