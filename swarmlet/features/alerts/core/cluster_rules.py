@@ -229,15 +229,10 @@ def check_certificate_expiry(context: AlertContext) -> Iterator[AlertCondition]:
         left_s = certificate.expires_at - context.now
         lifetime_s = certificate.expires_at - certificate.valid_from
         needs_operator = not is_auto_renewed or left_s < ACME_LIFETIME_LEFT_FRACTION * lifetime_s
-<<<<<<< HEAD
-        if left_s < EXPIRY_WARNING_S and needs_operator:
+        if left_s < EXPIRY_WARNING_S and needs_operator and is_in_use(context.state, certificate, context.now):
             yield build_expiry_condition(
                 "ingress", certificate.name, certificate.expires_at, "swarmlet network cert ls"
             )
-=======
-        if left_s < EXPIRY_WARNING_S and needs_operator and is_in_use(context.state, certificate, context.now):
-            yield build_expiry_condition(certificate.name, certificate.expires_at, "swarmlet network cert ls")
->>>>>>> certs
     for node, stored in context.state.tables[NODE_CERTIFICATES].objects.items():
         if node in context.state.nodes and stored.value.expires_at < context.now + NODE_CERTIFICATE_LEFT_S:
             yield build_expiry_condition(
