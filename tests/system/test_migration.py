@@ -31,7 +31,22 @@ from swarmlet.features.kubernetes.commands.migration.commands import COPY_IMAGE
 
 pytestmark = pytest.mark.full
 
-COPY_PROGRAMS = "awk bash cat chmod du mkdir mv rm sha256sum sleep stat sync tar tee".split()
+COPY_PROGRAMS = [
+    "awk",
+    "bash",
+    "cat",
+    "chmod",
+    "du",
+    "mkdir",
+    "mv",
+    "rm",
+    "sha256sum",
+    "sleep",
+    "stat",
+    "sync",
+    "tar",
+    "tee",
+]
 DEADLINE_S = 180.0
 LOCKED = "the volumes are locked"
 SHOP = Path(__file__).parent / "migration" / "shop"

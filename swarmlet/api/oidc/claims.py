@@ -15,7 +15,23 @@ from swarmlet.model.oidc import OidcProvider, get_claim, has_verified_email
 NAME_LENGTH_MAX = 255
 VALUE_CHARS_MAX = 300
 DESCRIPTION_CHARS_MAX = 2_000
-HIDDEN_CLAIMS = frozenset("iss aud azp exp iat nbf jti sid nonce auth_time at_hash c_hash _claim_sources".split())
+HIDDEN_CLAIMS = frozenset(
+    [
+        "iss",
+        "aud",
+        "azp",
+        "exp",
+        "iat",
+        "nbf",
+        "jti",
+        "sid",
+        "nonce",
+        "auth_time",
+        "at_hash",
+        "c_hash",
+        "_claim_sources",
+    ]
+)
 """They describe the token and not the user. `_claim_sources` can hold other tokens."""
 Claims = Mapping[str, Any]
 

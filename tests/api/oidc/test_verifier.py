@@ -157,9 +157,7 @@ async def test_booleans_and_numbers_can_be_mapped(
 
 
 @pytest.mark.filterwarnings("ignore:EdDSA is deprecated")
-@pytest.mark.parametrize(
-    "header", [{"alg": "EdDSA"}, {"alg": "Ed25519", "typ": "application/jwt", "kid": "ed"}]
-)
+@pytest.mark.parametrize("header", [{"alg": "EdDSA"}, {"alg": "Ed25519", "typ": "application/jwt", "kid": "ed"}])
 async def test_rare_headers_and_null_claims_are_accepted(node: Node, provider: OpenIdProvider, header: dict) -> None:
     provider.keys["ed"] = Ed25519PrivateKey.generate()
     claims = provider.claims(aud=[CLIENT_ID]) | {"nbf": None, "azp": None}

@@ -79,7 +79,7 @@ PASSES = {
     "verified": TAR_TEMPLATE.format("--compare"),
 }
 """The scripts that each read the whole volume as a tar stream, keyed by their verb in progress messages."""
-# Prints the bytes that a new copy may take: the free space, and that of the earlier copy if that is going to be deleted.
+# Prints the bytes that a new copy may take: the free space, plus an earlier copy that is going to be deleted.
 MEASURE_ROOM = """
   room=$(( $(stat --file-system --format='%a * %S' .) ))
   if [ "$replaces" ] && [ -e "$data" ]; then room=$(( room + $(du -sB1 "$data" | awk '{ print $1 }') )); fi
