@@ -107,3 +107,21 @@ def test_a_wait_that_may_still_succeed_lasts_until_the_timeout(objects: Objects)
     outcomes = [startup.advance(Namespace(objects), now).outcome for now in (1, TIMEOUT_S - 1, TIMEOUT_S)]
 
     assert outcomes == [Outcome.WAITING, Outcome.WAITING, Outcome.TIMED_OUT]
+
+
+def test_two_brief_failures_around_a_long_pull_do_not_end_the_wait() -> None:
+    startup = start(a_workload("deployment/db"))
+    states = {1: UNSCHEDULABLE, 2: PULLING, 99: PULLING, 100: NOT_PULLED}
+
+    steps = [startup.advance(Namespace(a_deployment("db", status)), now) for now, status in states.items()]
+
+    assert steps[-1].outcome is Outcome.WAITING
+
+
+def test_a_start_is_not_ready_while_a_workload_is_unapplied() -> None:
+    """kubectl lists one kind after another, so a pod's state can be older than its workload's."""
+    startup = start(a_workload("deployment/db"), a_workload("deployment/web", db="started"))
+
+    step = startup.advance(Namespace(a_deployment("db", {"phase": "Pending"}, ready=1)), 1)
+
+    assert step.outcome is Outcome.WAITING

@@ -44,10 +44,14 @@ class Startup:
         self._once_ready_names = set[str]()
         self._last_progress_at = now
         self._last_unready_at = now
-        self._stuck_since: float | None = None
+        self._last_step_at = now
+        self._stuck_s = 0.0
+        """The time since the last progress in which all unready workloads were stuck. A crash loop has gaps."""
 
     def advance(self, namespace: Namespace, now: float) -> Step:
         """Return the next step. The caller must apply its workloads before it calls again."""
+        elapsed_s = now - self._last_step_at
+        self._last_step_at = now
         applied = [workload for workload in self._workloads if workload.name in self._applied_names]
         failed_names = [workload.name for workload in applied if namespace.has_failed(workload.name)]
         if failed_names:
@@ -61,21 +65,20 @@ class Startup:
                 startable_names.append(workload.name)
         if startable_names or not ready_names <= self._once_ready_names:
             self._last_progress_at = now
-            self._stuck_since = None
+            self._stuck_s = 0.0
         self._once_ready_names |= ready_names
         self._applied_names.update(startable_names)
 
         unready_names = sorted(self._applied_names - ready_names)
-        if not unready_names:
+        if len(ready_names) == len(self._workloads):
             is_stable = now - self._last_unready_at >= self._stable_s
             return Step(Outcome.READY if is_stable else Outcome.WAITING)
         self._last_unready_at = now
 
         # A program may crash until another one is up, without declaring that. So all of them must be stuck.
-        if not startable_names and all(map(namespace.is_stuck, unready_names)):
-            if self._stuck_since is None:
-                self._stuck_since = now
-            if now - self._stuck_since >= STUCK_S:
+        if unready_names and not startable_names and all(map(namespace.is_stuck, unready_names)):
+            self._stuck_s += elapsed_s
+            if self._stuck_s >= STUCK_S:
                 return Step(Outcome.STUCK, unready_names)
         if now - self._last_progress_at >= self._timeout_s:
             return Step(Outcome.TIMED_OUT, unready_names)
