@@ -232,24 +232,13 @@ class IncidentTracker:
         inhibited = _select_inhibited(conditions, graph, open_incidents, silences, unix_now)
         due = self._select_due(self._select_unexplained(conditions, graph, inhibited.keys(), now), now)
 
-        # A condition that has held long enough fires. An inhibited one is stored at once, so that the next leader
-        # knows when it began.
-        open_counts = Counter(map(_limit_class, open_incidents.values()))
-        for key, condition in (due | inhibited).items():
-            existing = open_incidents.get(key)
-            has_nothing_to_change = existing is not None and not (existing.is_inhibited and key in due)
-            if has_nothing_to_change:
-                continue
-            incident = _new_incident(condition, resolved, unix_now, is_inhibited=key not in due)
-            # Alerts about the cluster itself have no stack, and are exempt from the limit.
-            if open_counts[_limit_class(incident)] >= OPEN_MAX and incident.stack:
-                continue
-            open_counts[_limit_class(incident)] += 1
-            if existing is None:
+        for incident in _build_incidents(due, inhibited, open_incidents, resolved, unix_now):
+            # An inhibited incident that fires is replaced, and must not be changed a second time below.
+            replaced = open_incidents.pop(IncidentKey.from_incident(incident), None)
+            if replaced is None:
                 changes.opened.append(incident)
             else:
-                changes.changed.append(incident.model_copy(update={"id": existing.id}))
-                del open_incidents[key]  # it must not be changed twice
+                changes.changed.append(incident.model_copy(update={"id": replaced.id}))
 
         current_conditions = _index_conditions(conditions, preferred=due)
         for incident in self._select_ended(open_incidents, current_conditions.keys(), now):
@@ -376,6 +365,33 @@ def _index_conditions(
         for key in condition.implied_keys:
             by_key.setdefault(key, condition)
     return by_key
+
+
+def _build_incidents(
+    due: Mapping[IncidentKey, AlertCondition],
+    inhibited: Mapping[IncidentKey, AlertCondition],
+    open_incidents: Mapping[IncidentKey, Incident],
+    resolved: Collection[Incident],
+    unix_now: float,
+) -> list[Incident]:
+    """Return the incidents that fire now, and then the newly inhibited ones, as far as `OPEN_MAX` allows."""
+    candidates = []
+    for key, condition in due.items():
+        if key not in open_incidents or open_incidents[key].is_inhibited:
+            candidates.append(_new_incident(condition, resolved, unix_now, is_inhibited=False))
+    # An inhibited condition is stored without a hold time, so that the next leader knows when it began.
+    for key, condition in inhibited.items():
+        if key not in open_incidents:
+            candidates.append(_new_incident(condition, resolved, unix_now, is_inhibited=True))
+
+    incidents = []
+    open_counts = Counter(map(_limit_class, open_incidents.values()))
+    for incident in candidates:
+        # Alerts about the cluster itself have no stack, and are exempt from the limit.
+        if open_counts[_limit_class(incident)] < OPEN_MAX or not incident.stack:
+            open_counts[_limit_class(incident)] += 1
+            incidents.append(incident)
+    return incidents
 
 
 def _limit_class(incident: Incident) -> AlertSeverity | None:
