@@ -12,6 +12,7 @@ from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey, Ca
 from swarmlet.features.alerts.core.service_rules import ServiceAlertRules
 from swarmlet.features.volumes.protection.problems import find_problems
 from swarmlet.model.alerts import AlertRule
+from tests.features.alerts.core import scenarios
 from tests.features.alerts.core.scenarios import EXPECTED_WAITS, FAULTS, simulate
 from tests.features.alerts.core.simulation import Scenario, Violation
 
@@ -72,30 +73,65 @@ def _replace(owner: object, name: str, value: object) -> Plant:
     return lambda patch: patch.setattr(owner, name, value)
 
 
-PLANTED: dict[str, tuple[Plant, str]] = {
-    "ignoring severity": (_ignore_severity, "a warning inhibits|paged nobody"),
-    "blaming a dependency that serves": (_blame_serving_dependencies, "paged nobody"),
-    "old causes explain everything": (_replace(incidents, "CONSEQUENCE_WITHIN_S", inf), "paged nobody"),
-    "silenced causes inhibit": (_replace(incidents, "_is_notified", lambda *_: True), "paged nobody"),
-    "forgetting when an effect began": (_forget_inhibited_incidents, "paged twice"),
-    "no time to recover": (_replace(incidents, "RECOVERY_S", 1.0), "needless page|paged twice"),
-    "not waiting for causes": (_replace(CauseGraph, "find_delay_s", lambda *_: None), "needless page|paged twice"),
-    "one incident for all backup faults": (_share_backup_incident, "no new incident"),
-    "one incident for all disk faults": (_share_disk_incident, "paged nobody"),
-    "frozen summaries": (_replace(IncidentTracker, "_refresh_summaries", lambda *_: []), "stale"),
-    "no expected waits": (_replace(ExpectedWaits, "find_wait", lambda *_, **__: None), "needless page|paged twice"),
-    "endless waits": (_replace(ExpectedWaits, "find_wait", lambda *_, **__: ExpectedWait(inf, None)), "paged nobody"),
-    "ignoring progress": (_replace(ExpectedWaits, "_measure_data_progress", lambda _: None), "needless page"),
+NOBODY = "paged nobody"
+NEEDLESS = "needless page"
+TWICE = "paged twice"
+PLANTED: dict[str, tuple[Plant, Scenario, str]] = {
+    "ignoring severity": (_ignore_severity, scenarios.outage_just_after_a_warning, f"a warning inhibits|{NOBODY}"),
+    "blaming a dependency that serves": (
+        _blame_serving_dependencies,
+        scenarios.outage_beside_a_dependency_that_pages_but_serves,
+        NOBODY,
+    ),
+    "old causes explain everything": (
+        _replace(incidents, "CONSEQUENCE_WITHIN_S", inf),
+        scenarios.dependent_fails_long_after_its_dependency,
+        NOBODY,
+    ),
+    "silenced causes inhibit": (
+        _replace(incidents, "_is_notified", lambda *_: True),
+        scenarios.silenced_dependency_fails,
+        NOBODY,
+    ),
+    "forgetting when an effect began": (_forget_inhibited_incidents, scenarios.dependency_fails, TWICE),
+    "no time to recover": (
+        _replace(incidents, "RECOVERY_S", 1.0),
+        scenarios.dependent_recovers_after_its_dependency,
+        f"{NEEDLESS}|{TWICE}",
+    ),
+    "not waiting for causes": (_replace(CauseGraph, "find_delay_s", lambda *_: None), scenarios.data_is_missing, TWICE),
+    "one incident for all backup faults": (
+        _share_backup_incident,
+        scenarios.backups_fail_in_several_ways,
+        "no new incident",
+    ),
+    "one incident for all disk faults": (_share_disk_incident, scenarios.disk_fails_after_it_was_nearly_full, NOBODY),
+    "frozen summaries": (
+        _replace(IncidentTracker, "_refresh_summaries", lambda *_: []),
+        scenarios.replicas_fail_one_by_one,
+        "stale",
+    ),
+    "no expected waits": (_replace(ExpectedWaits, "find_wait", lambda *_, **__: None), scenarios.move, NEEDLESS),
+    "endless waits": (
+        _replace(ExpectedWaits, "find_wait", lambda *_, **__: ExpectedWait(inf, None)),
+        scenarios.move_is_stuck,
+        NOBODY,
+    ),
+    "ignoring progress": (
+        _replace(ExpectedWaits, "_measure_data_progress", lambda _: None),
+        scenarios.long_restore,
+        NEEDLESS,
+    ),
 }
+"""Each bug with the scenario that catches it, and the violation."""
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    plant, violation = PLANTED[bug]
+    plant, scenario, violation = PLANTED[bug]
     plant(monkeypatch)
 
     with pytest.raises(Violation, match=violation):
-        for seed in range(3):
-            for scenario in SCENARIOS:
-                simulate(scenario, seed)
+        for seed in range(5):
+            simulate(scenario, seed)

@@ -1,5 +1,6 @@
 """Random schedules for the autoscaler, and planted bugs that the simulation must catch."""
 
+import re
 from collections.abc import Callable
 
 import pytest
@@ -65,4 +66,9 @@ def test_a_planted_bug_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> N
 
     with pytest.raises(Violation, match=violation):
         for seed in SEARCHED_SEEDS:
-            Simulation(seed).simulate(hours=10)
+            try:
+                Simulation(seed).simulate(hours=10)
+            except Violation as error:
+                # The bug may break another invariant first, but the one that is meant for it must catch it too.
+                if re.search(violation, str(error)):
+                    raise
