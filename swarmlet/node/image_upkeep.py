@@ -5,6 +5,7 @@ their new tasks start sooner.
 """
 
 import asyncio
+import itertools
 import time
 from collections.abc import Callable
 
@@ -73,29 +74,36 @@ class ImagePrepuller:
     async def _pull_until_present(self, image_hash: str, stack: str, template: TaskTemplate) -> None:
         """Retry a pull until it succeeds. An error is published only after several failures in a row."""
         failures = 0
-        while error := await self._try_pull(stack, template, failures):
+        while error := await self._try_pull(stack, template):
             failures += 1
             if failures >= self._settings.image_lacking_after:
                 self._publish_result(image_hash, error[:ERROR_CHARS_MAX])
             await asyncio.sleep(self._settings.image.delay_s(failures))
         self._publish_result(image_hash, "")
 
-    async def _try_pull(self, stack: str, template: TaskTemplate, earlier_failures: int) -> str:
+    async def _try_pull(self, stack: str, template: TaskTemplate) -> str:
         """Pull a template's image once, and return the error message, or "" on success."""
         try:
-            await self._images.ensure_present(
-                template.image, template.pull_policy, signed_by=template.signed_by, stack=stack
-            )
-        except EngineDamaged as damage:
-            if earlier_failures + 1 >= self._settings.damage_reported_after:
-                self._damage.report(template.image, str(damage))
-            return str(damage)
+            await self._pull_despite_damage(stack, template)
         except (ContainerRuntimeError, TimeoutError) as error:
             return getattr(error, "message", str(error)) or "the pull timed out"
         except Exception as error:  # a bug in the runtime must not stop the agent
             log.exception("prepull_failed", image=template.image)
             return f"{type(error).__name__}: {error}"
         return ""
+
+    async def _pull_despite_damage(self, stack: str, template: TaskTemplate) -> None:
+        """Pull an image, and retry for as long as the engine is at fault. A published error would fail the rollout."""
+        for attempt in itertools.count(1):
+            try:
+                await self._images.ensure_present(
+                    template.image, template.pull_policy, signed_by=template.signed_by, stack=stack
+                )
+                return
+            except EngineDamaged as damage:
+                if attempt >= self._settings.damage_reported_after:
+                    self._damage.report(template.image, str(damage))
+            await asyncio.sleep(self._settings.engine.delay_s(attempt))
 
     def _publish_result(self, image_hash: str, error: str) -> None:
         if self._error_by_image.get(image_hash) != error:

@@ -57,11 +57,11 @@ class OperationRetries:
         self._resource_failures = 0
 
     def record_engine_damage(self, now: float) -> None:
-        """Record that the node's engine is at fault, and schedule the next attempt, which may pull the image again."""
+        """Record that the node's engine is at fault, and schedule the next attempt."""
         self._damage_failures += 1
         self.damage = self.reason
         self._call_failures = 0  # so that `engine_responded` does not cut this backoff short
-        self.due_at = now + self._settings.image.delay_s(self._damage_failures)
+        self.due_at = now + self._settings.engine.delay_s(self._damage_failures)
 
     def clear_engine_damage(self) -> None:
         """Forget the engine's fault, because an attempt has got past it."""

@@ -34,7 +34,7 @@ from swarmlet.node.runtime.podman.storage import EngineStorage
 PAUSE_REPOSITORY = "localhost/podman-pause:"
 """Podman builds this image for the first pod, and builds it again if it is missing."""
 VERDICT_TTL_S = 600.0
-"""An intact image is not examined again for this long. A bad release is refused many times, and an export is costly."""
+"""An image is not examined again for this long. A bad release is refused many times, and an export is costly."""
 
 log = structlog.get_logger()
 
@@ -63,6 +63,8 @@ class ImageRepairer:
         self._lock = asyncio.Lock()
         self._intact_at: dict[str, float] = {}
         """When each image was last found intact, by id."""
+        self._damaged_at: dict[str, float] = {}
+        """When each image that `maintain` reports was last examined, by id."""
         self._discarded_ids: set[str] = set()
         """The images that were found damaged, and not intact since. Another image may still hold the bad layer."""
 
@@ -79,15 +81,19 @@ class ImageRepairer:
         """Make new images durable, and return a problem for each damaged image that swarmlet may not remove."""
         await self.recover_from_reboot()
         problems = []
+        damaged_at = {}
         async with self._lock:
             images = await self._storage.list_images() if self._journal.suspect_ids else []
             for image in images:
                 if image.id not in self._journal.suspect_ids:
                     continue
-                if not await self._detector.examine_image(image.id):
-                    self._journal.suspect_ids.discard(image.id)
+                is_known_damaged = time.monotonic() - self._damaged_at.get(image.id, -math.inf) < VERDICT_TTL_S
+                if not is_known_damaged and not await self._detector.examine_image(image.id):
+                    self._record_intact(image.id)
                 elif not await self._remove_with_containers(image, await self._engine.list_containers([])):
+                    damaged_at[image.id] = self._damaged_at[image.id] if is_known_damaged else time.monotonic()
                     problems.append(_describe_unremovable_image(image))
+            self._damaged_at = damaged_at
             await self._journal.checkpoint()
         return problems
 
@@ -107,10 +113,11 @@ class ImageRepairer:
 
     async def check_image(self, image: str, *, accepts_recent_verdict: bool = False) -> None:
         """Examine an image thoroughly, and remove it if it is damaged. Raises `EngineDamaged`."""
+        # Replicas ask at the same time, and share the verdict that is reached while they wait.
+        oldest_accepted_at = time.monotonic() - (VERDICT_TTL_S if accepts_recent_verdict else 0.0)
         async with self._lock:
             image_id = await self._find_id(image)
-            age_s = time.monotonic() - self._intact_at.get(image_id, -math.inf)
-            if not image_id or (accepts_recent_verdict and age_s < VERDICT_TTL_S):
+            if not image_id or self._intact_at.get(image_id, -math.inf) > oldest_accepted_at:
                 return
             error = await self._detector.examine_image(image_id)
             if not error:

@@ -28,7 +28,6 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.revisions import NO_REVISION, RolloutState
 from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
-from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition
 from swarmlet.workloads.controllers.changes.clock_skew import is_in_future, task_changed_at
@@ -486,9 +485,6 @@ def is_readiness_overdue(
     if is_awaiting_container and observed_node and observed_node.find_pull(record.task.template.image):
         return False  # the node is still pulling the image
 
-    if status is not None and status.is_engine_damaged and may_wait_for_repair(view, record, record.task.template):
-        return False
-
     # Count from the task's creation plus the duration of its image pull, or from `failures_count_from` if later.
     pull_s = status.pull_s if status else 0
     counted_from = max(record.task.created_at + pull_s, failures_count_from)
@@ -503,16 +499,6 @@ def is_readiness_overdue(
     deadline = counted_from + policy.deadline_s
     view.schedule_reconcile(deadline)
     return view.now >= deadline
-
-
-def may_wait_for_repair(view: ClusterView, record: TaskRecord, template: TaskTemplate) -> bool:
-    """Return whether a task's node is too damaged to run a template, and the rollout may wait for it without limit.
-
-    A damaged node says nothing about the release. Only in an outage is the previous revision worth a try.
-    """
-    if record.node is None or not record.node.is_damaged_for(template):
-        return False
-    return any(other.readiness is TaskReadiness.READY for other in view.tasks_of(record.task.service))
 
 
 def is_failing(status: TaskStatus | None) -> bool:

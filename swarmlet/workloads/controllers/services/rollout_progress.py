@@ -269,6 +269,10 @@ class RolloutProgress(Struct):
         if not self._can_fail:
             return
 
+        new_statuses = [slot.new_task.status for slot in slots if slot.new_task is not None]
+        if any(status is not None and status.is_engine_damaged for status in new_statuses):
+            self.wait_for_repair()
+
         # The policy tolerates a ratio of failed tasks. But the rollout cannot finish while any new task is unready, so
         # even a tolerated task fails the rollout once it has missed its readiness deadline.
         failures = self._list_failures(slots)
@@ -366,6 +370,22 @@ class RolloutProgress(Struct):
                     return False
         return True
 
+    def wait_for_repair(self) -> None:
+        """Keep the deadline from passing while a damaged node holds up the rollout. Call this in every such pass.
+
+        A damaged node says nothing about the release. Only in an outage is the previous revision worth a try.
+        """
+        tasks = self.view.tasks_of(self.service.value.id)
+        if not self._can_fail or not any(record.readiness is TaskReadiness.READY for record in tasks):
+            return
+        # Restarting the timers halfway takes few writes, and leaves the tasks time to start after the repair.
+        half_deadline_s = self.service.value.spec.rollout.deadline_s / 2
+        counted_from = max(self.rollout.started_at, self.rollout.failures_count_from)
+        if self.view.now >= counted_from + half_deadline_s:
+            counted_from = self.view.now
+            self._update_rollout(failures_count_from=counted_from)
+        self.view.schedule_reconcile(counted_from + half_deadline_s)
+
     def fail_if_stalled(self, reason: str) -> None:
         """Fail a blocked rollout that has made no progress for a task's whole deadline."""
         if not self._can_fail:
@@ -381,8 +401,6 @@ class RolloutProgress(Struct):
                 return  # a node that has not reported yet may have capacity
             if observed.id in nodes_with_tasks and observed.find_pull(service.spec.template.image):
                 return  # the image is being pulled, and the node itself fails a pull that stalls
-        if any(rollout.may_wait_for_repair(self.view, record, service.spec.template) for record in tasks):
-            return
 
         # Any step of the rollout and any change of a task counts as progress.
         last_progress_at = max(self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at)

@@ -14,6 +14,7 @@ from swarmlet.workloads.controllers.services.rollout import RolloutContext
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 from swarmlet.workloads.controllers.volumes import waits
+from swarmlet.workloads.scheduler.filters import ENGINE_DAMAGED
 
 
 def stop_next_batch(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
@@ -102,14 +103,17 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
         return False  # the scheduler will put the new task on another node
 
     node_name = view.node_name(old_task.task.node)
-    if pull_error:
+    if is_node_damaged:
+        plan.blocked_reason = f"{node_name} {ENGINE_DAMAGED}"
+        progress.wait_for_repair()
+    elif pull_error:
         plan.blocked_reason = f"{node_name} can't pull the new image: {pull_error}"
     else:
         plan.blocked_reason = f"{node_name} pulls the new image"
     plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
 
     # A failing pull fails the rollout after the same grace period as a failing task. That counts from the rollout's
-    # start, or from `failures_count_from` if it has been resumed since. A damaged node says nothing about the release.
+    # start, or from `failures_count_from` if it has been resumed since.
     is_already_rolled_back = progress.rollback_transaction is not None
     if pull_error and not is_node_damaged and not is_already_rolled_back:
         counted_from = max(progress.rollout.started_at, progress.rollout.failures_count_from)

@@ -38,7 +38,7 @@ def test_release_goes_to_the_other_nodes(order: UpdateOrder) -> None:
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(a_release(OLD, order)))
     cluster.settle()
-    with_facts(cluster, "n1", prepulls={image_name_hash(NEW): "damaged"})
+    with_facts(cluster, "n1", prepulls={})
     set_damaged_images(cluster, NEW)
 
     cluster.deploy(a_stack(a_release(NEW, order)))
@@ -68,7 +68,7 @@ def test_task_that_cannot_move_waits_for_the_repair(waits_for_pull: bool) -> Non
     cluster = FakeCluster.of("n1", "n2")
     cluster.deploy(a_stack(release(OLD)))
     cluster.settle()
-    with_facts(cluster, "n1", prepulls={image_name_hash(NEW): "damaged"})
+    with_facts(cluster, "n1", prepulls={})
     set_damaged_images(cluster, NEW)
 
     cluster.deploy(a_stack(release(NEW)))
