@@ -20,7 +20,7 @@ from swarmlet.workloads.controllers.services.rollout_progress import RolloutProg
 from swarmlet.workloads.controllers.view.cluster import NO_RUN, ClusterView
 from swarmlet.workloads.controllers.view.pods import PodKey, is_pod_member
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, TaskRecord
-from swarmlet.workloads.scheduler.filters import DISK_FAILED
+from swarmlet.workloads.scheduler.filters import DISK_FAILED, ENGINE_DAMAGED
 
 
 class MissingTask(Struct, frozen=True):
@@ -167,6 +167,8 @@ class ServicePlan(Plan, kw_only=True):
             reason = view.eligibility.ineligibility_reason(self.service.spec, node_id)
             if not reason and node.disk_failed:
                 reason = DISK_FAILED
+            if not reason and node.is_damaged_for(self.service.spec.template):
+                reason = ENGINE_DAMAGED
             if reason:
                 self.report.per_node.setdefault(view.node_name(node_id), reason)
 

@@ -271,7 +271,7 @@ class RolloutProgress(Struct):
 
         new_statuses = [slot.new_task.status for slot in slots if slot.new_task is not None]
         if any(status is not None and status.is_engine_damaged for status in new_statuses):
-            self.wait_for_repair()
+            self._wait_for_repair()
 
         # The policy tolerates a ratio of failed tasks. But the rollout cannot finish while any new task is unready, so
         # even a tolerated task fails the rollout once it has missed its readiness deadline.
@@ -370,7 +370,7 @@ class RolloutProgress(Struct):
                     return False
         return True
 
-    def wait_for_repair(self) -> None:
+    def _wait_for_repair(self) -> None:
         """Keep the deadline from passing while a damaged node holds up the rollout. Call this in every such pass.
 
         A damaged node says nothing about the release. Only in an outage is the previous revision worth a try.
@@ -401,6 +401,9 @@ class RolloutProgress(Struct):
                 return  # a node that has not reported yet may have capacity
             if observed.id in nodes_with_tasks and observed.find_pull(service.spec.template.image):
                 return  # the image is being pulled, and the node itself fails a pull that stalls
+            is_damaged = node.is_damaged_for(service.spec.template)
+            if is_damaged and not self.view.eligibility.ineligibility_reason(service.spec, observed.id):
+                self._wait_for_repair()
 
         # Any step of the rollout and any change of a task counts as progress.
         last_progress_at = max(self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at)

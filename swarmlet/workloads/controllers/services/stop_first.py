@@ -105,7 +105,6 @@ def _is_waiting_for_image_pull(view: ClusterView, plan: ServicePlan, old_task: T
     node_name = view.node_name(old_task.task.node)
     if is_node_damaged:
         plan.blocked_reason = f"{node_name} {ENGINE_DAMAGED}"
-        progress.wait_for_repair()
     elif pull_error:
         plan.blocked_reason = f"{node_name} can't pull the new image: {pull_error}"
     else:

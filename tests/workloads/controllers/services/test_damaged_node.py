@@ -1,5 +1,7 @@
 """A node whose engine cannot run an image loses the tasks that can move, and fails no rollout."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -11,7 +13,7 @@ from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePol
 from swarmlet.model.spec import ServiceMode, ServiceSpec
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack
 from tests.workloads.controllers.placement.test_nodes import with_facts
-from tests.workloads.controllers.services.test_prepull import NEW, OLD, images, service
+from tests.workloads.controllers.services.test_prepull import NEW, OLD, images
 
 N1 = NodeId("n1")
 LONG_S = 3 * RolloutPolicy().deadline_s
@@ -60,12 +62,11 @@ def test_task_leaves_a_node_that_turns_out_to_be_damaged() -> None:
     assert [task.node for task in cluster.running()] == ["n2", "n2"]
 
 
-@pytest.mark.parametrize("waits_for_pull", [False, True], ids=["global", "tied-and-pulling"])
-def test_task_that_cannot_move_waits_for_the_repair(waits_for_pull: bool) -> None:
-    def release(image: str) -> ServiceSpec:
-        return service(image) if waits_for_pull else a_release(image, UpdateOrder.START_FIRST, ServiceMode.GLOBAL)
-
-    cluster = FakeCluster.of("n1", "n2")
+@pytest.mark.parametrize("order", [UpdateOrder.START_FIRST, UpdateOrder.STOP_FIRST])
+@pytest.mark.parametrize("mode", [ServiceMode.GLOBAL, ServiceMode.REPLICATED])
+def test_task_that_cannot_move_waits_for_the_repair(order: UpdateOrder, mode: ServiceMode) -> None:
+    release = partial(a_release, order=order, mode=mode)
+    cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(release(OLD)))
     cluster.settle()
     with_facts(cluster, "n1", prepulls={})
@@ -85,11 +86,12 @@ def test_task_that_cannot_move_waits_for_the_repair(waits_for_pull: bool) -> Non
 
 def test_outage_on_a_damaged_node_ends_with_the_previous_release_at_the_deadline() -> None:
     cluster = FakeCluster.of("n1")
-    cluster.deploy(a_stack(service(OLD)))
+    release = partial(a_release, order=UpdateOrder.STOP_FIRST, mode=ServiceMode.GLOBAL)
+    cluster.deploy(a_stack(release(OLD)))
     cluster.settle()
     set_damaged_images(cluster, NEW)
 
-    cluster.deploy(a_stack(service(NEW)))
+    cluster.deploy(a_stack(release(NEW)))
     settle_for_long(cluster)
 
     assert images(cluster) == [OLD]
