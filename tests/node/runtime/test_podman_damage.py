@@ -48,6 +48,7 @@ class Host:
     def __init__(self, workspace: Workspace, monkeypatch: pytest.MonkeyPatch) -> None:
         self.source = MemoryImages()
         self.disk = LoopDisk(workspace, workspace.path / "disk", DISK_MIB)
+        self.other_disk = LoopDisk(workspace, workspace.path / "other", DISK_MIB)
         self.service = PodmanService(self.disk.path / "podman")
         self.storage = self.service.folder / "root"
         self._monkeypatch = monkeypatch
@@ -191,12 +192,15 @@ async def test_pulled_image_and_started_container_survive_a_power_cut(host: Host
 
 
 async def test_files_that_an_image_gives_to_a_new_volume_survive_a_power_cut(host: Host) -> None:
-    directory = host.disk.path / "volume"
+    directory = host.other_disk.path / "volume"
     directory.mkdir()
+    host.other_disk.sync()
     spec = a_spec(TEST_IMAGE, "true", mounts=(Mount(kind=MountKind.VOLUME, source="pages", target="/www"),))
     await host.runtime.create(replace(spec, volume_dirs={"/www": str(directory)}))
 
-    await host.lose_power()
+    host.other_disk.cut_power()
+    host.other_disk.unmount()
+    host.other_disk.remount()
 
     assert (directory / "index.html").read_text() == "hello\n"
 
