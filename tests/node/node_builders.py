@@ -22,6 +22,7 @@ from swarmlet.model.spec import (
 )
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     ENGINE_DEFAULT_NETWORK,
     Container,
@@ -314,6 +315,7 @@ def a_reconciler(
     settings: NodeSettings | None = None,
     table: LocalTaskTable | None = None,
     wall: Callable[[], float] = time.time,
+    source: ImageProvider = NO_IMAGES,
     **hooks: Any,
 ) -> NodeReconciler:
     """Build a reconciler for tasks without secrets or volumes, except as far as `hooks` supply them."""
@@ -333,7 +335,7 @@ def a_reconciler(
     settings = settings or NodeSettings()
     task_hooks = structs.replace(plain, **hooks)
     return NodeReconciler(
-        node, name, runtime, NO_IMAGES, publish, table, task_hooks, settings, {}, time.monotonic, wall
+        node, name, runtime, source, publish, table, task_hooks, settings, {}, time.monotonic, wall
     )
 
 

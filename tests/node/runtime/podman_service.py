@@ -92,7 +92,7 @@ class PodmanService:
         self._hold_namespace()
         with (self.folder / "service.log").open("ab") as log:
             self.process = subprocess.Popen(
-                self._argv(),
+                [*self.local_command(), "system", "service", "--time=0", self.url],
                 env={**os.environ, "CONTAINERS_CONF": str(conf)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -189,13 +189,14 @@ class PodmanService:
             if output.readline() != b"ready\n":
                 raise RuntimeError("no private mount namespace could be made: it needs CAP_SYS_ADMIN")
 
-    def _argv(self) -> list[str]:
+    def local_command(self) -> list[str]:
+        """Return the `podman` command as an operator would run it on this engine's host."""
         assert self.holder is not None
         folder = self.folder
         return [
             *("nsenter", f"--target={self.holder.pid}", "--mount", "--net"),
             *("podman", f"--root={folder}/root", f"--runroot={folder}/run", f"--tmpdir={folder}/tmp"),
-            *(f"--network-config-dir={folder}/net", "--log-level=error", "system", "service", "--time=0", self.url),
+            *(f"--network-config-dir={folder}/net", "--log-level=error"),
         ]
 
     def _answers(self) -> bool:

@@ -1,6 +1,8 @@
 """Real Podman on a disk that loses its unsynced writes: what stays intact, what is repaired, and what is left alone."""
 
+import asyncio
 import json
+import os
 import secrets
 import shutil
 import subprocess
@@ -15,7 +17,7 @@ from msgspec.structs import replace
 from lab.loop_disk import LoopDisk, why_no_loop_disks
 from lab.scanners import pack_layer
 from lab.workspace import Workspace
-from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.image_cache import BUILD_CACHE_LABEL
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.node.runtime import lease_files
@@ -28,9 +30,11 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from swarmlet.node.runtime.podman.storage import EngineStorage
+from tests.network.network_builders import until
+from tests.node.node_builders import NODE, a_reconciler, a_task
 from tests.node.runtime import podman_service
 from tests.node.runtime.podman_service import TEST_IMAGE, PodmanService
-from tests.node.runtime.runtime_builders import all_lines, eventually, texts
+from tests.node.runtime.runtime_builders import DEADLINE_S, all_lines, eventually, texts
 from tests.node.runtime.test_podman_pulls import WEB, MemoryImages
 
 pytestmark = [pytest.mark.engine, pytest.mark.full]
@@ -60,7 +64,7 @@ class Host:
 
     def _start_runtime(self) -> None:
         self._boot_id.write_text(secrets.token_hex(8))
-        self.runtime = PodmanRuntime(self.service.url, "test", NodeId("00000000000000aa"), self.disk.path / "state")
+        self.runtime = PodmanRuntime(self.service.url, "test", NODE, self.disk.path / "state")
 
     def cut_power(self) -> None:
         # Another program's fsync commits the journal, and with it the names of all new files but not their content.
@@ -138,8 +142,11 @@ class Host:
             return client.api.get(path, params={"all": True}).json()
 
     def podman(self, *arguments: str) -> str:
-        command = ["podman", "--remote", "--url", self.service.url, *arguments]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+        command = [*self.service.local_command(), *arguments]
+        environment = os.environ | {"CONTAINERS_CONF": str(self.service.folder / "containers.conf")}
+        finished = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        assert finished.returncode == 0, finished.stderr
+        return finished.stdout.strip()
 
     def run(self, *command: str) -> None:
         """Run a command in Podman's private mount namespace."""
@@ -297,6 +304,30 @@ async def test_damaged_layer_is_replaced_although_other_releases_share_it(host: 
     assert not [name for name in host.list_names() if name.startswith("127.")]
 
 
+async def test_task_returns_without_a_person_when_its_image_and_container_are_damaged(host: Host) -> None:
+    image = host.publish(a_layer("app"))
+    task = a_task(image=image)
+    task = task.model_copy(update={"template": a_spec(image, "test -s /app && exec sleep 600").template})
+
+    async def run_until_ready() -> None:
+        node = a_reconciler(NODE, "alpha", host.runtime, lambda _task, _status: None, source=host.source)
+        running = asyncio.create_task(node.run())
+        node.set_desired_tasks([task])
+        try:
+            await until(lambda: any(status.ready for status in node.statuses().values()), DEADLINE_S)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+        assert not node.problems()
+
+    await run_until_ready()
+    await host.lose_power()
+    host.empty_files("*/lower")
+    host.empty_files("*/diff/app")
+
+    await run_until_ready()
+
+
 @pytest.mark.parametrize("holder", ["tag", "container"])
 async def test_damaged_image_that_someone_else_holds_is_reported_and_kept(host: Host, holder: str) -> None:
     image = host.publish(a_layer("app"))
@@ -316,7 +347,7 @@ async def test_documented_reset_removes_damaged_images_and_the_node_pulls_them_a
     await host.read_output(await host.start(a_spec(image, "echo done")))
     host.empty_files("*/lower")
 
-    host.podman("rm", "--force", "--filter", "label=io.swarmlet.task")
+    host.podman("rm", "--force", host.podman("ps", "--all", "--quiet", "--filter", "label=io.swarmlet.task"))
     host.podman("image", "prune", "--all", "--external", "--force")
 
     assert not host.list_names()
