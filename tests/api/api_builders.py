@@ -44,6 +44,7 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
+from swarmlet.features.images.pruning import NodePruner
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.ingress.certificates.imports import CertificateImporter
@@ -68,6 +69,7 @@ from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.encryption.commits import encrypt_texts
 from tests.cluster.consensus_hooks import PLAIN_HOOKS
 from tests.node.config.config_builders import a_config
+from tests.node.runtime.fake_runtime import FakeRuntime
 
 NODE = NodeId("node-1")
 ANY_PORT = Address("127.0.0.1", 0)
@@ -159,6 +161,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                 )
                 for service in (
                     images,
+                    NodePruner(consensus, network, FakeRuntime(), None),
                     history,
                     ClusterProber(network, membership),
                     UpgradeDriver(consensus, network, clocks.now, 60.0),
