@@ -56,7 +56,7 @@ def test_disk_use_levels_off_after_many_builds_and_deploys(tmp_path: Path, monke
             result = CliRunner().invoke(app, ["deploy", *options], env=project.environment, catch_exceptions=False)
             assert result.exit_code == 0, result.output
             used_mib.append(shutil.disk_usage(small_disk).used // MIB)
-            print(f"{used_mib[-1]} MiB after build {number}", file=sys.stderr)
+            sys.stderr.write(f"{used_mib[-1]} MiB after build {number}\n")
 
         # The collectors run periodically, so the curve is a sawtooth. A leak in any one store would lift its troughs,
         # and its peaks, by a layer for each build.

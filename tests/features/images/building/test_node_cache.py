@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet._util.child_process import start_child
 from swarmlet.compose import BuildSpec
 from swarmlet.features.images.building.context import BuildContext
 from swarmlet.features.images.building.core import cache
@@ -142,10 +143,10 @@ async def test_container_of_a_killed_build_is_removed_once_it_is_abandoned(
     ids_before = list_image_ids()
     (tmp_path / "ours").mkdir()
     (tmp_path / "ours/Dockerfile").write_text(label_stages(f"FROM {TEST_IMAGE}\nRUN echo running; sleep 15\n", "shop"))
-    with subprocess.Popen(["podman", "build", "--layers", tmp_path / "ours"], stdout=subprocess.PIPE) as build:
-        assert build.stdout is not None and b"running\n" in build.stdout
+    command = ("podman", "build", "--layers", str(tmp_path / "ours"))
+    async with start_child(command, stdout=subprocess.PIPE) as build:  # kills it at the end
+        await build.stdout.readuntil(b"\nrunning\n")
         assert await node_cache.collect(0) == 0
-        build.kill()
     assert len(list_container_images()) == 2
 
     monkeypatch.setattr(cache, "HOLD_S", 0.0)
