@@ -92,7 +92,7 @@ class PodmanService:
         self._hold_namespace()
         with (self.folder / "service.log").open("ab") as log:
             self.process = subprocess.Popen(
-                [*self.local_command(), "system", "service", "--time=0", self.url],
+                [*self.local_podman(), "system", "service", "--time=0", self.url],
                 env={**os.environ, "CONTAINERS_CONF": str(conf)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -189,8 +189,8 @@ class PodmanService:
             if output.readline() != b"ready\n":
                 raise RuntimeError("no private mount namespace could be made: it needs CAP_SYS_ADMIN")
 
-    def local_command(self) -> list[str]:
-        """Return the `podman` command as an operator would run it on this engine's host."""
+    def local_podman(self) -> list[str]:
+        """Return the Podman command that uses this engine's storage without its service."""
         assert self.holder is not None
         folder = self.folder
         return [

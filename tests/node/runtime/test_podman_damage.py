@@ -142,7 +142,7 @@ class Host:
             return client.api.get(path, params={"all": True}).json()
 
     def podman(self, *arguments: str) -> str:
-        command = [*self.service.local_command(), *arguments]
+        command = [*self.service.local_podman(), *arguments]
         environment = os.environ | {"CONTAINERS_CONF": str(self.service.folder / "containers.conf")}
         finished = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert finished.returncode == 0, finished.stderr
@@ -302,6 +302,15 @@ async def test_damaged_layer_is_replaced_although_other_releases_share_it(host: 
     assert await host.read_file(new, "libraries", repairs_max=2) == "libraries"
     assert await host.read_file(old, "libraries", repairs_max=2) == "libraries"
     assert not [name for name in host.list_names() if name.startswith("127.")]
+
+
+async def test_image_whose_layer_was_deleted_is_pulled_again(host: Host) -> None:
+    image = host.publish(a_layer("libraries"), a_layer("app"))
+    await host.pull(image)
+
+    shutil.rmtree(host.storage / "overlay" / host.layer_of("libraries"))
+
+    assert await host.read_file(image, "libraries", repairs_max=2) == "libraries"
 
 
 async def test_task_returns_without_a_person_when_its_image_and_container_are_damaged(host: Host) -> None:
