@@ -19,7 +19,7 @@ from contextlib import suppress
 
 import structlog
 
-from swarmlet.model.image_cache import BUILD_CACHE_LABEL, is_loopback_name
+from swarmlet.model.image_cache import BUILD_CACHE_LABEL, BUILD_HOLD_REPOSITORY, is_loopback_name
 from swarmlet.model.images import is_pushed
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, EngineDamaged, raise_if_resources_exhausted
 from swarmlet.node.runtime.podman.damage import DamageDetector
@@ -34,7 +34,7 @@ from swarmlet.node.runtime.podman.storage import EngineStorage
 PAUSE_REPOSITORY = "localhost/podman-pause:"
 """Podman builds this image for the first pod, and builds it again if it is missing."""
 VERDICT_TTL_S = 600.0
-"""An intact image is not examined again for this long. A bad release is refused many times, and an export is costly."""
+"""An image is not examined again for this long. A bad release is refused many times, and an export is costly."""
 
 log = structlog.get_logger()
 
@@ -63,6 +63,8 @@ class ImageRepairer:
         self._lock = asyncio.Lock()
         self._intact_at: dict[str, float] = {}
         """When each image was last found intact, by id."""
+        self._damaged_at: dict[str, float] = {}
+        """When each image that `maintain` reports was last examined, by id."""
         self._discarded_ids: set[str] = set()
         """The images that were found damaged, and not intact since. Another image may still hold the bad layer."""
 
@@ -79,15 +81,19 @@ class ImageRepairer:
         """Make new images durable, and return a problem for each damaged image that swarmlet may not remove."""
         await self.recover_from_reboot()
         problems = []
+        damaged_at = {}
         async with self._lock:
             images = await self._storage.list_images() if self._journal.suspect_ids else []
             for image in images:
                 if image.id not in self._journal.suspect_ids:
                     continue
-                if not await self._detector.examine_image(image.id):
-                    self._journal.suspect_ids.discard(image.id)
+                is_known_damaged = time.monotonic() - self._damaged_at.get(image.id, -math.inf) < VERDICT_TTL_S
+                if not is_known_damaged and not await self._detector.examine_image(image.id):
+                    self._record_intact(image.id)
                 elif not await self._remove_with_containers(image, await self._engine.list_containers([])):
+                    damaged_at[image.id] = self._damaged_at[image.id] if is_known_damaged else time.monotonic()
                     problems.append(_describe_unremovable_image(image))
+            self._damaged_at = damaged_at
             await self._journal.checkpoint()
         return problems
 
@@ -107,10 +113,11 @@ class ImageRepairer:
 
     async def check_image(self, image: str, *, accepts_recent_verdict: bool = False) -> None:
         """Examine an image thoroughly, and remove it if it is damaged. Raises `EngineDamaged`."""
+        # Replicas ask at the same time, and share the verdict that is reached while they wait.
+        oldest_accepted_at = time.monotonic() - (VERDICT_TTL_S if accepts_recent_verdict else 0.0)
         async with self._lock:
             image_id = await self._find_id(image)
-            age_s = time.monotonic() - self._intact_at.get(image_id, -math.inf)
-            if not image_id or (accepts_recent_verdict and age_s < VERDICT_TTL_S):
+            if not image_id or self._intact_at.get(image_id, -math.inf) > oldest_accepted_at:
                 return
             error = await self._detector.examine_image(image_id)
             if not error:
@@ -162,13 +169,12 @@ class ImageRepairer:
             elif image.id in journal.layers_by_pull:
                 await self._remove_loopback_names(image)
 
-        # A power cut also leaves the working container of a build, which holds the build's images.
         containers = await self._engine.list_containers([]) if unsynced_images else []
         used_ids = {container.image_id for container in containers}
         for image in unsynced_images:
             if not self._is_own(image) or image.id in used_ids:
                 journal.suspect_ids.add(image.id)
-            elif await self._remove_image(image, with_build_containers=BUILD_CACHE_LABEL in image.labels):
+            elif await self._remove_image(image):
                 log.warning("podman.unsynced_image_removed", image=image.id, names=image.names)
 
         for image_id, diff_ids in journal.layers_by_pull.items():
@@ -236,15 +242,16 @@ class ImageRepairer:
                 return False
         for container in users:
             await self._remove_task_container(ContainerId(container.id))
-        return await self._remove_image(image, with_build_containers=False)
+        return await self._remove_image(image)
 
-    async def _remove_image(self, image: Image, *, with_build_containers: bool) -> bool:
-        """Remove an image with all its names, and return whether it is gone. Otherwise it becomes a suspect."""
+    async def _remove_image(self, image: Image) -> bool:
+        """Remove an image that no container uses, and return whether it is gone. Otherwise it becomes a suspect."""
         try:
             # Without force, Podman removes an image by its id only if it has at most one name.
             for name in image.names[1:]:
                 await self._engine.remove_image(name)
-            await self._engine.remove_image(image.id, force=with_build_containers)
+            # An interrupted build leaves its working container, which Podman does not list among the others.
+            await self._engine.remove_image(image.id, force=BUILD_CACHE_LABEL in image.labels)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             log.warning("podman.image_not_removed", image=image.id, reason=str(refused))
@@ -274,13 +281,18 @@ class ImageRepairer:
         """Return whether swarmlet has caused an image to exist, and nobody else has given it a name."""
         names = [name for name in image.names if not is_loopback_name(name)]
         if BUILD_CACHE_LABEL in image.labels:
-            return all(map(is_pushed, names))
+            return all(map(_is_build_name, names))
         if names and all(name.startswith(PAUSE_REPOSITORY) for name in names):
             return True
         pulled_names = self._pulled.names_of(image.id)
         has_loopback_name = len(names) < len(image.names)
         is_pulled = bool(pulled_names) or has_loopback_name or image.id in self._journal.layers_by_pull
         return is_pulled and pulled_names.issuperset(names)
+
+
+def _is_build_name(name: str) -> bool:
+    """Return whether a name is a build's result, its hold, or the one that Podman gives to a step as it commits it."""
+    return is_pushed(name) or name.startswith(f"{BUILD_HOLD_REPOSITORY}:") or name.endswith("-tmp:latest")
 
 
 def _describe_unremovable_image(image: Image) -> str:
