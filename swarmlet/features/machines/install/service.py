@@ -12,6 +12,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmlet._util.atomic_file import open_atomic_replacement
 from swarmlet.errors import SwarmletError
 from swarmlet.features.machines.release import layout
 from swarmlet.features.volumes.storage import helper
@@ -74,7 +75,7 @@ def start_agent(config: Config) -> StartedAgent:
         install_volume_helper(config.volumes.dir, layout.SYSTEM_UNITS)
         # Install the AppArmor profile even if crun is absent, because Podman switches to crun once it is installed.
         if needs_task_profile():
-            TASK_PROFILE.write_text(TASK_PROFILE_SOURCE.read_text())
+            _write_durably(TASK_PROFILE, TASK_PROFILE_SOURCE.read_text())
             _run_setup_command(["apparmor_parser", "--replace", str(TASK_PROFILE)])
         if layout.running_release_id():
             write_release_units(config.volumes.dir, layout.SYSTEM_UNITS)
@@ -108,7 +109,15 @@ def _write_unit(unit: Path, template: str, key: str = "", value: str = "") -> No
             # systemd expands `%` specifiers, so a literal `%` is doubled.
             text = re.sub(rf"(?m)^{key}=.*$", lambda _: f"{key}={value.replace('%', '%%')}", text)
         unit.parent.mkdir(parents=True, exist_ok=True)
-        unit.write_text(text)
+        _write_durably(unit, text)
+
+
+def _write_durably(path: Path, text: str) -> None:
+    """Write a public file that a power cut cannot leave empty. systemd treats an empty unit as masked."""
+    # systemd and AppArmor ignore hidden files.
+    with open_atomic_replacement(path, path.with_name(f".{path.name}.new")) as file:
+        os.fchmod(file.fileno(), 0o644)
+        file.write(text.encode())
 
 
 def _quote_command(argv: list[str]) -> str:
