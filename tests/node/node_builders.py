@@ -334,9 +334,7 @@ def a_reconciler(
     table = table or LocalTaskTable()
     settings = settings or NodeSettings()
     task_hooks = structs.replace(plain, **hooks)
-    return NodeReconciler(
-        node, name, runtime, source, publish, table, task_hooks, settings, {}, time.monotonic, wall
-    )
+    return NodeReconciler(node, name, runtime, source, publish, table, task_hooks, settings, {}, time.monotonic, wall)
 
 
 async def _return(value: Any) -> Any:

@@ -88,3 +88,17 @@ async def test_report_ends_when_nothing_needs_the_image() -> None:
         await node.loop.damage.recheck([])
 
         assert not node.loop.problems()
+
+
+async def test_adopted_task_on_a_damaged_engine_is_known_not_to_serve() -> None:
+    async with a_node() as node:
+        node.loop.set_desired_tasks([TASK])
+        await node.until_phase(Phase.RUNNING)
+    node.runtime.exit(TASK.id, None)
+    node.runtime.damage = DAMAGE
+
+    async with a_node(node.runtime) as rebooted:
+        rebooted.loop.set_desired_tasks([TASK])
+        await rebooted.until(lambda: bool(rebooted.loop.problems()))
+
+        assert not any(status.is_unobserved for _, status in rebooted.published if status and status.is_engine_damaged)

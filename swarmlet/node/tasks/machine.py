@@ -344,7 +344,10 @@ class TaskStateMachine:
         waits_only_for_port = bool(state.blocked_by) and not state.retries.reason
         is_blocked = waits_for_volume or waits_only_for_port
         # A restarted agent that has not inspected the container yet cannot tell whether the task is running.
-        is_unobserved = phase is Phase.PENDING and state.needs_inspection and not self._never_served
+        # After a fault of the engine, only the container's existence is in doubt.
+        is_engine_damaged = bool(state.retries.damage) and state.retries.reason in ("", state.retries.damage)
+        may_be_serving = not self._never_served and not is_engine_damaged
+        is_unobserved = phase is Phase.PENDING and state.needs_inspection and may_be_serving
 
         return TaskStatus(
             task=self.task_id,
@@ -360,7 +363,7 @@ class TaskStateMachine:
             message=" ".join(self._build_message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,
             is_image_unavailable=state.retries.has_failed_with(ImageUnavailable),
-            is_engine_damaged=bool(state.retries.damage) and state.retries.reason in ("", state.retries.damage),
+            is_engine_damaged=is_engine_damaged,
             is_misconfigured=phase is Phase.RUNNING and bool(state.run.evidence),
             restarts=state.restarts.count,
             crash_looping=state.wants_to_run and state.restarts.crash_loop_until is not None,
