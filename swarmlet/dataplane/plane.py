@@ -9,7 +9,7 @@ import os
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -279,13 +279,15 @@ class DataPlane:
         if self._task_network is not None:
             self._task_network.update_services(version, is_up_to_date, services)
 
-    def _update_clients(self, clients: dict[str, ServiceId], is_complete: bool = True, subnet: str = "") -> None:
+    def _update_clients(
+        self, clients: dict[str, ServiceId], is_complete: bool = True, subnet: str = "", one_off_ips: Iterable[str] = ()
+    ) -> None:
         """Update the mapping of local task IPs to services, and the subnet of this node's containers."""
         self._relay_policy.update_local_tasks(clients, is_complete)
         if is_complete or subnet:  # otherwise the agent has just started and does not know the subnet yet
             self._subnet = subnet
         if self._task_network is not None:
-            self._task_network.update_local_tasks(clients, is_complete, subnet)
+            self._task_network.update_local_tasks(clients, is_complete, subnet, one_off_ips)
 
     def expect_new_agent(self) -> None:
         """Prepare for a newly connected agent, which does not know the current routing table."""

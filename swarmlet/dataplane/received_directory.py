@@ -1,5 +1,6 @@
 """Assembles the service discovery directory from the agent's separate messages about services, tasks and nodes."""
 
+from collections.abc import Iterable
 from ipaddress import IPv4Network
 
 from swarmlet.dataplane.protocol.directory import ServiceDirectory, ServiceEntry
@@ -19,6 +20,7 @@ class ReceivedServiceDirectory:
         """Whether an agent has ever sent the complete list of local tasks. A starting agent knows only some."""
         self.subnet = ""
         """The subnet of this node's containers."""
+        self._one_off_ips: frozenset[str] = frozenset()
         self._ranges = ranges
         self._version: StateVersion | None = None
         self._services: tuple[ServiceEntry, ...] = ()
@@ -35,13 +37,17 @@ class ReceivedServiceDirectory:
         self._rebuild()
         return True
 
-    def set_clients(self, clients: dict[str, ServiceId], is_complete: bool, subnet: str) -> None:
+    def set_clients(
+        self, clients: dict[str, ServiceId], is_complete: bool, subnet: str, one_off_ips: Iterable[str]
+    ) -> None:
         """Replace the local tasks, or add to them if the mapping is incomplete."""
         # A newly started agent may not know the subnet yet, so only a complete update can clear it.
         if subnet or is_complete:
             self.subnet = subnet
         self.has_all_clients |= is_complete
         self.clients = clients if is_complete else {**self.clients, **clients}
+        unmentioned_ips = self.clients.keys() - clients.keys()
+        self._one_off_ips = self._one_off_ips.intersection(unmentioned_ips).union(one_off_ips)
         self._rebuild()
 
     def set_nodes(self, nodes: dict[str, str]) -> None:
@@ -61,9 +67,9 @@ class ReceivedServiceDirectory:
         is_up_to_date = False  # so that this copy never replaces newer services that the successor already has
         return (
             (self._version, is_up_to_date, services),
-            (self.clients, self.has_all_clients, self.subnet),
+            (self.clients, self.has_all_clients, self.subnet, tuple(sorted(self._one_off_ips))),
             (self._nodes,),
         )
 
     def _rebuild(self) -> None:
-        self.directory = ServiceDirectory(self._services, self.clients, self._nodes, self._ranges)
+        self.directory = ServiceDirectory(self._services, self.clients, self._nodes, self._ranges, self._one_off_ips)

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Network
 
@@ -284,7 +284,9 @@ class TaskNetwork:
         if self._received_directory.set_services(version, is_up_to_date, services):
             self._changed.set()
 
-    def update_local_tasks(self, clients: dict[str, ServiceId], is_complete: bool = True, subnet: str = "") -> None:
+    def update_local_tasks(
+        self, clients: dict[str, ServiceId], is_complete: bool = True, subnet: str = "", one_off_ips: Iterable[str] = ()
+    ) -> None:
         """Update the service of each local task address, and the subnet of this node's containers.
 
         `is_complete` is False while a newly started agent does not know all local tasks yet.
@@ -292,7 +294,7 @@ class TaskNetwork:
         # An IP that is new or has moved to another service must not show the refusals of its previous owner.
         for address, _ in clients.items() - self._received_directory.clients.items():
             self.notes.clear_refusals(address)
-        self._received_directory.set_clients(clients, is_complete, subnet)
+        self._received_directory.set_clients(clients, is_complete, subnet, one_off_ips)
         self._changed.set()
 
     def update_nodes(self, nodes: dict[str, str]) -> None:

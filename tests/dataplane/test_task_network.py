@@ -33,10 +33,22 @@ async def test_partial_client_list_from_a_restarted_agent_removes_no_clients() -
     names.update_local_tasks({"10.88.0.5": WEB.id})
 
     names.update_local_tasks({"10.88.0.6": WEB.id}, False)
-    assert names.handover_state[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id}, True, "")
+    assert names.handover_state[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id}, True, "", ())
 
     names.update_local_tasks({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
-    assert names.handover_state[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
+    assert names.handover_state[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24", ())
+
+
+async def test_address_is_a_one_off_commands_until_another_task_has_it() -> None:
+    names = a_task_network()
+    names.update_services(StateVersion(("log", 1, ""), 1), True, (tuple(WEB),))
+    names.update_local_tasks({"10.88.0.5": WEB.id}, True, "", ["10.88.0.5"])
+
+    names.update_local_tasks({"10.88.0.6": WEB.id}, False)
+    assert names.handover_state[1][-1] == ("10.88.0.5",)
+
+    names.update_local_tasks({"10.88.0.5": WEB.id}, False)
+    assert names.handover_state[1][-1] == ()
 
 
 async def test_an_agent_that_has_just_started_does_not_replace_the_egress_policy() -> None:

@@ -82,8 +82,10 @@ def resolve_query(
     # A service name, such as `web`.
     service = directory.resolve_service(name, client)
     if service is not None:
-        if client_ip and client is not None and service.id == client.id and service.is_single:
+        is_own_service = bool(client_ip) and client is not None and service.id == client.id
+        if is_own_service and service.is_single and client_ip not in directory.one_off_ips:
             # A service's only task gets its own IP. Programs bind to their own name, which fails for a service IP.
+            # A one-off command, such as `psql -h db` in the service `db`, means the replica instead.
             return _pack_response(request, [_address_record(request.q.qname, client_ip, TASK_TTL_S)])
         # Normally the answer is the service IP. Round-robin DNS and SRV queries list the ready tasks instead.
         lists_tasks = service.has_dns_round_robin or request.q.qtype == QTYPE.SRV

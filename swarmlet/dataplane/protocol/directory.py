@@ -80,12 +80,15 @@ class ServiceDirectory:
         clients: Mapping[str, ServiceId] | None = None,
         nodes: Mapping[str, str] | None = None,
         ranges: Iterable[IPv4Network] = (),
+        one_off_ips: Iterable[str] = (),
     ) -> None:
         """Build the index.
 
         `services` is None until the agent has sent them. `clients` maps local task IPs to services, `nodes` maps node
         names to addresses, and `ranges` lists the IP ranges that the cluster allocates from.
         """
+        self.one_off_ips = frozenset(one_off_ips)
+        """The addresses of the local one-off commands, which have their service's identity but are no replicas."""
         self._nodes = {f"{name.lower()}.{NODE_SUFFIX}": address for name, address in (nodes or {}).items()}
         self._services = {service.id: service for service in services or ()}
         is_awaiting_services = services is None

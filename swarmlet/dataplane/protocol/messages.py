@@ -54,7 +54,7 @@ class ControlKind(StrEnum):
     SERVICES = "services"
     """The service directory, versioned like the routing table (`directory.ServiceEntry`)."""
     LOCAL_TASKS = "clients"
-    """The service of each local task IP, whether that list is complete, and the node's container subnet."""
+    """The service of each local task IP, whether that list is complete, the container subnet, and the one-off IPs."""
     NODES = "nodes"
     """The addresses of all nodes, by name."""
     EGRESS = "egress"

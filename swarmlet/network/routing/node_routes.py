@@ -18,7 +18,13 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import get_node_subnet
-from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder, build_local_route, map_local_task_ips
+from swarmlet.network.routing.routes import (
+    RouteTable,
+    RouteTableBuilder,
+    build_local_route,
+    list_one_off_ips,
+    map_local_task_ips,
+)
 
 FAULT_RETRY_S = 5.0
 FULL_PASS_EVERY_S = 60.0
@@ -44,7 +50,7 @@ class NodeRoutes:
         self.table = RouteTable()
         self.local_tasks_route = build_local_route(ClusterState(), ObservedState(), setup.node)
         """The route that lists every task on this node."""
-        self.local_task_ips: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
+        self.local_task_ips: tuple[dict[str, ServiceId], bool, str, tuple[str, ...]] = {}, False, "", ()
         """The service of each local task address, whether this mapping is complete, and the tasks' subnet."""
         self._config = setup
         self._builder = RouteTableBuilder(setup.node)
@@ -107,4 +113,4 @@ class NodeRoutes:
             service_by_ip, is_complete = map_local_task_ips(state, statuses, node)
             subnet = get_node_subnet(state, node, self._config.containers)
             knows_all_tasks = is_complete and is_serving
-            self.local_task_ips = service_by_ip, knows_all_tasks, subnet
+            self.local_task_ips = service_by_ip, knows_all_tasks, subnet, list_one_off_ips(state, statuses, node)

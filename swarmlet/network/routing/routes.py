@@ -603,6 +603,16 @@ def map_local_task_ips(
     return service_by_ip, is_complete
 
 
+def list_one_off_ips(state: ClusterState, statuses: Mapping[TaskId, TaskStatus], local: NodeId) -> tuple[str, ...]:
+    """Return the addresses of this node's one-off commands, sorted."""
+    addresses = []
+    for task in state.tasks_on(local):
+        status = statuses.get(task.id)
+        if task.is_one_off and status is not None and status.address:
+            addresses.append(status.address)
+    return tuple(sorted(addresses))
+
+
 def _has_reported(status: TaskStatus | None) -> bool:
     """Return whether the task's node has reported a definite state: ready, unhealthy or ended.
 

@@ -141,6 +141,16 @@ def test_single_task_resolves_its_service_to_its_own_address() -> None:
     assert (found(True), found(False)) == ("10.210.1.2", DB.address)
 
 
+def test_one_off_command_resolves_its_service_to_the_replica() -> None:
+    service = DB._replace(is_single=True)
+    directory = ServiceDirectory([service], one_off_ips=["10.210.1.9"])
+
+    reply = resolve_query(DNSRecord.question("db").pack(), service, directory, ROUTES, "10.210.1.9")
+
+    assert isinstance(reply, bytes)
+    assert str(DNSRecord.parse(reply).rr[0].rdata) == DB.address
+
+
 def test_srv_records_list_task_ports() -> None:
     found = [str(record.rdata) for record in resolved("db", "SRV").rr]
     assert found == ["0 1 5432 1.db.shop.swarmlet.internal.", "0 1 5432 2.db.shop.swarmlet.internal."]
