@@ -8,6 +8,7 @@ Sources: kernel documentation admin-guide/cgroup-v1/{cpuacct,memory}.rst, admin-
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -99,6 +100,16 @@ class CgroupReader:
             return None if memory is None else ContainerUsage(cpu_s, memory.used_bytes(), io)
         except (OSError, ValueError, KeyError):
             return None
+
+    def list_threads(self, pid: int, name: str) -> list[int]:
+        """List the ids of all threads in container `name`, found through `pid`, including its nested cgroups."""
+        cgroup_dirs = self.find_directories(pid, name)
+        controller, file_name = ("cpuacct", "tasks") if "cpuacct" in cgroup_dirs else (UNIFIED, "cgroup.threads")
+        thread_ids: list[int] = []
+        with suppress(OSError, KeyError):  # the container has exited
+            for file in cgroup_dirs[controller].rglob(file_name):
+                thread_ids += map(int, file.read_text().split())
+        return thread_ids
 
     def find_directories(self, pid: int, name: str) -> dict[str, Path]:
         """Return the cgroup directories of container `name` by controller; empty if `pid` is not in it."""

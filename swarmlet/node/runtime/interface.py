@@ -489,6 +489,9 @@ class Runtime(Protocol):
     async def usage(self, *, with_io: bool = False) -> Mapping[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running container, omitting unreadable ones. Cheap to call."""
 
+    async def count_active_threads(self, tasks: Collection[TaskId]) -> int:
+        """Count the threads of some tasks that run, or wait for a CPU or a disk, as the load average does."""
+
     async def image_cache(self) -> ImageCache:
         """List all images on this host, including those not created by swarmlet."""
 

@@ -25,6 +25,8 @@ SCANS_MAX = 10
 RESCAN_DELAY_S = 0.05
 CHILDREN_FIRST_SCANS = 4
 """After this many scans, parents are killed with their children, since some respawn forever."""
+ACTIVE_STATES = ("R", "D")
+"""Runnable, and in an uninterruptible wait; see proc_pid_stat(5)."""
 
 
 class ProcessStat(NamedTuple):
@@ -61,6 +63,26 @@ def iter_processes(sessions: Container[int] | None = None) -> Iterator[ProcessSt
                 memory_pages=int(later_fields[17]),  # rss
                 is_zombie=state == "Z",
             )
+
+
+def count_active_threads(thread_ids: Iterable[int]) -> int:
+    """Count the threads that run, or wait for a CPU or a disk. Blocks."""
+    count = 0
+    for thread_id in thread_ids:
+        with suppress(OSError):  # it has exited
+            stat = Path(f"/proc/{thread_id}/task/{thread_id}/stat").read_text(errors="replace")
+            state = stat.rpartition(")")[2].split()[0]
+            count += state in ACTIVE_STATES
+    return count
+
+
+def list_session_threads(sessions: Container[int]) -> list[int]:
+    """List the ids of all threads in some process sessions. Blocks."""
+    thread_ids: list[int] = []
+    for process in iter_processes(sessions):
+        with suppress(OSError):  # it has exited
+            thread_ids += [int(path.name) for path in Path(f"/proc/{process.pid}/task").iterdir()]
+    return thread_ids
 
 
 def kill_tagged_processes(

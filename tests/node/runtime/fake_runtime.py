@@ -328,6 +328,10 @@ class FakeRuntime:
         running = [c.spec.task for c in self.containers.values() if c.seen.state is ContainerState.RUNNING]
         return {task: self.used.get(task, ContainerUsage(0.0, 0)) for task in running}
 
+    async def count_active_threads(self, tasks: Collection[TaskId]) -> int:
+        """Count one thread for each running task that has used the CPU."""
+        return sum(usage.cpu_s > 0 for task, usage in (await self.usage()).items() if task in tasks)
+
     async def image_cache(self) -> ImageCache:
         self._called("image_cache", "")
         return ImageCache(tuple(sorted(self.images)))

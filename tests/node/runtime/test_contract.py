@@ -385,6 +385,25 @@ async def test_usage_covers_all_processes_of_a_running_container(world: RuntimeH
     assert spec.task not in await world.runtime.usage()
 
 
+async def test_active_threads_are_those_of_the_named_tasks(world: RuntimeHarness) -> None:
+    busy = a_spec(world, script="(while :; do :; done) & (while :; do :; done) & exec sleep 600")
+    idle = a_spec(world, script="exec sleep 600")
+    container_ids = [await create_and_start(world, spec) for spec in (busy, idle)]
+    busy_count = 2
+    if isinstance(world.runtime, FakeRuntime):
+        world.runtime.used[busy.task] = ContainerUsage(1.0, 1 << 20)
+        busy_count = 1
+
+    async def has_settled() -> bool:
+        counts = [await world.runtime.count_active_threads({spec.task}) for spec in (busy, idle)]
+        return counts == [busy_count, 0]
+
+    await eventually(has_settled)
+    for container_id in container_ids:
+        await world.runtime.stop(container_id, 0)
+    assert await world.runtime.count_active_threads({busy.task}) == 0
+
+
 async def test_containers_share_an_address_only_within_a_pod(world: RuntimeHarness) -> None:
     if world.kind == "process":
         pytest.skip("processes have their host's network, all of them")

@@ -95,7 +95,7 @@ from swarmlet.node.runtime.podman.storage import EngineStorage
 from swarmlet.node.runtime.podman.task_ipv6 import TaskIpv6, wait_for_cleanup
 from swarmlet.node.runtime.podman.volumes import DirectorySetup, EngineVolumes
 from swarmlet.node.runtime.podman.witnessed_exits import WitnessedExits
-from swarmlet.node.runtime.processes import is_container_process
+from swarmlet.node.runtime.processes import count_active_threads, is_container_process
 
 if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
@@ -572,6 +572,14 @@ class PodmanRuntime:
             lambda: [self._cgroups.read_usage(container.pid, container.id, with_io=with_io) for container in running]
         )
         return {container.task: usage for container, usage in zip(running, usages, strict=True) if usage is not None}
+
+    async def count_active_threads(self, tasks: Collection[TaskId]) -> int:
+        """Count the threads of some tasks that run, or wait for a CPU or a disk."""
+        thread_ids = []
+        for container in list(self._observer.state_cache.observations()):
+            if container.running and container.task in tasks:
+                thread_ids += await asyncio.to_thread(self._cgroups.list_threads, container.pid, container.id)
+        return await asyncio.to_thread(count_active_threads, thread_ids)
 
     async def image_cache(self) -> ImageCache:
         """List the local images."""

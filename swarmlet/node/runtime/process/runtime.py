@@ -62,7 +62,12 @@ from swarmlet.node.runtime.process.command import (
 from swarmlet.node.runtime.process.exec import run_in_task_environment
 from swarmlet.node.runtime.process.state_dir import ContainerStateDir, ProcessRun, format_ports, list_container_dirs
 from swarmlet.node.runtime.process.supervisor import KEEP_CURRENT_ID, NO_LEASE
-from swarmlet.node.runtime.processes import ProcessExitWatcher, iter_processes
+from swarmlet.node.runtime.processes import (
+    ProcessExitWatcher,
+    count_active_threads,
+    iter_processes,
+    list_session_threads,
+)
 
 SUPERVISOR = (sys.executable, "-I", "-S", "-E", supervisor.__file__)
 START_TIMEOUT_S = 30.0
@@ -276,6 +281,16 @@ class ProcessRuntime:
             return {}
         usages = await asyncio.to_thread(usage_by_process_session, frozenset(task_by_leader))
         return {task_by_leader[pid]: usage for pid, usage in usages.items()}
+
+    async def count_active_threads(self, tasks: Collection[TaskId]) -> int:
+        """Count the threads in some tasks' sessions that run, or wait for a CPU or a disk."""
+        self._load_containers_once()
+        leaders = set()
+        for container in self._tracked.values():
+            if container.run and container.running and container.spec.task in tasks:
+                leaders.add(container.run.process.pid)
+        thread_ids = await asyncio.to_thread(list_session_threads, leaders)
+        return await asyncio.to_thread(count_active_threads, thread_ids)
 
     async def image_cache(self) -> ImageCache:
         """List the images in use. Nothing is ever pulled."""
