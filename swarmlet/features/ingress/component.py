@@ -98,7 +98,7 @@ class CertificatesComponent(AgentComponent):
         libraries = cluster.data.path.absolute() / LIBRARIES
         provider = LexiconProvider(options.dns_secret, lambda: cluster.state, cluster.vault, self._outbound, libraries)
         dns = DnsChallengeRecords(provider)
-        addresses = AddressWatcher(partial(asyncio.to_thread, resolve_hosts), self._list_cluster_addresses)
+        addresses = AddressWatcher(lambda names: asyncio.to_thread(resolve_hosts, names), self._list_cluster_addresses)
         return AcmeOrderManager(
             options, acme.email, connect, dns, addresses, records, cluster.vault, cluster.clocks.now, SystemRandom()
         )

@@ -75,7 +75,8 @@ def change(action: str, record: Mapping[str, str], options: Mapping[str, str]) -
     if "ttl" in options:
         settings["ttl"] = int(options["ttl"])
 
-    provider = provider_class(ConfigResolver().with_dict(settings))
+    config = ConfigResolver().with_dict(settings)  # type: ignore[no-untyped-call]
+    provider = provider_class(config)
     provider.authenticate()
     if action == "create":
         result = provider.create_record("TXT", record["name"], record["value"])
@@ -123,7 +124,7 @@ def _find_cname(name: str, resolver: dns.resolver.Resolver) -> str:
         answer = resolver.resolve(f"{name}.", "CNAME")
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
         return ""
-    return answer[0].to_text().rstrip(".").lower()
+    return str(answer[0]).rstrip(".").lower()
 
 
 def _list_name_servers(name: str, resolver: dns.resolver.Resolver) -> list[str]:

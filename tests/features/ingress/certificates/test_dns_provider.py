@@ -117,6 +117,7 @@ async def test_record_is_created_and_deleted_at_route_53(monkeypatch: pytest.Mon
     try:
         environment = {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{moto.get_host_and_port()[1]}",
+            "AWS_DEFAULT_REGION": "us-east-1",
             "AWS_EC2_METADATA_DISABLED": "true",
         }
         for name, value in environment.items():

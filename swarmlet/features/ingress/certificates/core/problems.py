@@ -24,7 +24,7 @@ def list_certificate_problems(state: ClusterState, now: float) -> list[str]:
 
 def find_missing_certificates(state: ClusterState, now: float) -> dict[str, str]:
     """Return the cause for each routed host that has no certificate because its order or the CA is failing."""
-    causes = {}
+    causes: dict[str, str] = {}
     for stored in state.tables[ORDERS].objects.values():
         order: CertificateOrder = stored.value
         account = state.tables[ACCOUNTS].objects.get(order.directory)
