@@ -43,6 +43,8 @@ def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate:
     # A time of 0 means that no renewal is planned. An order is next tried when its backoff ends, or now without one.
     renewal_at = certificate.renew_at if certificate is not None else 0.0
     order = _find_order(state, host)
+    if order is not None and certificate is not None and {host, *certificate.names}.isdisjoint(order.names):
+        order = None  # the host has its own certificate, and the wildcard is ordered for others
     if order is not None:
         renewal_at = max(order.wait_until, snapshot.now)
 

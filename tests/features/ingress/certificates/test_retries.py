@@ -59,6 +59,7 @@ def test_removal_of_a_stale_ipv6_record_ends_the_backoff() -> None:
     world = a_failing_site(OLD_SERVER, "2001:db8::1")
     world.dns.addresses = lambda _name: {NODE_ADDRESS, "2001:db8::1"}
     run(world, for_s=DAY_S, idle_s=600.0)
+    assert world.orders[0].wait_until > world.now + HOUR_S
 
     world.dns.addresses = lambda _name: {NODE_ADDRESS}
     world.authority.finds = lambda _name: True

@@ -14,24 +14,23 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, not_found_er
 def plan_certificate_renewal(state: ClusterState, host: str) -> Transaction:
     """Build the transaction that renews a host's ACME certificate as soon as the CA's rate limits allow."""
     reason = f"renew the certificate of {host}"
-    names = {host, wildcard_for(host)}
-    # If the host already has an order, end its backoff. Otherwise make the host's certificate due for renewal.
-    steps = []
-    for order in state.tables[ORDERS].objects.values():
-        if not names.isdisjoint(order.value.names):
-            steps.append(build_write(restart_order(order.value), order, reason))
-    if not steps:
+    for name in (host, wildcard_for(host)):
+        # If the name already has an order, end its backoff. Otherwise make its certificate due for renewal.
+        for order in state.tables[ORDERS].objects.values():
+            if name in order.value.names:
+                return build_write(restart_order(order.value), order, reason)
+        renewals = []
         for certificate in state.tables[CERTIFICATES].objects.values():
-            if certificate.value.source is CertificateSource.ACME and not names.isdisjoint(certificate.value.names):
-                steps.append(certificate.build_update(reason, renew_at=0.0))
+            if certificate.value.source is CertificateSource.ACME and name in certificate.value.names:
+                renewals.append(certificate.build_update(reason, renew_at=0.0))
+        if renewals:
+            return reduce(Transaction.merge, renewals)
 
-    if not steps:
-        if host not in list_ingress_hosts(state):
-            raise not_found_error("host", CERTIFICATES + host, host, sorted(list_ingress_hosts(state)))
-        hint = "see `swarmlet network cert ls`, and docs/guides/ingress.md"
-        message = f"{host} has no certificate that could be renewed: {hint}"
-        raise AdmissionError(AdmissionRefusal("no-renewal", CERTIFICATES + host, message))
-    return reduce(Transaction.merge, steps)
+    if host not in list_ingress_hosts(state):
+        raise not_found_error("host", CERTIFICATES + host, host, sorted(list_ingress_hosts(state)))
+    hint = "see `swarmlet network cert ls`, and docs/guides/ingress.md"
+    message = f"{host} has no certificate that could be renewed: {hint}"
+    raise AdmissionError(AdmissionRefusal("no-renewal", CERTIFICATES + host, message))
 
 
 def plan_certificate_removal(state: ClusterState, host: str) -> Transaction:

@@ -110,9 +110,11 @@ def test_certificate_that_is_no_longer_renewed_gives_way_to_a_wildcard() -> None
     )
 
 
-def test_renewal_of_a_host_renews_its_wildcard() -> None:
-    (operation,) = plan_certificate_renewal(a_state(SHOP, a_certificate(PARENT)), SHOP).operations
+def test_renewal_of_a_host_renews_its_own_certificate_or_else_its_wildcard() -> None:
+    (operation,) = plan_certificate_renewal(a_state(SHOP, a_certificate(SHOP), an_order(PARENT)), SHOP).operations
+    assert operation.key == f"certificates/acme/{SHOP}"
 
+    (operation,) = plan_certificate_renewal(a_state(SHOP, a_certificate(PARENT)), SHOP).operations
     assert operation.key == f"certificates/acme/{PARENT}"
 
 
