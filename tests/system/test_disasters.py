@@ -50,8 +50,9 @@ volumes:
 class Operator:
     """Runs the commands of one section of the guide on a host."""
 
-    def __init__(self, agent: Agent, heading: str, replacements: dict[str, str]) -> None:
+    def __init__(self, lab: Cluster, agent: Agent, heading: str, replacements: dict[str, str]) -> None:
         self._agent = agent
+        self._peers = lab.addresses
         section = GUIDE.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
         self.commands = []
         for line in re.findall(r"(?m)^    ((?:swarmlet|systemctl) .*)$", section):
@@ -72,15 +73,14 @@ class Operator:
                 agent.stop()
                 return ""
             case ["agent", "start"]:
-                agent.start([])
+                agent.start(self._peers)
                 eventually("it leads", lambda: agent.get("/v1/status")["leader"] == agent.name, WITHIN_S)
                 return ""
             case ["cluster", "recover" | "restore", *_]:
                 config = agent.release.configs / f"node{agent.host.index}.toml"
+                settings = ("--config", str(config), *agent.settings(self._peers))
                 is_report = "recover" in command and "--yes" not in command
-                return output(
-                    agent.cli(*command[1:], "--config", str(config), *agent.settings([]), check=not is_report)
-                )
+                return output(agent.cli(*command[1:], *settings, check=not is_report))
             case ["node", "rm", _] | ["restore", *_] | [*_, "take-over", _]:
                 command = [*command, "--yes"]  # the operator confirms
         return output(agent.cli(*command[1:], timeout_s=3 * WITHIN_S))
@@ -170,7 +170,7 @@ def test_the_site_returns_after_two_of_three_voters_are_lost_with_its_data_and_i
         for agent in lost:
             agent.lose_host()
 
-        operator = Operator(survivor, "Recover from lost quorum", {"node2": lost[0].name, "node3": lost[1].name})
+        operator = Operator(lab, survivor, "Recover from lost quorum", {"node2": lost[0].name, "node3": lost[1].name})
         operator.run_until("agent start")
         first_status = output(survivor.cli("status"))
         assert "1 of 3 alive" in first_status and "volume shop_data is on" in first_status
@@ -221,7 +221,8 @@ def test_the_site_returns_with_its_last_deployment_and_secret_after_its_only_ser
     with cluster(1, "podman") as new, backup_servers.s3_server(tmp_path, gateway_of(new)) as url:
         (agent,) = new.agents
         agent.before_start = lambda _extra: None
-        operator = Operator(agent, "Recover from the loss of all nodes", {BUCKET: url, "password": str(password_file)})
+        replacements = {BUCKET: url, "password": str(password_file)}
+        operator = Operator(new, agent, "Recover from the loss of all nodes", replacements)
 
         report = operator.run_until("cluster restore")
         assert len(re.findall(r"as of \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC", report)) == 2, report
