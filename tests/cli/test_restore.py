@@ -129,6 +129,14 @@ def test_request_names_the_confirmed_point_and_the_users_words(agent: Agent, wor
     assert result.exit_code == 0 and "'swarmlet restore shop --before 6' brings it back" in result.stderr
 
 
+def test_data_that_was_lost_with_its_node_is_not_said_to_be_kept(agent: Agent) -> None:
+    agent.responses[RESTORE] = RESTORE_REPLY | {"replaces_lost_data": True}
+
+    result = run("restore shop --at now --yes")
+
+    assert result.exit_code == 0 and "is kept" not in result.stderr
+
+
 def test_time_in_utc_is_accepted_as_the_cluster_writes_it(agent: Agent) -> None:
     run("restore shop --at '2023-11-14 22:13:20 UTC' --dry-run")
 

@@ -176,7 +176,8 @@ def test_the_site_returns_after_two_of_three_voters_are_lost_with_its_data_and_i
         assert "1 of 3 alive" in first_status and "volume shop_data is on" in first_status
         assert "which was removed" in operator.run_until("status")
         assert [item["copies"] for item in survivor.get("/v1/images")["items"]] == [0]
-        assert "restored to" in operator.run_until("restore")
+        report = operator.run_until("restore")
+        assert "restored to" in report and "is kept" not in report
         assert fetch_page(survivor) == b"monday\n"
 
         token = re.findall(r"swjoin1-\S+", operator.run_until("join-token"))[0]

@@ -271,6 +271,8 @@ class RestoreReply(UndoReply):
     """The restored data. To restore exactly what a dry run has shown, send its `id` with `before` or `at_words`."""
     losses: list[str] = Field(default_factory=list)
     """Sentences about everything that is lost or not restored. Show them before asking for a confirmation."""
+    replaces_lost_data: bool = False
+    """The present data of a volume is out of reach, so another restore cannot bring it back."""
 
 
 OPEN_DEPLOYMENT = Endpoint(

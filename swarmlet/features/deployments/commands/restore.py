@@ -243,7 +243,8 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
     # The data may have been replaced although the services have failed on it, so this comes before the outcome.
     if view.snapshots and view.activated_at:
         command = f"swarmlet restore {stack} --before {view.number}"
-        print_remarks([f"The replaced data is kept. '{command}' brings it back."])
+        if not reply.replaces_lost_data:
+            print_remarks([f"The replaced data is kept. '{command}' brings it back."])
         print_remarks(["Your Compose files were not restored, so check them before the next deploy."])
     data_time = format_time(reply.point.taken_at, "second")
     # A careful user stops the stack first. It then stays stopped, which is no failure of the restore.

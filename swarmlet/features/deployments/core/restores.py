@@ -136,8 +136,7 @@ def describe_kept_data(inputs: ReconcileInput, plan: RestorePlan) -> str:
     """Return the sentence that says how to get the replaced data back; empty if a restore keeps none."""
     state = inputs.state
     stack = plan.point.stack
-    volumes = [state.volumes[name].value for name in plan.point.volumes if name in state.volumes]
-    replaced = [volume for volume in (*volumes, *plan.emptied) if volume.is_provisioned]
+    replaced = _list_replaced_volumes(state, plan)
     kept_names = [volume.name for volume in replaced if not is_data_lost(inputs, volume)]
     if not kept_names:
         return ""
@@ -145,6 +144,16 @@ def describe_kept_data(inputs: ReconcileInput, plan: RestorePlan) -> str:
     if len(kept_names) == len(replaced) and stack in state.stacks:
         return f"The present data is kept, for 'swarmlet restore {stack} --before {plan.deployment.number}'."
     return f"The present data of {format_name_list(kept_names)} is kept, for 'swarmlet restore --volume'."
+
+
+def replaces_lost_data(inputs: ReconcileInput, plan: RestorePlan) -> bool:
+    """Return whether a restore replaces data that it cannot keep, because that is out of reach."""
+    return any(is_data_lost(inputs, volume) for volume in _list_replaced_volumes(inputs.state, plan))
+
+
+def _list_replaced_volumes(state: ClusterState, plan: RestorePlan) -> list[Volume]:
+    volumes = [state.volumes[name].value for name in plan.point.volumes if name in state.volumes]
+    return [volume for volume in (*volumes, *plan.emptied) if volume.is_provisioned]
 
 
 def describe_request(point: RestorePoint, words: str) -> RestoreRecord:

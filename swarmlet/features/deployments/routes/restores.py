@@ -239,6 +239,7 @@ class _Restore:
             ],
             point=_build_view(point),
             losses=plan.losses,
+            replaces_lost_data=restores.replaces_lost_data(inputs, plan),
         )
         # A dry run has not fetched the images and recorded the backups, without which nothing can be admitted.
         if self._saved is not None and call.is_dry_run:
