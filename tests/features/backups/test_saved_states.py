@@ -10,6 +10,7 @@ from swarmlet.features.backups.core.saved_states import (
     has_unnoticed_changes,
     summarize_changes,
 )
+from swarmlet.features.volumes.core.health import find_faults
 from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.model.backups import BackupRepository
@@ -17,7 +18,7 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.objects import Stack
 from swarmlet.model.secrets import SECRETS, Secret, SecretKind
 from swarmlet.model.transaction import build_write
-from tests.features.backups.support import DATA, HOOK, C, a_backup, cluster_with, problems, record, report, start_run
+from tests.features.backups.support import DATA, HOOK, A, C, a_backup, cluster_with, problems, record, report, start_run
 from tests.features.volumes.core.simulation import STACK, Simulation
 
 SECRET = Secret(kind=SecretKind.SECRET, name="pin")
@@ -99,3 +100,14 @@ def test_a_volume_that_has_become_empty_gets_its_backup_and_newer_code_is_named(
     restore = plan_cluster_restore(sim.state, [record(sim)], C)
 
     assert (restore.backups, restore.emptied, restore.newer_code) == ({DATA: backup}, {}, {STACK: backup})
+
+
+def test_a_volume_whose_restore_is_pending_is_not_advised_to_be_restored_or_given_up() -> None:
+    sim = cluster_with(HOOK)
+    sim.commit(records_of(sim.state)[DATA].build_update(backups=(a_backup(sim.volume().id, 0),)))
+    sim.commit(sim.state.nodes[A].build_delete())
+
+    sim.commit(plan_cluster_restore(sim.state, [record(sim)], C).transaction)
+
+    (fault,) = find_faults(sim.inputs, sim.volume())
+    assert fault.advice == "its backup is being restored, see 'swarmlet backup ls'"

@@ -16,6 +16,7 @@ from swarmlet.features.volumes.core.cluster import (
     node_name,
 )
 from swarmlet.features.volumes.core.operations import describe_operation, find_failures
+from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.quantities import format_size, format_time
 from swarmlet.model.state import ClusterState
@@ -215,10 +216,20 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"
         removal_advice = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
         remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, removal_advice]
+        if _is_being_restored(inputs.state, volume):
+            remedies = ["its backup is being restored, see 'swarmlet backup ls'"]
         yield VolumeFault(FaultKind.NODE_LOST, summary, ", or ".join(remedies))
     elif is_missing(inputs, volume):
         advice = ", or ".join([f"check that the disk with volumes.dir is mounted on {node}", *remedies])
         yield VolumeFault(FaultKind.DATA_MISSING, f"the data of volume {name} is missing on {node}", advice)
+
+
+def _is_being_restored(state: ClusterState, volume: Volume) -> bool:
+    """Return whether the restore of a backup into a volume has begun or is queued, as in a restored cluster."""
+    stored = state.tables[VOLUME_BACKUPS].objects.get(volume.name)
+    if stored is None or stored.value.stack != volume.stack:
+        return False
+    return bool(stored.value.pending_restore or stored.value.restore_operation)
 
 
 def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
