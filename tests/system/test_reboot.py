@@ -74,7 +74,7 @@ def lab() -> Iterator[ServerLab]:
         assert server.run("readlink /proc/1/ns/pid") != str(Path("/proc/self/ns/pid").readlink())
         assert server.run("systemd-detect-virt --container")  # or its shutdown would detach all loop devices
         shutil.copy(release.path, server.path("/root/release.tar"))
-        server.run("cd /root; tar -xf release.tar; sh install.sh", timeout_s=DEADLINE_S)
+        server.run("cd /root; tar -xf release.tar; sh install.sh; touch /run/reboot-required", timeout_s=DEADLINE_S)
         server.load_image()
 
     try:
@@ -200,11 +200,6 @@ class Load:
 
 def test_status_names_the_hosts_that_need_a_reboot(lab: ServerLab) -> None:
     first = lab.servers[0]
-    assert first.run("swarmlet machine reboot").startswith("No host needs a reboot")
-
-    for server in lab.servers:
-        server.run("touch /run/reboot-required")
-
     needing_reboot = [server.name for server in lab.servers]
     eventually("all need it", lambda: connect(first).call(GET_STATUS).needing_reboot == needing_reboot, DEADLINE_S, 1)
     assert "reboot    needed on server1, server2, server3" in first.run("swarmlet status")
@@ -243,6 +238,7 @@ def test_rolling_reboot_fails_no_request_and_keeps_the_volume_in_place(lab: Serv
     assert first.run("swarmlet exec shop.db cat /data/rows") == "last"
     assert list_alerts(first) == []
     assert connect(first).call(GET_STATUS).needing_reboot == []
+    assert first.run("swarmlet machine reboot").startswith("No host needs a reboot")
 
 
 def test_reboot_stops_when_a_host_does_not_return(lab: ServerLab) -> None:
@@ -263,5 +259,5 @@ def test_reboot_stops_when_a_host_does_not_return(lab: ServerLab) -> None:
     assert not any(server.has_shut_down for server in lab.servers)
     nodes = json.loads(witness.run("swarmlet node ls -o json"))
     assert [(node["cordoned"], node["reboot_step"]) for node in nodes] == [(False, "")] * 3
-    assert "would lose its quorum" in witness.run(f"! swarmlet machine reboot {witness.name} 2>&1")
+    assert f"{lost.name} cannot be rebooted" in witness.run("! swarmlet machine reboot 2>&1")
     assert witness.run("swarmlet machine reboot --abort") == "There is no reboot."
