@@ -30,11 +30,7 @@ DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return as so
 
 
 def poll_until_timeout(
-    poll: Callable[[], PolledT],
-    timeout_s: float | None,
-    progress: ProgressPrinter,
-    stall_s: float = math.inf,
-    unreachable_s: float | None = None,
+    poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressPrinter, stall_s: float = math.inf
 ) -> Iterator[PolledT]:
     """Yield the result of `poll` repeatedly, at least once, and print heartbeats meanwhile.
 
@@ -45,9 +41,7 @@ def poll_until_timeout(
         timeout_s: The user's limit, which counts from the creation of `progress`.
         progress: The display to which the caller reports its progress.
         stall_s: Without a timeout, stop after this long without progress.
-        unreachable_s: How long the cluster may be unreachable, instead of `UNREACHABLE_TIMEOUT_S`.
     """
-    unreachable_s = unreachable_s or UNREACHABLE_TIMEOUT_S
     last_response_s = progress.elapsed_s
     limit_s = math.inf if timeout_s is None else timeout_s
     # Restart the stall timer: `measure` does so for any quantity that it has not seen before, such as a new object.
@@ -58,7 +52,7 @@ def poll_until_timeout(
                 with limit_slow_responses(limit_s - progress.elapsed_s):
                     result = poll()
             except SwarmletError as error:
-                is_out_of_time = progress.elapsed_s >= min(limit_s, last_response_s + unreachable_s)
+                is_out_of_time = progress.elapsed_s >= min(limit_s, last_response_s + UNREACHABLE_TIMEOUT_S)
                 if is_out_of_time or not is_transient_error(error):
                     raise
                 progress.update(f"trying again: {error}")

@@ -205,6 +205,7 @@ def test_status_names_the_hosts_that_need_a_reboot(lab: ServerLab) -> None:
     assert "reboot    needed on server1, server2, server3" in first.run("swarmlet status")
 
 
+@pytest.mark.alone
 def test_rolling_reboot_fails_no_request_and_keeps_the_volume_in_place(lab: ServerLab) -> None:
     first = lab.servers[0]
     volume = inspect_volume(first)

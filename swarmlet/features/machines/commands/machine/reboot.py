@@ -17,12 +17,13 @@ from swarmlet.cli.output import (
     print_result,
     print_text,
 )
-from swarmlet.cli.waiting import UNREACHABLE_TIMEOUT_S, DetachOption, poll_until_timeout
-from swarmlet.client import ApiClient
-from swarmlet.errors import ActionFailed
+from swarmlet.cli.waiting import DetachOption, poll_until_timeout
+from swarmlet.client import ApiClient, is_transient_error
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.machines.endpoints import ABORT_REBOOT, GET_REBOOT, PLAN_REBOOT, START_REBOOT
 from swarmlet.features.machines.schema.reboots import RebootPlanView, RebootRequest, RebootView
 from swarmlet.features.nodes.endpoints import GET_NODE
+from swarmlet.model.quantities import format_duration
 
 POLL_PAUSE_S = 0.8
 app = typer.Typer()
@@ -81,7 +82,7 @@ def reboot(
         view = client.call(START_REBOOT, body=request)
 
     if view.is_active and not detach:
-        view = _follow(client, view)
+        view = follow_reboot(client, view)
     if view.problem:
         raise ActionFailed("RebootFailed", f"{view.problem}. {_describe(view)}")
     if view.is_aborted and view.remaining and not abort:
@@ -134,22 +135,35 @@ def _describe_plan(plan: RebootPlanView) -> list[str]:
     return lines
 
 
-def _follow(client: ApiClient, started: RebootView) -> RebootView:
-    """Print a reboot's progress until it ends, and return its final state."""
+def follow_reboot(client: ApiClient, started: RebootView) -> RebootView:
+    """Print a reboot's progress until it ends, and return its final state. Raises `ActionFailed`."""
     progress = ProgressPrinter()
-    # The host that this command talks to is rebooted too.
-    unreachable_s = started.health_timeout_s + UNREACHABLE_TIMEOUT_S
-    for view in poll_until_timeout(partial(client.call, GET_REBOOT), None, progress, unreachable_s=unreachable_s):
-        if view.id != started.id:
-            raise ActionFailed(
-                "RebootReplaced", "this reboot was dismissed or followed by another: see 'swarmlet status'"
-            )
-        if not view.is_active:
-            break
-        if view.activity:
-            progress.update(view.activity)
+    last_response_s = 0.0
+    for view in poll_until_timeout(partial(_fetch_if_reachable, client), None, progress):
+        if view is None:
+            if progress.elapsed_s - last_response_s > started.health_timeout_s:
+                silence = f"the cluster has not responded for {format_duration(started.health_timeout_s)}"
+                raise ActionFailed("RebootFailed", f"{silence}: check the console of the host that was rebooting")
+            progress.update("waiting for the cluster to respond again")
+        elif view.id != started.id:
+            raise ActionFailed("RebootReplaced", "this reboot was dismissed or followed by another")
+        elif not view.is_active:
+            return view
+        else:
+            last_response_s = progress.elapsed_s
+            progress.update(view.activity or "checking the next host")
         time.sleep(POLL_PAUSE_S)
-    return view
+    raise AssertionError("a poll without a timeout does not end")
+
+
+def _fetch_if_reachable(client: ApiClient) -> RebootView | None:
+    """Return the reboot's state, or None while the host that this command talks to, or the quorum, is away."""
+    try:
+        return client.call(GET_REBOOT)
+    except SwarmletError as error:
+        if is_transient_error(error):
+            return None
+        raise
 
 
 def _describe(view: RebootView) -> str:
