@@ -28,7 +28,7 @@ from swarmlet.features.machines.endpoints import GET_REBOOT
 from swarmlet.features.machines.release import Target, build_release
 from swarmlet.features.nodes.endpoints import GET_STATUS
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 DEADLINE_S = 600.0
 PORT = 8080
@@ -205,7 +205,6 @@ def test_status_names_the_hosts_that_need_a_reboot(lab: ServerLab) -> None:
     assert "reboot    needed on server1, server2, server3" in first.run("swarmlet status")
 
 
-@pytest.mark.alone
 def test_rolling_reboot_fails_no_request_and_keeps_the_volume_in_place(lab: ServerLab) -> None:
     first = lab.servers[0]
     volume = inspect_volume(first)
