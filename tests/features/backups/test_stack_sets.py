@@ -25,7 +25,7 @@ from swarmlet.features.volumes.protection.schedules import describe_omitted_data
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRepository, BackupRequest, Retention
 from swarmlet.model.clones import Clone
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import service_id
+from swarmlet.model.ids import NodeId, service_id
 from swarmlet.model.objects import Stack
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.state import ClusterState
@@ -183,9 +183,10 @@ def test_a_restored_cluster_does_not_wait_for_the_anonymous_volume_of_a_migratio
     assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == [DATA]
 
 
-def test_a_move_onto_the_backups_starts_a_backup_of_the_whole_stack() -> None:
+@pytest.mark.parametrize("uploads_node", [A, B])
+def test_a_move_onto_the_backups_starts_a_backup_of_the_whole_stack(uploads_node: NodeId) -> None:
     sim = cluster_with(KEEP_ONE)
-    add_volume(sim, UPLOADS, A)
+    add_volume(sim, UPLOADS, uploads_node)
     finish_deploy(sim)
     report(sim, start_run(sim))
 

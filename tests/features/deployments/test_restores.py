@@ -353,6 +353,10 @@ def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
     cluster.set_liveness("n1", Liveness.DEAD)
     assert cluster.commit(cluster.state.volumes[EXTRA].build_update(is_empty=is_empty))
     cluster.run(30)
+    if is_empty:
+        # Until the node is removed, it may return with writes that came after the measurement.
+        assert not cluster.plan(cluster.just_now()).emptied
+        assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_delete())
 
     plan = cluster.restore(cluster.just_now())
 

@@ -136,6 +136,7 @@ def test_a_trial_pod_is_placed_like_its_workload_and_gets_no_data() -> None:
     assert second["spec"]["affinity"] == template["spec"]["affinity"]
     _, web, seeding = second["spec"]["containers"]
     assert web["resources"] == {"requests": {"cpu": "1"}}
+    assert web["securityContext"] == template["spec"]["containers"][0]["securityContext"]
     for container in (web, seeding):
         assert container["command"] == ["true"]
         assert not container.keys() & {"env", "volumeMounts", "args", "livenessProbe"}

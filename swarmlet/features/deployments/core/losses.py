@@ -59,7 +59,7 @@ def find_uncovered_data(inputs: ReconcileInput, after: ClusterState, point: Rest
                 uncovered.absent.append(name)
         elif volume.stack != point.stack or not is_data_lost(inputs, volume):
             uncovered.unchanged.append(name)
-        elif volume.is_empty or _has_opted_out(volume, point.kind):
+        elif _was_removed_empty(state, volume) or _has_opted_out(volume, point.kind):
             uncovered.emptied.append(volume)
         else:
             uncovered.lost.append(volume)
@@ -160,6 +160,11 @@ def _describe_replaced_volumes(inputs: ReconcileInput, point: RestorePoint) -> I
 
 def _list_images(state: ClusterState, point: RestorePoint) -> set[str]:
     return {service.spec.template.image for service in list_services(state, point.stack)}
+
+
+def _was_removed_empty(state: ClusterState, volume: Volume) -> bool:
+    """Return whether a volume was empty, and its node is gone for good. A node that returns may have later writes."""
+    return volume.is_empty and volume.node not in state.nodes
 
 
 def _has_opted_out(volume: Volume, kind: RestorePointKind) -> bool:

@@ -29,6 +29,7 @@ from tests.features.alerts.core.simulation import (
     WORKING,
     Scenario,
     Simulation,
+    Violation,
 )
 from tests.workloads.controllers.controllers_builders import a_service, a_template
 from tests.workloads.controllers.volume_builders import begin_move, finish_move, report, stateful, volume
@@ -417,8 +418,11 @@ def _apply_action(sim: Simulation, action: StackAction, *names: str) -> None:
 
 def _await_stop(sim: Simulation, service: str) -> None:
     """Run until the old task of a stop-first update is told to stop."""
-    while sim.ready(service):
+    for _ in range(600):
+        if not sim.ready(service):
+            return
         sim.run(1)
+    raise Violation(f"the old task of {service} was never stopped")
 
 
 def _stop_on_hold(sim: Simulation, service: str) -> None:

@@ -31,7 +31,8 @@ class Pager:
 
     @property
     def fired(self) -> set[tuple[str, str]]:
-        return {(incident.rule, incident.subject) for incident in self._incidents.values()}
+        fired = [incident for incident in self._incidents.values() if not incident.is_inhibited]
+        return {(incident.rule, incident.subject) for incident in fired}
 
     def evaluate(self) -> None:
         cluster = self.cluster

@@ -36,6 +36,7 @@ def service(
     """A Podman service, and a `podman` on the path that shares its storage, as on a server."""
     if reason := podman_service.missing():
         pytest.skip(reason)
+    monkeypatch.setattr(cache, "DISK_USED_MAX", 1.0)  # this machine's disk may be under pressure
     (tmp_path / "tmp").mkdir()
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))  # where Podman keeps cache mounts
     with podman_service.podman_service(tmp_path_factory.mktemp("cache")) as started:
@@ -142,7 +143,7 @@ async def test_container_of_a_killed_build_is_removed_once_it_is_abandoned(
 
     ids_before = list_image_ids()
     (tmp_path / "ours").mkdir()
-    (tmp_path / "ours/Dockerfile").write_text(label_stages(f"FROM {TEST_IMAGE}\nRUN echo running; sleep 15\n", "shop"))
+    (tmp_path / "ours/Dockerfile").write_text(label_stages(f"FROM {TEST_IMAGE}\nRUN echo running; sleep 60\n", "shop"))
     command = ("podman", "build", "--layers", str(tmp_path / "ours"))
     async with start_child(command, stdout=subprocess.PIPE) as build:  # kills it at the end
         await build.stdout.readuntil(b"\nrunning\n")

@@ -248,7 +248,7 @@ def test_replicas_with_huge_limits_find_each_other_before_the_image_s_check_pass
 
 
 def test_a_job_that_is_not_retried_waits_for_its_dependencies(shop: Shop) -> None:
-    """mortise#60: a plain `kubectl apply` starts all workloads at once."""
+    """A plain `kubectl apply` starts all workloads at once."""
     client = "--selector=app.kubernetes.io/name=client"
 
     shop.kubectl("wait", "--for=condition=Complete", "jobs", client, f"--timeout={DEADLINE_S}s")

@@ -19,7 +19,10 @@ COPY_CONTAINER = "copy"
 CLAIMS_PATH = "/claims"
 PLACEHOLDER_CONTAINER = "swarmlet-placeholder"
 TRIAL_FIELDS = ("name", "image", "imagePullPolicy", "securityContext")
-"""The fields that a container keeps in a trial pod. Without mounts and variables, it gets no data and no secrets."""
+"""The fields that a container keeps in a trial pod. Without mounts and variables, it gets no data and no secrets.
+
+It has the privileges of the real container, because those decide whether Kubernetes admits the pod.
+"""
 
 
 def is_bound(claim: Object) -> bool:
