@@ -147,7 +147,7 @@ def test_every_backup_restores_into_its_running_service(three_hosts: Cluster, ur
     agent = three_hosts.agents[0]
     add_rows(agent, "tuesday")
 
-    for volume in ACCESS:
+    for volume in ("postgres", "mariadb", "redis", "files"):  # `hooked` is in the placement group of `files`
         agent.cli("restore", "--volume", f"shop_{volume}", "--from", "latest", "--yes", timeout_s=SLOW_S)
 
     assert read_rows(three_hosts) == {volume: ["monday"] for volume in ACCESS}
