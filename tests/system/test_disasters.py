@@ -72,7 +72,7 @@ class Operator:
             case ["stop", "swarmlet"]:
                 agent.stop()
                 return ""
-            case ["agent", "start"]:
+            case ["agent", "start", *_]:
                 agent.start(self._peers)
                 eventually("it leads", lambda: agent.get("/v1/status")["leader"] == agent.name, WITHIN_S)
                 return ""

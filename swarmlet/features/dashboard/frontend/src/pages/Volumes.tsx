@@ -190,9 +190,9 @@ function Backups({ volume }: { volume: string }) {
               { title: "Method", value: (backup) => backup.method },
               {
                 title: "Repository",
-                value: ({ id, repository, node }) =>
+                value: ({ id, repository, nodes }) =>
                   (view?.missing.includes(id) ? "missing from " : "") +
-                  (node ? `${repository} on ${node}` : repository),
+                  (nodes.length > 0 ? `${repository} on ${nodes.join(", ")}` : repository),
               },
             ]}
           />
