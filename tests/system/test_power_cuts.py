@@ -63,6 +63,6 @@ def test_removed_sync_is_found(module: ModuleType, replacements: dict[str, str],
         cuts.run_undisturbed()
         lab.hosts[0].sync()
 
-        with pytest.raises(Violation, match=r"acknowledged .* lost|every agent has exited"):
+        with pytest.raises(Violation, match=r"acknowledged .* lost"):
             for _ in range(PLANTED_CUT_COUNT):
                 cuts.cut(registry.push, AFTER_THE_END)

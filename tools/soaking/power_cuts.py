@@ -360,6 +360,8 @@ class PowerCuts:
             clients.close()
             for agent in victims:
                 boot(self._cluster, agent)
+            for agent in victims:
+                _verify_raft_log(agent)
             self._cluster.wait_formed(WITHIN_S)
             with suppress(Interrupted, AssertionError, ApiFailure, HTTPException, OSError, RuntimeError):
                 work.result()
@@ -373,3 +375,9 @@ class PowerCuts:
             yield
         except (AssertionError, ApiFailure, RuntimeError) as error:
             raise Violation(f"{error}\n\nTimeline:\n{self._timeline.end()}") from error
+
+
+def _verify_raft_log(agent: Agent) -> None:
+    """Check that a starting agent has found its log complete. Its peers could repair the log, and so hide a loss."""
+    eventually(f"{agent.name} responds", lambda: agent.get("/v1/status"), WITHIN_S, POLL_S)
+    assert b"log_tail_lost" not in agent.log_file.read_bytes(), f"acknowledged Raft entries of {agent.name} are lost"
