@@ -37,6 +37,7 @@ UNMARKED_IN_REQUESTS = {
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
         "DeploymentIntent.commit StackRollbackRequest "
         "DeployRequest.edits ImagePullRequest ReleaseRequest ScanRequest ServiceSelection TaintRemoval UpgradeRequest "
+        "RebootRequest "
         "RestoreRequest.repository RestoreRequest.id VariablesChange.expected VolumeCreateRequest.node "
         "VolumeLockRequest.expected VolumeNodeRequest VolumeRestoreRequest VotersRequest"
     ),
