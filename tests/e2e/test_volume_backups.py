@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+from base64 import urlsafe_b64decode
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.backups import upkeep
 from swarmlet.features.backups.calls import GRANT_RPC, GrantRequest
 from swarmlet.features.backups.core.access import derive_password, volume_path
+from swarmlet.features.backups.repositories import RECORD_TAG
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.cluster import is_lost
@@ -319,11 +321,15 @@ volumes:
         derived = derive_password(password.read_text().strip(), path)
         listing = ["restic", "--no-cache", "-r", str(repository / path), "snapshots", "--json"]
 
-        def count_snapshots() -> int:
+        def list_stored_backups() -> list[str]:
             listed = subprocess.check_output([*listing, "--no-lock"], env={**os.environ, "RESTIC_PASSWORD": derived})
-            return len(json.loads(listed))
+            ids = []
+            for snapshot in json.loads(listed):
+                records = [tag.partition("=")[2] for tag in snapshot["tags"] if tag.startswith(f"{RECORD_TAG}=")]
+                ids.append(json.loads(urlsafe_b64decode(records[0]))["id"] if records else "incomplete")
+            return sorted(ids)
 
-        eventually("the expired backups are deleted", lambda: count_snapshots() == len(backups()), 180, 1)
+        eventually("the expired backups are deleted", lambda: list_stored_backups() == sorted(backups()), 180, 1)
 
         for agent in two.agents:
             agent.lose_host()

@@ -149,7 +149,7 @@ def replace_host(lab: Cluster, agent: Agent, token: str) -> None:
 
 
 def test_the_site_returns_after_two_of_three_voters_are_lost_with_its_data_and_its_image(tmp_path: Path) -> None:
-    with cluster(3, "podman") as lab:
+    with cluster(3, "podman", can_lose_power=True) as lab:
         lab.start()
         leader = lab.leader()
         reference = push_image(leader, tmp_path)

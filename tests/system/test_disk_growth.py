@@ -29,7 +29,7 @@ def mount_small_disk(agent: Agent) -> Path:
     host = agent.host
     path = host.directory / "small-disk"
     disk.mount(agent, DISK_MIB, path)
-    host.power_off()
+    host.halt()
     run("cp", "--archive", str(host.directory / "root"), str(path))
     host.workspace.record("mount", path=str(host.directory / "root"))
     run("mount", "--bind", str(path / "root"), str(host.directory / "root"))
