@@ -64,7 +64,7 @@ def test_pipeline_deploys_and_previews_with_stored_variables(agent: Agent, tmp_p
 
     run(["swarmlet stack env set shop GREETING=hush-hush", "swarmlet deploy shop"])
 
-    assert "the release became healthy" in run(jobs["production"], release=1)
+    assert "Rehearsal of shop: PASSED" in run(jobs["production"], release=1)
     for release in (2, 3):  # only the first push clones
         run(jobs["preview"], release)
     assert (describe("shop"), describe("shop-pr-12")) == ("hush-hush 1", "hush-hush 3")

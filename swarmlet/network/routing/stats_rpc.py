@@ -71,19 +71,20 @@ class ProxyStatsRpc:
         return decode_port_stats(await self._data_plane.list_ports())
 
     async def _list_sampled_urls(self, _sender: NodeId, query: SampleQuery) -> list[str]:
-        return list(await self._ask(ControlKind.SAMPLE_REQUEST, query.stack, query.stack_created))
+        return list(await self._ask(ControlKind.SAMPLE_REQUEST, query.stack, query.stack_created) or ())
 
     async def _count_blocked_attempts(self, _sender: NodeId, query: BlockedQuery) -> BlockedAttempts:
-        counts = await self._ask(ControlKind.BLOCKED_ATTEMPTS_REQUEST, query.stack)
+        counts = await self._ask(ControlKind.BLOCKED_ATTEMPTS_REQUEST, query.stack) or {}
         return BlockedAttempts(counts, await asyncio.to_thread(_read_search_domains))
 
     async def _ask(self, kind: ControlKind, *fields: object) -> Any:
+        """Return the data plane's reply, or None if this node has never needed one, and so has seen no traffic."""
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
                 result = await self._data_plane.reports.query(kind, *fields)
         except TimeoutError:
             raise DataPlaneUnavailable("the data plane is not responding") from None
-        if result is None:
+        if result is None and self._data_plane.supervisor.needed.is_set():
             raise DataPlaneUnavailable("the data plane is not running")
         return result
 
