@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from lab import image
 from lab.cluster import Agent, Cluster, cluster, eventually, fetch_body
 from lab.hosts import NamespaceHost
 from lab.image_layouts import write_layout
@@ -41,6 +42,8 @@ def test_damaged_image_and_container_are_made_again_after_a_boot() -> None:
         lab.start(timeout_s=60)
         [agent] = lab.agents
         assert isinstance(agent.host, NamespaceHost)
+        # The lab's own image has the same lowest layer, and a node never removes an image of its operator.
+        run(*agent.host.podman(), "rmi", image.NAME)
         wait_until_healthy(lab, deploy(lab, "v1", web={"ports": [f"{PORT}:8080"], "volumes": ["/data"]}))
         task = lab.tasks("site.web")[0]["id"]
         agent.cli("exec", task, "--", "sh", "-c", "echo rows >/data/rows")
