@@ -316,6 +316,9 @@ class ServerLab:
         }
         if self._can_lose_power:
             files["usr/share/containers/oci/hooks.d/boot_id.json"] = BOOT_ID_HOOK
+            # The agent's sandbox gets a /proc of its own, and its leases count only with its containers' boot id.
+            boot_id_mount = f"[Service]\nBindReadOnlyPaths=/run/boot_id:/{BOOT_ID}\n"
+            files["usr/lib/systemd/system/swarmlet.service.d/lab.conf"] = boot_id_mount
         for name, text in files.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text)
