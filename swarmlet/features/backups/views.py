@@ -170,4 +170,5 @@ def _describe_cluster_state(state: ClusterState, repository: str) -> str:
     stored = repositories_of(state).get(repository)
     if stored is None or not stored.value.state_outdated_at:
         return "saved"
-    return "failed" if stored.value.state_error else "saving"
+    # A new backup or destination resets the time of a failure, and the error stays until that retry has ended.
+    return "failed" if stored.value.state_error and stored.value.state_failed_at else "saving"
