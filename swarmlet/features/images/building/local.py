@@ -16,7 +16,6 @@ from swarmlet.errors import ActionFailed
 from swarmlet.features.images.building.cache_files import parse_images, parse_storage
 from swarmlet.features.images.building.context import BuildContext
 from swarmlet.features.images.building.core.cache import (
-    HOLD_REPOSITORY,
     find_cache_garbage,
     format_hold,
     is_expired_hold,
@@ -24,6 +23,7 @@ from swarmlet.features.images.building.core.cache import (
 from swarmlet.features.images.building.core.dockerfile import label_stages
 from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE
 from swarmlet.features.images.building.core.messages import CACHE_LABEL, PACKED_DOCKERFILE
+from swarmlet.model.image_cache import BUILD_HOLD_REPOSITORY
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.service.placement import split_platform
 from swarmlet.node.registries.short_names import LOCAL, is_short_name
@@ -157,7 +157,7 @@ class LocalEngine:
 
     def _collect_docker_images(self) -> None:
         """Remove the builds that have lost their tags. BuildKit's cache keeps the steps, under Docker's own limits."""
-        tags = self._query("images", "--format={{.Repository}}:{{.Tag}}", HOLD_REPOSITORY).split()
+        tags = self._query("images", "--format={{.Repository}}:{{.Tag}}", BUILD_HOLD_REPOSITORY).split()
         # Host clock: a command that was killed on this machine has left these tags.
         expired_tags = [tag for tag in tags if is_expired_hold(tag, time.time())]
         if expired_tags:

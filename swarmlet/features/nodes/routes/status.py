@@ -7,6 +7,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import DESCRIBES_THIS_NODE, Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import RaftRole
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.features.images.views import list_builders
@@ -51,7 +52,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
 
     all_node_views = node_views(snapshot)
-    node_problems = _list_node_problems(snapshot, agent.node_id)
+    node_problems = _list_node_problems(snapshot, all_node_views, agent.node_id)
     for decision in snapshot.pool_decisions:
         if decision.problem:
             node_problems.append(f"node pool {decision.pool}: {decision.message}")
@@ -108,11 +109,11 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     )
 
 
-def _list_node_problems(snapshot: ClusterSnapshot, local_node: NodeId) -> list[str]:
+def _list_node_problems(snapshot: ClusterSnapshot, views: list[NodeView], local_node: NodeId) -> list[str]:
     """List the problems of the other nodes. The local node's come from its components."""
     problems = []
     silent_names = []
-    for view in node_views(snapshot):
+    for view in views:
         if view.id == local_node:
             continue
         problems += [f"{view.name}: {problem}" for problem in view.problems]

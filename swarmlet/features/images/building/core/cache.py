@@ -29,8 +29,7 @@ HOLD_S = 3600.0
 """Also the age at which a build's container counts as abandoned, if space is needed."""
 ABANDONED_S = 24 * 3600.0
 """The age at which a build's container counts as abandoned otherwise."""
-HOLD_REPOSITORY = BUILD_HOLD_REPOSITORY
-_HOLD = re.compile(rf"{HOLD_REPOSITORY}:until-(\d{{1,12}})-[0-9a-f]+")
+_HOLD = re.compile(rf"{BUILD_HOLD_REPOSITORY}:until-(\d{{1,12}})-[0-9a-f]+")
 _NEWEST_BUILD = re.compile(rf"{re.escape(CLUSTER_REGISTRY)}/[^/]+/[^/]+:linux-[\w-]+")
 """Matches the tag of a service's newest local build for one platform."""
 _STEP_NAME = re.compile(r"(.*/)?[0-9a-f]{64}-tmp:latest")
@@ -99,7 +98,7 @@ class CacheGarbage(Struct, frozen=True):
 
 def format_hold(now: float, token: str) -> str:
     """Return a tag that protects an image for `HOLD_S`. `token` is random and hexadecimal."""
-    return f"{HOLD_REPOSITORY}:until-{int(now + HOLD_S)}-{token}"
+    return f"{BUILD_HOLD_REPOSITORY}:until-{int(now + HOLD_S)}-{token}"
 
 
 def is_expired_hold(name: str, now: float) -> bool:
