@@ -1,6 +1,8 @@
 """A node whose Podman is damaged repairs itself or is reported, and fails no release either way."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -83,3 +85,25 @@ def test_node_that_cannot_be_repaired_is_reported_and_its_tasks_run_elsewhere() 
         run(*damaged.host.enter_mounts(), "umount", "--lazy", runc)
         wait_until_healthy(lab, number)
         eventually("the report ends", lambda: "can't run the image" not in read_status(sound), WITHIN_S)
+
+
+def test_damaged_container_of_an_interrupted_session_is_removed() -> None:
+    with cluster(1, "podman", can_lose_power=True) as lab:
+        lab.start(timeout_s=60)
+        [agent] = lab.agents
+        assert isinstance(agent.host, NamespaceHost)
+        podman = agent.host.podman()
+        wait_until_healthy(lab, deploy(lab, "v1", web={}))
+        debug = ("task", "debug", "site.web", "--image", image.NAME, "--", "sleep", "600")
+
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(agent.cli, *debug, check=False)
+            list_debug_containers = partial(run, *podman, "ps", "--quiet", "--filter=name=swarmlet-debug")
+            container = eventually("the session runs", list_debug_containers, WITHIN_S).strip()
+            layer = Path(run(*podman, "inspect", "--format={{.GraphDriver.Data.UpperDir}}", container)).parent
+            agent.host.sync()
+            lab.cut_power([agent])
+        (layer / "lower").write_bytes(b"")
+        boot(lab, agent)
+
+        eventually("the container is removed", lambda: not list_debug_containers("--all"), WITHIN_S)
