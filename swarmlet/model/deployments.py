@@ -135,6 +135,8 @@ class Risk(FrozenModel):
     text: EncryptedText
     measurement: EncryptedText = ""
     """Figures that differ from one plan to the next. Unlike a change of `text`, that does not void an approval."""
+    awaited_volumes: tuple[PublicName, ...] = ()
+    """Volumes whose data is not available. The risk ends without an approval when all of them are back."""
 
     @property
     def id(self) -> str:

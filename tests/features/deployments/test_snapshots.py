@@ -463,6 +463,27 @@ def test_snapshot_of_a_volume_on_a_lost_node_is_a_risk(cluster: StatefulReleases
     assert risk is not None and "web_data is not available" in risk.measurement
 
 
+def test_deployment_that_is_held_for_a_lost_node_is_planned_again_when_it_returns(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_update(status=NodeStatus.DOWN))
+    number = cluster.open(DeploymentStatus.HELD, risks=(judge(cluster, error="unreachable"),))
+    assert not advance_deployments(cluster.inputs, {}).transactions
+
+    assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_update(status=NodeStatus.UP))
+    assert all(map(cluster.commit, advance_deployments(cluster.inputs, {}).transactions))
+
+    assert cluster.stored(number).value.status is DeploymentStatus.QUEUED
+
+
+def test_deployment_that_is_held_for_lack_of_room_stays_held(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"))
+    number = cluster.open(DeploymentStatus.HELD, risks=(judge(cluster, has_room=False),))
+
+    cluster.run()
+
+    assert cluster.stored(number).value.status is DeploymentStatus.HELD
+
+
 def test_approval_outlasts_a_new_measurement(cluster: StatefulReleases) -> None:
     cluster.deploy_services(app("1"))
     first, second = (judge(cluster, has_room=False, copy_bytes=size << 30) for size in (1, 2))

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.features.deployments.core import losses, overlap, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
+from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
@@ -109,6 +110,8 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
             blocking = stored
         if deployment.status is DeploymentStatus.ROLLING_BACK and deployment.rolled_back_by:
             yield _follow_rollback(inputs, stored)
+        if deployment.status is DeploymentStatus.HELD and _has_awaited_data_returned(inputs, deployment):
+            yield _build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
         # A rehearsal tries a deployment on a temporary clone of the stack, which is removed afterwards.
         clone = deployment.rehearsal.clone if deployment.rehearsal else ""
         if clone in state.stacks and deployment.status is not DeploymentStatus.REHEARSING:
@@ -126,6 +129,13 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
         yield _undo(inputs, current)
     elif current.value.applied_at:  # its services have been allowed to start
         yield _judge(inputs, current, observed)
+
+
+def _has_awaited_data_returned(inputs: ReconcileInput, deployment: Deployment) -> bool:
+    """Return whether a deployment is held for data that is available again, so that a new plan may let it pass."""
+    names = [name for risk in deployment.unapproved_risks for name in risk.awaited_volumes]
+    volumes = [inputs.state.volumes[name].value for name in names if name in inputs.state.volumes]
+    return bool(names) and not any(is_data_lost(inputs, volume) for volume in volumes)
 
 
 def _expire_orphans(inputs: ReconcileInput, stack: StackName) -> Transaction | None:
