@@ -133,11 +133,15 @@ class SessionCleaner:
 
     async def _remove_container(self, record: SessionRecord) -> None:
         """Remove a debug container. It shares the task's PID namespace, so its processes are killed explicitly."""
+        # Podman lists and removes a container whose layers a power cut has damaged, but refuses to inspect it.
+        containers = await self._engine.list_containers([])
+        container = next((listed.id for listed in containers if record.container in listed.names), None)
+        if container is None:
+            return
+        # Every process in the container belongs to the session. `_kill_session_processes` ignores the other pids.
+        all_pids = (process.pid for process in iter_processes())
+        await asyncio.to_thread(_kill_session_processes, record.tag, container, all_pids)
         with suppress(NoSuchContainer):
-            container = (await self._engine.inspect_container(record.container)).id
-            # Every process in the container belongs to the session. `_kill_session_processes` ignores the other pids.
-            all_pids = (process.pid for process in iter_processes())
-            await asyncio.to_thread(_kill_session_processes, record.tag, container, all_pids)
             await self._engine.remove_container(container)
 
 
