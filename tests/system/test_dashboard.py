@@ -95,7 +95,8 @@ def button(scope: Page | Locator, name: str) -> Locator:
 
 
 def card(page: Page, title: str) -> Locator:
-    return page.get_by_role("region", name=title)
+    # Match only the start: a backup's test restore has a card too, whose title contains the name of its stack.
+    return page.get_by_role("region", name=re.compile(f"^{re.escape(title)}"))
 
 
 def row(scope: Page | Locator, text: str) -> Locator:
