@@ -316,6 +316,8 @@ class RestartCondition(StrEnum):
 
     NEVER = "no"
     ON_FAILURE = "on-failure"
+    UNLESS_COMPLETED = "unless-completed"
+    """After a failure, and after any exit of a server. Compose has no such value: it stands for an absent `restart`."""
     ALWAYS = "always"
 
 
@@ -333,11 +335,8 @@ class CrashLoopAction(StrEnum):
 class RestartPolicy(FrozenModel):
     """Settings for restarting a task's container after it exits."""
 
-    condition: RestartCondition = RestartCondition.ON_FAILURE
-    """As in Compose, a task that exits with status 0 is not restarted by default.
-
-    Unlike in Compose, a failed task is restarted by default, so that servers survive a reboot.
-    """
+    condition: RestartCondition = RestartCondition.UNLESS_COMPLETED
+    """Unlike in Compose, servers are restarted by default. As in Compose, a script that has succeeded is not."""
     attempts_max: int = Field(default=0, ge=0)
     """0 means unlimited. The count resets when the task has been healthy for long enough."""
     on_crash_loop: CrashLoopAction = CrashLoopAction.PARK

@@ -176,7 +176,7 @@ class LifecycleFields(ComposeMapping):
     )
     """Services that must start first: a list of names, or a mapping with conditions."""
     restart = key(_read_restart, None)
-    """`always`, `unless-stopped` (the same), `on-failure[:times]` (the default in swarmlet) or `no`."""
+    """`always`, `unless-stopped` (the same), `on-failure[:times]` or `no`. By default, servers and failures restart."""
     stop_grace_period_s = key(read.duration, 10.0, name="stop_grace_period")
     """How long a task has to exit before it is killed. Default: 10s."""
     stop_signal = key(_read_signal, 0)

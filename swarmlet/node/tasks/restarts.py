@@ -83,10 +83,12 @@ class RestartTracker:
         *,
         unrunnable: bool = False,
         refused: bool = False,
+        has_check: bool = False,
     ) -> None:
         """Record an exit or a `refused` start, and schedule a restart if the policy allows it.
 
-        `why` describes the exit for users. `unrunnable` means that the program cannot be executed.
+        `why` describes the exit for users. `unrunnable` means that the program cannot be executed. `has_check` means
+        that a health check or a port has shown the run's health.
         """
         self._has_run = not refused
         if healthy_for_s >= self._settings.restart_reset_after_s:
@@ -95,9 +97,14 @@ class RestartTracker:
         self.failure = why if failed else ""
         self._unrunnable_in_a_row = self._unrunnable_in_a_row + 1 if unrunnable or refused else 0
 
+        # A database exits with status 0 when it is told to shut down, which has not completed any work. A script has no
+        # check, or passes it only briefly when it runs again.
+        was_server = has_check and healthy_for_s >= self._settings.brief_run_s
         if policy.condition is RestartCondition.NEVER:
             self._give_up(f"{why}; its restart policy is 'no'")
         elif policy.condition is RestartCondition.ON_FAILURE and not failed:
+            self._give_up(why)
+        elif policy.condition is RestartCondition.UNLESS_COMPLETED and not failed and not was_server:
             self._give_up(why)
         elif not self.can_restart(policy):
             self._give_up(f"{why}; all {policy.attempts_max} attempts of its restart policy are used up")

@@ -534,6 +534,7 @@ class LocalTaskState:
         `unrunnable` means that the program could not be executed, and `refused` that the engine refused to start it.
         """
         stopped_with_host = self.run.is_stopping_with_host
+        has_check = self.run.health is not None and self.run.health.check is not None
         healthy_for_s = self.run.end(now)
         lost_lease = self.lease.is_stopping_task
         self.lease.is_stopping_task = False
@@ -545,7 +546,9 @@ class LocalTaskState:
         is_unplanned = self.wants_to_run and not lost_lease and not stopped_with_host
         if is_unplanned and self.task is not None:
             policy = self.task.template.restart
-            self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)
+            self.restarts.record_exit(
+                policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused, has_check=has_check
+            )
         # Even an exit with code 0 counts as a crash if the task will be restarted, since it is meant to keep running.
         will_restart = not self.restarts.has_given_up
         self.observation.record_run_end(is_crash=is_unplanned and (failed or will_restart))

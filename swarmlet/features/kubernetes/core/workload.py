@@ -121,7 +121,7 @@ def _note_restarts(group: PodGroup) -> None:
         member.notes.add("restart", f"{explanation}, and again until it succeeds")
     for member in group.regular_members:
         restart = member.spec.template.restart
-        # `on-failure` differs too, but it is the default, so a note about it would appear for nearly every server.
+        # The other conditions differ only for a task that succeeds, which a server does not do.
         is_never_restarted = restart.condition is RestartCondition.NEVER
         member.notes.add_if(is_never_restarted, "restart", "its pods are restarted whenever they exit")
         member.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts are unlimited")
