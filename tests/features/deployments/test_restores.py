@@ -21,10 +21,10 @@ from swarmlet.features.volumes.core.progress import Decisions, advance_operation
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
-from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
+from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, VolumeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import Ciphertext, DataKeyId
-from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
+from swarmlet.model.spec import DependencyCondition, Mount, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationKind, OperationStep, SnapshotInfo, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
@@ -224,6 +224,19 @@ def test_data_from_the_middle_of_a_rollout_is_used_only_by_its_id(cluster: Resto
     assert cluster.choose(cluster.just_now()).id == "before-2"
     plan = cluster.plan(Selector(id=f"point-{half_migrated}"))
     assert "may be half migrated" in " ".join(plan.losses) and plan.deployment.completed == ()
+
+
+def test_dependency_that_was_shut_down_runs_again_after_a_restore(cluster: RestoringCluster) -> None:
+    migration, app, database = release("2")
+    depends_on = {**app.depends_on, "postgres": DependencyCondition.STARTED}
+    cluster.ship(migration, app.model_copy(update={"depends_on": depends_on}), database)
+    for stored in list(cluster.state.tasks_of(ServiceId("web.postgres"))):
+        assert cluster.commit(stored.build_update(final_exit_code=0))
+    point = cluster.take_point()
+
+    plan = cluster.plan(Selector(id=f"point-{point}"))
+
+    assert plan.deployment.completed == ("migrate",)
 
 
 def test_part_of_a_set_is_never_chosen(cluster: RestoringCluster) -> None:

@@ -205,9 +205,14 @@ def apply_restore(
 def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Collection[str]) -> tuple[str, ...]:
     """Return the init services and jobs that do not run again, because the restored data has their effects."""
     target = require_deployment_of(point)
+    services = deployments.list_services(after, point.stack)
+    dependency_names = {name for service in services for name in service.spec.depends_on}
     names = []
-    for service in deployments.list_services(after, point.stack):
+    for service in services:
         spec = service.spec
+        # Others need this service to run. If it has exited with status 0, it was shut down, like a database.
+        if spec.name in dependency_names and spec.job is None and not is_init_service(spec):
+            continue
         # The record is from the end of the deployment's time. It may lack a task that went with its node.
         is_required_to_complete = is_init_service(spec) and spec.replicas > 0
         was_healthy = point.status is DeploymentStatus.HEALTHY
