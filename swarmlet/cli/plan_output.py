@@ -27,14 +27,14 @@ VOLUME_ACTIONS = {
     "release": "no longer used, and kept{on}{size} until 'swarmlet volume rm {name}'",
     "move": "moves from {node} to {target}{size}",
     "convert": "is copied to btrfs{on}{size}, which restarts its services once",
-    "restore": "gets other content on {target}; the old content{size} becomes a snapshot",
+    "restore": "gets other content on {target}; the old content{size} {reason}",
     "snapshot": "gets a snapshot{on}{size}",
     "promote": "fails over from {node} to {target}; {loss}",
     "remove": "is DELETED{on}{size}",
     "forget": "is forgotten; its files{on} are not deleted",
     "stay": "cannot leave {node}{size}: {reason}",
     "wait": "is UNAVAILABLE: {reason}",
-    "lose": "is LEFT BEHIND{on}{size}: move it first with 'swarmlet volume move {name}'",
+    "lose": "is LEFT BEHIND{on}{size}: {reason}",
 }
 """The message template for each planned volume action. `{on}` is " on NODE" and `{size}` the size, if known."""
 

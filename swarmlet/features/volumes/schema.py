@@ -58,6 +58,8 @@ class VolumeSnapshotView(ApiModel):
     epoch: int
     set_id: str = ""
     """The same for the snapshots of a placement group that are from one instant, and are restored together."""
+    is_available: bool = True
+    """False while its node is down."""
 
 
 class DataLossView(ApiModel):

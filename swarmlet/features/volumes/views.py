@@ -145,10 +145,9 @@ def _snapshot_views(
 ) -> list[schema.VolumeSnapshotView]:
     views = []
     for node, report in reports.items():
+        fields = {"node": snapshot.node_name(node), "is_available": is_available(snapshot.reconcile_input, node)}
         for info in report.snapshots:
-            views.append(
-                schema.VolumeSnapshotView.from_sources(info, volume=volume.name, node=snapshot.node_name(node))
-            )
+            views.append(schema.VolumeSnapshotView.from_sources(info, volume=volume.name, **fields))
     return sorted(views, key=lambda view: view.created_at)
 
 

@@ -20,7 +20,7 @@ from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.spec import ServiceSpec, VolumeMode
 from swarmlet.model.transaction import Transaction
-from swarmlet.model.volumes import DataLoss, VolumeOptions
+from swarmlet.model.volumes import DataLoss, RestoreSource, SnapshotInfo, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.nodes.roles import build_node_removal
@@ -205,6 +205,23 @@ def test_the_plan_of_a_node_removal_names_the_data_that_is_left_behind() -> None
     (line,) = planned(cluster, build_node_removal(cluster.state, cluster.observed, (), "n2", 0.0))
 
     assert line.startswith("volume web_data: is LEFT BEHIND on n2 (last measured at 1.5 GiB)")
+
+
+def test_data_on_a_lost_node_is_not_offered_for_a_move_or_as_a_snapshot() -> None:
+    cluster = running()
+    report(cluster, snapshots=(SnapshotInfo(name="monday", created_at=0.0, epoch=1),))
+    assert [snapshot.is_available for snapshot in view_of(cluster).snapshots] == [True]
+    lose(cluster)
+    inputs = snapshot_of(cluster).reconcile_input
+    volume = cluster.state.volumes["web_data"].value
+    restore = requests.build_restore(inputs, [volume], RestoreSource(kind="empty"))
+
+    (removal_line,) = planned(cluster, build_node_removal(cluster.state, cluster.observed, (), "n2", 0.0))
+    (restore_line,) = planned(cluster, restore.transaction)
+
+    assert removal_line.endswith("restore it afterwards with 'swarmlet restore --volume web_data'")
+    assert restore_line.endswith("is out of reach, and is given up")
+    assert [snapshot.is_available for snapshot in view_of(cluster).snapshots] == [False]
 
 
 def test_a_lost_node_is_reported_with_the_next_command() -> None:

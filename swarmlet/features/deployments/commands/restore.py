@@ -266,14 +266,15 @@ def _list_volume_choices(client: ApiClient, volume: str) -> NoReturn:
     """List a volume's own snapshots and backups. A timeline lacks those that cover only a part of the stack."""
     entries = []
     for snapshot in volume_restore.fetch_snapshots(client, volume):
-        entries.append((snapshot.created_at, "snapshot", snapshot.name))
+        if snapshot.is_available:
+            entries.append((snapshot.created_at, "snapshot", snapshot.name))
     for backup in client.latest.call(GET_VOLUME_BACKUPS, volume).backups:
         entries.append((backup.created_at, "backup", backup.set_id))
     if not entries:
-        raise NothingChosen(f"{volume} has no snapshot or backup. For a point in time, pass --at.")
+        raise NothingChosen(f"{volume} has no available snapshot or backup. For a point in time, pass --at.")
     for taken_at, kind, id_ in sorted(entries, reverse=True):
         print_remarks([f"{format_time(taken_at, 'second')}  {kind:8}  swarmlet restore --volume {volume} --from {id_}"])
-    raise NothingChosen("Choose the data with --before, --at or --from.")
+    raise NothingChosen("Choose the data with one of these commands, or with --at.")
 
 
 def _find_volume_source(

@@ -308,7 +308,7 @@ def _find_snapshot(inputs: ReconcileInput, volume: Volume, name: str) -> tuple[N
 def _describe_missing_snapshot(inputs: ReconcileInput, volume: Volume) -> str:
     if not is_available(inputs, volume.node):
         return f"The snapshot of {volume.name} is on {node_name(inputs.state, volume.node)}, which is not up."
-    return f"No available node has the snapshot of {volume.name}, which may have expired."
+    return f"No available node has the snapshot of {volume.name}. It has expired, or was lost with its node."
 
 
 def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: _History) -> Iterator[RestorePoint]:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet._util.channel import run_all
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.volume_plans import VolumePlanView
+from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, find_drain_obstacle, find_faults, find_used_bytes
 from swarmlet.features.volumes.snapshot_estimates import measure_size
 from swarmlet.model.ids import NodeId, ServiceId
@@ -128,7 +129,11 @@ class _Comparison:
         if volume.node in self._changed_nodes:
             node = self._after.nodes.get(volume.node)
             if node is None:
-                return {"action": "lose"}
+                if is_data_lost(self._snapshot.reconcile_input, volume):
+                    remedy = f"restore it afterwards with 'swarmlet restore --volume {volume.name}'"
+                else:
+                    remedy = f"move it first with 'swarmlet volume move {volume.name}'"
+                return {"action": "lose", "reason": remedy}
             if node.value.drain:
                 inputs = replace(self._snapshot.reconcile_input, state=self._after)
                 obstacle = find_drain_obstacle(inputs, self._usage, volume)
@@ -153,6 +158,10 @@ class _Comparison:
             "action": "convert" if is_conversion else OPERATION_ACTIONS[operation.kind],
             "target": self._snapshot.node_name(operation.target),
         }
+
+        if operation.kind is OperationKind.RESTORE:
+            is_lost = is_data_lost(self._snapshot.reconcile_input, volume)
+            fields["reason"] = "is out of reach, and is given up" if is_lost else "becomes a snapshot"
 
         # A failover loses writes unless the target already has the data of the volume's current epoch. A replica lacks
         # those since its last synchronization. For other data that time is unknown, so any write may be lost.

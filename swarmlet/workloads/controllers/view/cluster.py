@@ -381,8 +381,11 @@ class ClusterView(Struct):
         return self.tasks.keys() | self._runs_by_job.keys()
 
     def node_name(self, node: NodeId) -> str:
-        """Return a node's display name."""
-        return self.node_names.get(node, node)
+        """Return a node's display name. A removed node keeps the name of its identity."""
+        if node in self.node_names:
+            return self.node_names[node]
+        identity = self.state.identities.get(node)
+        return identity.value.name if identity else node
 
     def up_nodes(self) -> list[NodeRecord]:
         """Return the nodes whose status is UP."""
