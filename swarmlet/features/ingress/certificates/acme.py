@@ -43,7 +43,7 @@ HEADERS = {"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "ap
 ERROR_TYPE_PREFIX = "urn:ietf:params:acme:error:"
 NO_ACCOUNT = "accountDoesNotExist"
 BAD_NONCE = "badNonce"
-ALREADY_REPLACED = "alreadyReplaced"
+RATE_LIMITED = "rateLimited"
 T = TypeVar("T")
 
 
@@ -194,13 +194,15 @@ class AcmeClient:
         """Create a certificate order. `replaces` is the id of the certificate being renewed (RFC 9773, 5), or empty."""
         directory = await self._fetch_directory()
         payload: dict[str, Any] = {"identifiers": [{"type": "dns", "value": name} for name in names]}
-        try:
-            renewal_fields = {"replaces": replaces} if replaces and directory.renewal_info else {}
-            return _parse_order_status(await self._post_signed(directory.new_order, {**payload, **renewal_fields}))
-        except CaRejectedRequest as error:
-            if error.kind != ALREADY_REPLACED:
-                raise
-        # The CA has recorded another order as the certificate's replacement, so order again without `replaces`.
+        if replaces and directory.renewal_info:
+            try:
+                reply = await self._post_signed(directory.new_order, {**payload, "replaces": replaces})
+                return _parse_order_status(reply)
+            except CaRejectedRequest as error:
+                # The CA refuses to replace a certificate that is another account's, already replaced or forgotten.
+                # The error types for that vary, and the order works without `replaces`.
+                if error.kind == RATE_LIMITED:
+                    raise
         return _parse_order_status(await self._post_signed(directory.new_order, payload))
 
     async def fetch_order(self, url: str) -> AcmeOrderStatus:

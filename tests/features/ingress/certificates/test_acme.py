@@ -1,14 +1,16 @@
 """Tests for each ACME challenge type against a real CA (Pebble)."""
 
 import asyncio
+import json
 import time
+from base64 import urlsafe_b64decode
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
+from aiohttp.test_utils import RawTestServer, TestServer
 
 from lab.pebble import CertificateAuthority, certificate_authority, why_no_pebble
 from lab.ports import a_free_port
@@ -168,3 +170,47 @@ async def test_renewal_info_is_parsed_and_unknown_certificates_are_rejected() ->
         await client.close()
 
     assert found == RenewalInfo((1_767_398_400.0, 1_767_744_000.123457), 21_600.0)
+
+
+@asynccontextmanager
+async def a_ca_that_refuses_replacements(status: int, kind: str) -> AsyncIterator[tuple[AcmeClient, list[str]]]:
+    """Yield a client of such a CA, and the `replaces` field of each order that the CA receives."""
+    replaced_ids: list[str] = []
+
+    async def respond(request: web.Request) -> web.Response:
+        headers = {"Replay-Nonce": "nonce", "Location": "order"}
+        if request.method != "POST":
+            paths = dict.fromkeys(("newNonce", "newAccount", "newOrder", "renewalInfo"), str(request.url))
+            return web.json_response(paths, headers=headers)
+        payload = json.loads(urlsafe_b64decode((await request.json())["payload"] + "=="))
+        replaced_ids.append(payload.get("replaces", ""))
+        if "replaces" in payload:
+            return web.json_response({"type": f"urn:ietf:params:acme:error:{kind}"}, status=status, headers=headers)
+        return web.json_response({"status": "pending", "authorizations": [], "finalize": ""}, headers=headers)
+
+    async with RawTestServer(respond) as server:
+        client = AcmeClient(OutboundRules(), str(server.make_url("/")), generate_server_key(), "account")
+        try:
+            yield client, replaced_ids
+        finally:
+            await client.close()
+
+
+@pytest.mark.parametrize("status, kind", [(409, "alreadyReplaced"), (403, "unauthorized"), (404, "malformed")])
+async def test_renewal_is_ordered_as_a_new_certificate_if_the_ca_refuses_the_replacement(
+    status: int, kind: str
+) -> None:
+    """go-acme/lego#2789: the old certificate is another account's."""
+    async with a_ca_that_refuses_replacements(status, kind) as (client, replaced_ids):
+        order = await client.create_order([SHOP], "old")
+
+    assert order.status == "pending"
+    assert replaced_ids == ["old", ""]
+
+
+async def test_rate_limited_renewal_is_not_ordered_again() -> None:
+    async with a_ca_that_refuses_replacements(429, "rateLimited") as (client, replaced_ids):
+        with pytest.raises(CaRejectedRequest):
+            await client.create_order([SHOP], "old")
+
+    assert replaced_ids == ["old"]
