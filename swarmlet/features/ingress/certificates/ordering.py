@@ -9,6 +9,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from math import inf
 from random import Random
 from typing import Protocol
 
@@ -241,12 +242,15 @@ class AcmeOrderManager:
             if ca_client is None:
                 return 0.0  # the stored account has just changed, so start a new pass at once
             steps = [self._advance_order(ca_client, state, account, stored) for stored in due_orders]
-            steps += [self._update_renewal_time(ca_client, stored) for stored in due_certificates]
+            polls = [self._update_renewal_time(ca_client, stored) for stored in due_certificates]
             # Let all requests finish before the first error is raised.
-            for outcome in await asyncio.gather(*steps, return_exceptions=True):
-                if outcome is not None:
+            outcomes = await asyncio.gather(*steps, *polls, return_exceptions=True)
+            for outcome in outcomes:
+                if isinstance(outcome, BaseException):
                     raise outcome
-            await self._record_ca_recovery(account)
+            has_ca_responded = bool(due_orders) or any(outcomes)
+            if has_ca_responded:
+                await self._record_ca_recovery(account)
 
         poll_delays_s = [poll_at - now for poll_at in self._order_poll_at.values()]
         return max(0.0, min([IDLE_INTERVAL_S, *poll_delays_s]))
@@ -407,21 +411,35 @@ class AcmeOrderManager:
         due_certificates = [stored for stored in issued if poll_times[stored.key] <= now]
         return due_certificates[:RENEWAL_POLLS_PER_PASS_MAX]
 
-    async def _update_renewal_time(self, ca_client: AcmeCa, stored: Versioned[Certificate]) -> None:
-        """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
+    async def _update_renewal_time(self, ca_client: AcmeCa, stored: Versioned[Certificate]) -> bool:
+        """Move a renewal into the CA's suggested window, which may be early because of a revocation.
+
+        Returns whether the CA has responded.
+        """
         certificate = stored.value
-        interval_s_min, interval_s_max = RENEWAL_POLL_BOUNDS_S
-        info = None
-        with suppress(CaRejectedRequest):  # the CA may no longer know this certificate
+        try:
             info = await ca_client.fetch_renewal_info(acme_renewal_id(certificate.chain))
+        except CaRejectedRequest:
+            info = None  # the CA may no longer know this certificate
+        except CaUnreachable as error:
+            # This endpoint can fail alone, and is only advice. Backing off from the whole CA would hold up the orders.
+            log.warning("renewal_info_unavailable", hosts=certificate.names, problem=str(error))
+            self._schedule_renewal_poll(stored, error.not_before_s)
+            return False
         if info is None:
-            self._renewal_poll_at[stored.key] = self._clock() + interval_s_max
-            return
-        self._renewal_poll_at[stored.key] = self._clock() + min(max(info.retry_after_s, interval_s_min), interval_s_max)
+            self._schedule_renewal_poll(stored, inf)
+            return True
+        self._schedule_renewal_poll(stored, info.retry_after_s)
 
         renew_at = fit_renewal_into_window(certificate.renew_at, info.window, self._rng)
         if renew_at != certificate.renew_at:
             await self._records.commit(stored.build_update("the CA rescheduled a renewal", renew_at=renew_at))
+        return True
+
+    def _schedule_renewal_poll(self, stored: Versioned[Certificate], delay_s: float) -> None:
+        """Set when to ask again for a certificate's renewal window, within `RENEWAL_POLL_BOUNDS_S`."""
+        interval_s_min, interval_s_max = RENEWAL_POLL_BOUNDS_S
+        self._renewal_poll_at[stored.key] = self._clock() + min(max(delay_s, interval_s_min), interval_s_max)
 
 
 def _list_challenges(state: ClusterState) -> list[Challenge]:

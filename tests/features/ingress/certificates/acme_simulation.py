@@ -231,6 +231,7 @@ class SimulatedAuthority:
         self.finds: Callable[[str], bool] = lambda _name: True
         """Whether the CA's validation request for a name reaches a cluster node."""
         self.window: tuple[float, float] | None = None
+        self.is_renewal_info_down = False
 
     @property
     def open_orders(self) -> list[Pending]:
@@ -335,6 +336,8 @@ class Client:
 
     async def fetch_renewal_info(self, certificate: str) -> RenewalInfo | None:
         self._authority.reached()
+        if self._authority.is_renewal_info_down:
+            raise CaUnreachable("it returned status 503")
         return RenewalInfo(self._authority.window, HOUR_S) if self._authority.window else None
 
     async def close(self) -> None:

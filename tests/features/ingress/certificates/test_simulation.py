@@ -1,5 +1,7 @@
 """Simulations of certificate issuance and renewal under leader crashes, failed validations and CA outages."""
 
+import asyncio
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,6 +14,7 @@ from tests.features.ingress.certificates.acme_simulation import (
     FAILURES_AN_HOUR_MAX,
     HOUR_S,
     AcmeSimulation,
+    Leader,
     run,
     vault_of_only_voter,
 )
@@ -93,7 +96,7 @@ def test_week_long_ca_outage_is_reported_and_causes_no_expiry() -> None:
 
     world.authority.is_down = True
     run(world, for_s=7 * DAY_S, idle_s=600.0)
-    assert f"{DIRECTORY} has been unavailable since 2026-04-" in problems_text(world)
+    assert f"{DIRECTORY} has been unavailable since 2026-05-" in problems_text(world)
     assert len(world.authority.issued) == 1
 
     world.authority.is_down = False
@@ -183,6 +186,21 @@ def test_certificate_is_renewed_in_the_window_suggested_by_the_ca() -> None:
     run(world, for_s=DAY_S)
 
     assert len(world.authority.issued) >= 2
+
+
+def test_failing_renewal_information_delays_no_order() -> None:
+    """letsencrypt/boulder#8717."""
+    world = AcmeSimulation()
+    world.route("a.example.org")
+    world.authority.is_renewal_info_down = True
+    leader = Leader(world)
+    asyncio.run(leader.lead(DAY_S))
+
+    world.route("a.example.org", "b.example.org")
+    asyncio.run(leader.lead(120.0))
+
+    assert world.is_served("b.example.org")
+    assert not problems_text(world)
 
 
 def test_many_new_names_of_a_domain_share_certificates() -> None:
