@@ -51,6 +51,8 @@ LISTING_BYTES_MAX = 16 << 20
 LOCKS_INSPECTED_MAX = 20
 RETRY_NOTICE = "returned error, retrying after"
 MISSING_REPOSITORY = "Is there a repository at the following location?"
+DAMAGED_FILE = "invalid data returned"
+"""restic's error for a file whose content does not match its name."""
 SSH_OPTIONS = (
     "-F /dev/null -o BatchMode=yes -o StrictHostKeyChecking=yes -o IdentitiesOnly=yes -o ServerAliveInterval=15"
 )
@@ -270,14 +272,24 @@ class Restic:
         is_stored_by_node = self._access.url.startswith("rest:")
         if not is_stored_by_node:
             for lock in locks:
-                details = json.loads(await self.run("cat", "lock", "--no-lock", "--quiet", lock))
-                host = details.get("hostname")
-                if host != socket.gethostname():
+                host = await self._read_lock_host(lock)
+                if host not in (None, socket.gethostname()):
                     raise BackupFailed(
                         f"host {host} has locked the repository; an abandoned lock ends after 30 minutes"
                     )
         if locks:
             await self.run("unlock", "--remove-all")
+
+    async def _read_lock_host(self, lock: str) -> str | None:
+        """Return the host that holds a lock, or None if its file is damaged, as after a power cut at the storage."""
+        try:
+            output = await self.run("cat", "lock", "--no-lock", "--quiet", lock)
+        except BackupFailed as error:
+            # restic never removes such a lock by itself. After any other error, the lock may be in use.
+            if DAMAGED_FILE in str(error):
+                return None
+            raise
+        return str(json.loads(output).get("hostname"))
 
     def _build_sandbox_prefix(self) -> list[str]:
         """Return the command prefix that restricts restic's privileges, and kills restic if the agent dies."""

@@ -91,6 +91,19 @@ async def test_the_lock_of_a_killed_run_does_not_stop_later_backups(tmp_path: Pa
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("content", [b"", bytes(150)], ids=["empty", "zeroed"])
+async def test_a_lock_that_a_power_cut_has_damaged_does_not_stop_later_backups(tmp_path: Path, content: bytes) -> None:
+    """restic/restic#1652. `restic unlock` leaves a lock that it cannot read."""
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
+        await restic.prepare()
+        (tmp_path / "repository/locks" / ID).write_bytes(content)
+
+        await restic.prepare()
+
+        assert await restic.ensure_exists() == []
+
+
+@pytest.mark.full
 async def test_a_snapshot_that_was_not_marked_as_complete_is_never_restored(tmp_path: Path) -> None:
     async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
         await restic.prepare()
