@@ -27,8 +27,11 @@ MEMORY_BYTES_MAX = 512 << 20
 """apprise reads a response whole, whatever its size."""
 
 
-def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: str) -> str:
-    """Send a message to a URL that resolves to one of `schemes`. Return why that failed, or an empty string."""
+def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: str, incident: str) -> str:
+    """Send a message to a URL that resolves to one of `schemes`. Return why that failed, or an empty string.
+
+    `incident` is the same for an alert and its resolution.
+    """
     settings = url_to_dict(url)  # type: ignore[no-untyped-call]
     if not settings or settings["schema"] not in schemes:
         return "the URL is not that of a supported service"
@@ -37,6 +40,9 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
         return "the URL names a template, and files are not read"
     if not PGP_PARAMETERS.isdisjoint(settings["qsd"]):
         return "the URL asks for PGP, and key files are not read"
+    if settings["schema"] == "pagerduty":
+        # By default every message opens an incident, even a resolution. With "map", a success resolves its key instead.
+        settings = {"action": "map", "dedup": incident, **settings}
     service = Apprise.instantiate({**settings, "verify": True, "redirect": False}, AppriseAsset(async_mode=False))
     if service is None:
         return "the URL is incomplete or malformed"

@@ -83,9 +83,14 @@ class AlertNotification(Struct, frozen=True):
         return cls(result.id, status, cluster, "deploy", result.stack, result.text, command, result.at, severity)
 
     @property
+    def incident_key(self) -> str:
+        """The key that an alert shares with its resolution."""
+        return f"{self.incident}-{self.opened_at:.0f}"
+
+    @property
     def id(self) -> str:
         """The idempotency key, which is the same for every attempt."""
-        return f"{self.incident}-{self.opened_at:.0f}-{self.status}"
+        return f"{self.incident_key}-{self.status}"
 
     @property
     def label(self) -> str:
@@ -121,24 +126,25 @@ async def notify_receiver(
 
 async def send_notification(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
     """Send a notification to an address. Raises `NotificationNotDelivered`."""
-    title = notification.title
-    body = notification.body
     match address.kind:
         case ReceiverKind.WEBHOOK:
-            payload = {**asdict(notification), "text": f"{title}\n{body}"}
+            payload = {**asdict(notification), "text": f"{notification.title}\n{notification.body}"}
             await _post_webhook(outbound, address, notification.id, payload)
         case ReceiverKind.APPRISE:
-            await _run_apprise(outbound, address, title, body, APPRISE_TYPE_BY_LABEL[notification.label])
+            await _run_apprise(outbound, address, notification)
 
 
-async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title: str, body: str, style: str) -> None:
+async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
     """Send a notification with the apprise library in a child process. Raises `NotificationNotDelivered`.
 
     The child can connect only through the guard, a local SOCKS proxy that enforces the rules for outbound connections.
     It prints nothing on success, and the problem on failure.
     """
     target = {"url": address.url, "schemes": address.apprise_schemes, "ca": address.ca}
-    request = {**target, "title": title, "body": body, "style": style}
+    title = notification.title
+    body = notification.body
+    style = APPRISE_TYPE_BY_LABEL[notification.label]
+    request = {**target, "title": title, "body": body, "style": style, "incident": notification.incident_key}
     command = (sys.executable, "-P", "-m", f"{__package__}.apprise_child")
     try:
         async with (

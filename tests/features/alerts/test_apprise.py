@@ -25,6 +25,7 @@ from tests.features.alerts.test_sending import ALERT
 DISCORD = "https://discord.com/api/webhooks/1234567890/secret-token"
 SLACK = "https://hooks.slack.com/services/T0000/B0000/secret"
 TELEGRAM = "tgram://123456789:secret/42"
+PAGERDUTY = "pagerduty://integration@secret"
 
 
 class ChatProxy:
@@ -33,6 +34,7 @@ class ChatProxy:
     def __init__(self, folder: Path) -> None:
         key, cert = folder / "key", folder / "cert"
         names = "subjectAltName=DNS:discord.com,DNS:hooks.slack.com,DNS:api.telegram.org,DNS:ntfy.sh"
+        names += ",DNS:events.pagerduty.com"
         arguments = f"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=chat -addext {names}"
         run("openssl", *arguments.split(), "-keyout", str(key), "-out", str(cert))
         self.ca, self.status, self.is_hung = cert.read_text(), 200, False
@@ -84,6 +86,18 @@ async def test_a_chat_gets_the_message(chat: ChatProxy, url: str, requested: str
     assert f'"{field}"' in body and "crash-loop a.b" in body and "it loops…" in body
     assert "everyone" in body and "@everyone" not in body
     assert "secret" not in chat.address(url).server
+
+
+async def test_a_resolution_ends_its_own_incident_at_pagerduty(chat: ChatProxy) -> None:
+    """solana-labs/solana#28232: the all-clear opened another incident."""
+    resolution = replace(ALERT, status=sending.RESOLVED, resolved_at=ALERT.opened_at + 60)
+
+    for notification in (ALERT, replace(ALERT, incident="other"), resolution):
+        await send_notification(chat.rules, chat.address(PAGERDUTY), notification)
+
+    first, other, last = (json.loads(body) for _, body in chat.requests)
+    assert [event["event_action"] for event in (first, other, last)] == ["trigger", "trigger", "resolve"]
+    assert first["dedup_key"] == last["dedup_key"] != other["dedup_key"]
 
 
 @pytest.mark.parametrize("status", [307, 404])
