@@ -23,6 +23,8 @@ from swarmlet.outbound.confinement import confine_to_guard
 
 GROUP_MENTION = re.compile(r"@(?=everyone|here|channel|all|room)")
 PGP_PARAMETERS = frozenset({"pgp", "pgppub", "pgpprv", "wkd"})
+MESSAGE_CHARS_MAX = 1000
+"""For the title and the body together. PagerDuty and Pushover accept little more, and apprise cuts nothing."""
 MEMORY_BYTES_MAX = 512 << 20
 """apprise reads a response whole, whatever its size."""
 
@@ -52,6 +54,7 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
         return "the URL turns TLS off, which needs --plaintext"
     # The text may quote a container's output, which must not be able to ping a whole chat channel.
     body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)
+    body = body[: MESSAGE_CHARS_MAX - len(title)]
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:
         print(ca, file=ca_file, flush=True)
         ca_bundle_path = ca_file.name if ca else ssl.get_default_verify_paths().cafile or ""

@@ -17,6 +17,7 @@ from lab.outbound import LOOPBACK_RULES
 from lab.webhook import Webhook
 from lab.workspace import run
 from swarmlet.features.alerts import sending
+from swarmlet.features.alerts.core.incidents import truncate_alert_text
 from swarmlet.features.alerts.sending import NotificationNotDelivered, send_notification
 from swarmlet.model.alerts import APPRISE_PLAINTEXT_SCHEMES, APPRISE_SCHEMES, ReceiverAddress
 from swarmlet.outbound.rules import OutboundRules
@@ -86,6 +87,18 @@ async def test_a_chat_gets_the_message(chat: ChatProxy, url: str, requested: str
     assert f'"{field}"' in body and "crash-loop a.b" in body and "it loops…" in body
     assert "everyone" in body and "@everyone" not in body
     assert "secret" not in chat.address(url).server
+
+
+async def test_a_long_message_is_cut(chat: ChatProxy) -> None:
+    """prometheus/alertmanager#1700: PagerDuty refuses a summary of more than 1024 characters."""
+    text = truncate_alert_text("x" * 1000)
+    subject = f"{'stack' * 8}.{'service' * 6}"
+    alert = replace(ALERT, subject=subject, summary=text, verdict=text, command=f"swarmlet diagnose {subject}")
+
+    await send_notification(chat.rules, chat.address(PAGERDUTY), alert)
+
+    ((_, body),) = chat.requests
+    assert len(json.loads(body)["payload"]["summary"]) <= 1024
 
 
 async def test_a_resolution_ends_its_own_incident_at_pagerduty(chat: ChatProxy) -> None:
