@@ -27,6 +27,7 @@ from swarmlet.node.runtime.interface import (
     ContainerRuntimeError,
     ContainerSpec,
     EngineDamaged,
+    ImageCleanup,
 )
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from swarmlet.node.runtime.podman.storage import EngineStorage
@@ -302,6 +303,28 @@ async def test_damaged_layer_is_replaced_although_other_releases_share_it(host: 
     assert await host.read_file(new, "libraries", repairs_max=2) == "libraries"
     assert await host.read_file(old, "libraries", repairs_max=2) == "libraries"
     assert not [name for name in host.list_names() if name.startswith("127.")]
+
+
+async def test_half_created_container_keeps_no_image_from_its_repair_or_removal(host: Host) -> None:
+    """containers/podman#2553: the power fails after Podman has stored a container, and before it has recorded it."""
+    image = host.publish(a_layer("app"))
+    await host.pull(image)
+    database = host.storage / "libpod/bolt_state.db"
+    if not database.exists():
+        database = host.storage / "db.sql"
+    earlier_content = database.read_bytes()
+    await host.runtime.create(replace(a_spec(image, "true"), name="swarmlet-shop.web-0123456789ab"))
+    host.podman("create", "--name=swarmlet-working-container", TEST_IMAGE, "sh")
+    database.write_bytes(earlier_content)
+    host.disk.sync()
+    await host.lose_power()
+    host.empty_files(f"{host.layer_of('app')}/lower")
+
+    assert await host.read_file(image, "app", repairs_max=2) == "app"
+    await host.runtime.remove_unused_images(list, ImageCleanup(frozenset(), unused_s_max=0))
+
+    assert host.list_names() == [TEST_IMAGE]
+    assert host.podman("ps", "--all", "--external", "--format={{.Names}}") == "swarmlet-working-container"
 
 
 async def test_image_whose_layer_was_deleted_is_pulled_again(host: Host) -> None:

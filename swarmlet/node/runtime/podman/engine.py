@@ -152,6 +152,18 @@ class PodmanEngine:
             ),
         )
 
+    async def list_storage_containers(self) -> list[ContainerSummary]:
+        """List the containers that are in Podman's storage but not in its database, such as those of builds."""
+
+        def list_all(client: PodmanClient) -> list[ContainerSummary]:
+            # The raw API is used because podman-py's `containers.list` drops `external`.
+            response = client.api.get("/containers/json", params={"all": True, "external": True})
+            response.raise_for_status()
+            return [validate_response(ContainerSummary, row) for row in response.json()]
+
+        containers = await self._read("list containers", list_all)
+        return [container for container in containers if container.state.lower() == "storage"]
+
     async def inspect_container(self, container: str) -> ContainerInspection:
         """Return a container's configuration and state."""
         return await self._read(

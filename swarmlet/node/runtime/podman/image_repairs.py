@@ -12,6 +12,7 @@ import hashlib
 import io
 import json
 import math
+import re
 import tarfile
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -21,7 +22,13 @@ import structlog
 
 from swarmlet.model.image_cache import BUILD_CACHE_LABEL, BUILD_HOLD_REPOSITORY, is_loopback_name
 from swarmlet.model.images import is_pushed
-from swarmlet.node.runtime.interface import ContainerId, ContainerState, EngineDamaged, raise_if_resources_exhausted
+from swarmlet.node.runtime.interface import (
+    ContainerId,
+    ContainerState,
+    EngineDamaged,
+    log_and_suppress_errors,
+    raise_if_resources_exhausted,
+)
 from swarmlet.node.runtime.podman.damage import DamageDetector
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
@@ -35,6 +42,8 @@ PAUSE_REPOSITORY = "localhost/podman-pause:"
 """Podman builds this image for the first pod, and builds it again if it is missing."""
 VERDICT_TTL_S = 600.0
 """An image is not examined again for this long. A bad release is refused many times, and an export is costly."""
+_OWN_CONTAINER_NAME = re.compile(r"swarmlet-.+-[0-9a-f]{12}(-[0-9a-f]{6})?")
+"""It ends with a task's id, and with a random suffix if the name was taken."""
 
 log = structlog.get_logger()
 
@@ -74,6 +83,7 @@ class ImageRepairer:
             return
         async with self._lock:
             if not self._journal.is_of_this_boot:
+                await self._remove_half_created_containers()
                 await self._remove_unsynced_images()
                 await self._journal.checkpoint()
 
@@ -159,6 +169,15 @@ class ImageRepairer:
             if image == listed.id or image in listed.names or f"{image}:latest" in listed.names:
                 return listed.id
         return ""
+
+    async def _remove_half_created_containers(self) -> None:
+        """Remove swarmlet's containers that Podman has stored but not recorded. Each blocks its image's removal."""
+        with log_and_suppress_errors("half_created_containers_not_removed"):
+            for container in await self._engine.list_storage_containers():
+                # Labels are only in Podman's database, so the name is all that tells the owner.
+                if any(map(_OWN_CONTAINER_NAME.fullmatch, container.names)):
+                    await self._engine.remove_container(container.id)
+                    log.warning("podman.half_created_container_removed", names=container.names)
 
     async def _remove_unsynced_images(self) -> None:
         journal = self._journal
