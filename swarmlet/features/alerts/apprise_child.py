@@ -23,12 +23,17 @@ from swarmlet.outbound.confinement import confine_to_guard
 
 GROUP_MENTION = re.compile(r"@(?=everyone|here|channel|all|room)")
 PGP_PARAMETERS = frozenset({"pgp", "pgppub", "pgpprv", "wkd"})
+MESSAGE_CHARS_MAX = 1000
+"""For the title and the body together. PagerDuty and Pushover accept little more, and apprise cuts nothing."""
 MEMORY_BYTES_MAX = 512 << 20
 """apprise reads a response whole, whatever its size."""
 
 
-def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: str) -> str:
-    """Send a message to a URL that resolves to one of `schemes`. Return why that failed, or an empty string."""
+def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: str, incident: str) -> str:
+    """Send a message to a URL that resolves to one of `schemes`. Return why that failed, or an empty string.
+
+    `incident` is the same for an alert and its resolution.
+    """
     settings = url_to_dict(url)  # type: ignore[no-untyped-call]
     if not settings or settings["schema"] not in schemes:
         return "the URL is not that of a supported service"
@@ -37,6 +42,9 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
         return "the URL names a template, and files are not read"
     if not PGP_PARAMETERS.isdisjoint(settings["qsd"]):
         return "the URL asks for PGP, and key files are not read"
+    if settings["schema"] == "pagerduty":
+        # By default every message opens an incident, even a resolution. With "map", a success resolves its key instead.
+        settings = {"action": "map", "dedup": incident, **settings}
     service = Apprise.instantiate({**settings, "verify": True, "redirect": False}, AppriseAsset(async_mode=False))
     if service is None:
         return "the URL is incomplete or malformed"
@@ -46,6 +54,7 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
         return "the URL turns TLS off, which needs --plaintext"
     # The text may quote a container's output, which must not be able to ping a whole chat channel.
     body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)
+    body = body[: MESSAGE_CHARS_MAX - len(title)]
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:
         print(ca, file=ca_file, flush=True)
         ca_bundle_path = ca_file.name if ca else ssl.get_default_verify_paths().cafile or ""
