@@ -100,11 +100,14 @@ class RestartTracker:
         # A database exits with status 0 when it is told to shut down, which has not completed any work. A script has no
         # check, or passes it only briefly when it runs again.
         was_server = has_check and healthy_for_s >= self._settings.brief_run_s
+        if policy.condition is RestartCondition.UNLESS_COMPLETED:
+            is_success_final = not was_server
+        else:
+            is_success_final = policy.condition is RestartCondition.ON_FAILURE
+
         if policy.condition is RestartCondition.NEVER:
             self._give_up(f"{why}; its restart policy is 'no'")
-        elif policy.condition is RestartCondition.ON_FAILURE and not failed:
-            self._give_up(why)
-        elif policy.condition is RestartCondition.UNLESS_COMPLETED and not failed and not was_server:
+        elif is_success_final and not failed:
             self._give_up(why)
         elif not self.can_restart(policy):
             self._give_up(f"{why}; all {policy.attempts_max} attempts of its restart policy are used up")
