@@ -355,6 +355,8 @@ async def test_a_replicated_volume_is_backed_up_from_a_snapshot_and_restored(tmp
         await trio.wait_for_role(0, CopyRole.PRIMARY)
         await cli(trio, "volume", "snapshot", NAME, "restored")
         assert await trio.export(0, "restored") == b"monday"
+        repeat = await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes", fails=True)
+        assert "was already replaced" in repeat
 
 
 @pytest.mark.full

@@ -85,6 +85,8 @@ class VolumeView(ApiModel):
     node: str
     """The primary. Empty for a network volume."""
     epoch: int
+    is_restored: bool = False
+    """Whether this epoch began with a restore or an import, rather than with a move or a failover."""
     created_at: float
     path: str = ""
     replicas: int = 1

@@ -10,13 +10,14 @@ from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.features.volumes.core import health
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault
+from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.features.volumes.core.requests import is_prunable
 from swarmlet.features.volumes.protection.problems import describe_missing_destination, find_problems
 from swarmlet.features.volumes.protection.records import record_of
 from swarmlet.model.access import Principal
 from swarmlet.model.backups import Backup
 from swarmlet.model.ids import NodeId
-from swarmlet.model.volumes import CopyReport, Volume, VolumeClass, VolumeOperation
+from swarmlet.model.volumes import CopyReport, OperationKind, Volume, VolumeClass, VolumeOperation
 
 HIDDEN_USER = "(another stack)"
 DEGRADING_KINDS = (FaultKind.DISK_FULL, FaultKind.UNDER_REPLICATED, FaultKind.CANNOT_FAIL_OVER)
@@ -33,8 +34,10 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
         for ref in stored.value.volumes.values():
             services_with_tasks[ref.name].add(stored.value.service)
 
+    origins = find_origins(snapshot.state)
     views = []
     for volume in volumes:
+        origin = origins.get(volume.id)
         operation = latest_operations.get(volume.id)
         loss = volume.last_loss
         faults = health.find_faults(inputs, volume, operation, usage)
@@ -55,6 +58,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 volume,
                 state=_summarize_state(snapshot, volume, operation, faults),
                 node=snapshot.node_name(volume.node),
+                is_restored=origin is not None and origin.kind is OperationKind.RESTORE,
                 volume_class="replicated" if is_replicated else volume.volume_class,
                 replicas=volume.options.replicas,
                 size_limit_bytes=volume.options.size_bytes or None,

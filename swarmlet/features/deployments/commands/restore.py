@@ -173,7 +173,7 @@ def _is_relative_time(argument: str) -> bool:
 def _refuse_possible_repeat(client: ApiClient, volume: str) -> None:
     """Raise `ActionFailed` if a volume holds restored data. The same words may now choose the data that it replaced."""
     for view in client.latest.call(LIST_VOLUMES):
-        if view.name != volume or view.state == "unavailable":
+        if view.name != volume or view.state == "unavailable" or not view.is_restored:
             continue
         for snapshot in view.snapshots:
             if snapshot.name == f"{REPLACED_SNAPSHOT_PREFIX}{view.epoch}":
