@@ -87,8 +87,8 @@ class Volume:
         return self._start("move", {"node": target.name}, agent)
 
     def start_restore(self, snapshot: str) -> str:
-        """Start restoring a snapshot, and return the id of the operation."""
-        return self._start("restore", {"snapshot": snapshot}, None)
+        """Start restoring a snapshot, even if it was restored last, and return the id of the operation."""
+        return self._start("restore", {"snapshot": snapshot, "again": True}, None)
 
     def wait_until_settled(self, replicas: int = 0) -> Agent:
         """Wait until no operation runs, the replicas are complete and exactly one disk holds a primary. Return it."""
@@ -121,7 +121,7 @@ class Volume:
         markers = {agent.name: read_marker(agent, volume_id) for agent in self.cluster.agents}
         return {name: marker["epoch"] for name, marker in markers.items() if marker.get("role") == "primary"}
 
-    def _start(self, verb: str, body: dict[str, str], agent: Agent | None) -> str:
+    def _start(self, verb: str, body: dict[str, object], agent: Agent | None) -> str:
         return str((agent or self.cluster.alive()[0]).request("POST", f"/v1/volumes/{self.name}/{verb}", body)["id"])
 
     def _agent(self, name: str) -> Agent:

@@ -133,7 +133,9 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
 
 def _has_awaited_data_returned(inputs: ReconcileInput, deployment: Deployment) -> bool:
     """Return whether a deployment is held for data that is available again, so that a new plan may let it pass."""
-    names = [name for risk in deployment.unapproved_risks for name in risk.awaited_volumes]
+    names: list[str] = []
+    for risk in deployment.unapproved_risks:
+        names += risk.awaited_volumes
     volumes = [inputs.state.volumes[name].value for name in names if name in inputs.state.volumes]
     return bool(names) and not any(is_data_lost(inputs, volume) for volume in volumes)
 

@@ -206,7 +206,9 @@ def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Coll
     """Return the init services and jobs that do not run again, because the restored data has their effects."""
     target = require_deployment_of(point)
     services = deployments.list_services(after, point.stack)
-    dependency_names = {name for service in services for name in service.spec.depends_on}
+    dependency_names: set[str] = set()
+    for service in services:
+        dependency_names.update(service.spec.depends_on)
     names = []
     for service in services:
         spec = service.spec
