@@ -64,6 +64,7 @@ REVIEWED = {
     "identity.renew": (Rpc, MEMBER),
     "identity.trusted": (Rpc, MEMBER),
     "image.copy": (StreamRpc, VOTER),
+    "image.early-copy": (DuplexRpc, VOTER),
     "image.has-local": (Rpc, VOTER),
     "image.pressure": (Rpc, MEMBER),
     "image.prune": (Rpc, VOTER),

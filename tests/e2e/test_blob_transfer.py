@@ -18,18 +18,25 @@ import pytest
 from msgspec.structs import replace
 
 from lab.ports import a_free_address
+from swarmlet._util.channel import Channel
 from swarmlet.agent.agent import Agent
 from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, bootstrap_cluster
 from swarmlet.cluster.pki.join_tokens import JoinTokenOptions
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.features.images.blob_errors import BlobUnavailable, DiskFull, NotReplicated, TransferFailed
-from swarmlet.features.images.distribution.calls import COPY, READ, BlobRequest
+from swarmlet.features.images.blob_errors import (
+    BlobUnavailable,
+    DigestMismatch,
+    DiskFull,
+    NotReplicated,
+    TransferFailed,
+)
+from swarmlet.features.images.distribution.calls import COPY, EARLY_COPY, READ, BlobRequest
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.images.distribution.downloads import TRANSFERS_MAX, DownloadAbandoned
 from swarmlet.features.images.distribution.placement import rank_fetchers
 from swarmlet.features.images.services import ImageServices
-from swarmlet.features.images.store import CHUNK_BYTES
+from swarmlet.features.images.store import CHUNK_BYTES, Upload
 from swarmlet.features.nodes.views import find_nodes
 from swarmlet.main.agent_process import join_if_needed
 from swarmlet.main.features import load_features
@@ -226,6 +233,9 @@ async def test_transfers_survive_faults(tmp_path: Path) -> None:
     """The cases share one cluster, because forming it takes longer than all of them."""
     async with a_cluster(tmp_path) as nodes:
         await check_a_push_is_on_two_voters(nodes)
+        await check_the_second_copy_is_made_during_the_upload(nodes)
+        await check_a_discarded_upload_leaves_no_second_copy(nodes)
+        await check_an_early_copy_is_not_trusted(nodes)
         await check_a_stalled_source_is_replaced(nodes)
         await check_corruption_on_the_wire_is_not_stored(nodes)
         await check_a_holder_that_lacks_the_blob_is_skipped_and_repaired(nodes)
@@ -247,6 +257,65 @@ async def check_a_push_is_on_two_voters(nodes: Nodes) -> None:
     assert {index for index in nodes.agents if nodes.has_file(index, digest)} == {0, second} < {*VOTERS}
     async with aclosing(nodes[third].read(PUSHED, digest, 5, CHUNK_BYTES + 9)) as chunks:
         assert b"".join([chunk async for chunk in chunks]) == nodes.contents[digest][5 : CHUNK_BYTES + 9]
+
+
+async def start_copied_upload(nodes: Nodes, content: bytes) -> tuple[Upload, int]:
+    """Upload all but the end of some content to node0. Return the upload, and the voter that is receiving it too."""
+
+    def find_receivers() -> list[int]:
+        return [index for index in (1, 2) if any(upload.size_bytes for upload in nodes[index].store.uploads.values())]
+
+    upload = nodes[0].start_upload(PUSHED)
+    await upload.write(content[:-CHUNK_BYTES])
+    await until("another voter receives the upload", find_receivers)
+    (receiver,) = find_receivers()
+    return upload, receiver
+
+
+async def check_the_second_copy_is_made_during_the_upload(nodes: Nodes) -> None:
+    content = nodes.contents[digest := nodes.generate()]
+    written_before = sum(nodes[index].store.counters["bytes_written"] for index in nodes.agents)
+    upload, receiver = await start_copied_upload(nodes, content)
+    await upload.write(content[-CHUNK_BYTES:])
+
+    blob = await nodes[0].finish_upload(upload, digest)
+
+    assert set(blob.holders) == {nodes.id_of(0), nodes.id_of(receiver)}
+    assert nodes[receiver].store.path_of(digest).read_bytes() == content
+    written_bytes = sum(nodes[index].store.counters["bytes_written"] for index in nodes.agents) - written_before
+    assert written_bytes == 2 * SIZE_BYTES, "it was copied twice"
+
+
+async def check_a_discarded_upload_leaves_no_second_copy(nodes: Nodes) -> None:
+    digest = nodes.generate()
+    upload, receiver = await start_copied_upload(nodes, nodes.contents[digest])
+    blobs_before = await nodes[receiver].store.list_blobs()
+
+    with pytest.raises(DigestMismatch):
+        await nodes[0].finish_upload(upload, digest)
+
+    await until("the receiver gives up", lambda: not nodes[receiver].store.uploads)
+    assert (await nodes[receiver].store.list_blobs()).keys() == blobs_before.keys()
+
+
+async def check_an_early_copy_is_not_trusted(nodes: Nodes) -> None:
+    async def store_nothing(_caller: NodeId, _request: None, channel: Channel) -> None:
+        await channel.accept()
+        while await channel.receive():
+            pass
+
+    async def fail(_caller: NodeId, _request: None, channel: Channel) -> None:
+        await channel.accept()
+        await channel.receive()
+        raise SwarmletError("failed")
+
+    for fault in (store_nothing, fail):
+        for index in VOTERS:
+            nodes.agents[index].cluster.network.serve(EARLY_COPY, fault)
+        upload = nodes[0].start_upload(PUSHED)
+        await upload.write(nodes.contents[digest := nodes.generate()])
+        blob = await nodes[0].finish_upload(upload, digest)
+        assert [nodes.has_file(nodes.index_of(node), digest) for node in blob.holders] == [True, True]
 
 
 async def check_a_stalled_source_is_replaced(nodes: Nodes) -> None:

@@ -18,6 +18,7 @@ TINY_OPTIONS = {
     "failover": "--replicas 2 --rate 20",
     "fleet": "--agents 5 --tasks 10 --losses 1",
     "images": "--rounds 1 --megabytes 5",
+    "registry": "--rounds 1 --megabytes 2",
     "ingress": "--rounds 1 --seconds 1",
     "machines": "--rounds 1 --hosts 1",
     "proxy": "--rounds 1 --seconds 1",

@@ -1,7 +1,6 @@
-"""Measure pushes, pulls and the way from an edit to three hosts, beside docker-registry: `scripts/bench images`.
+"""Measure an image's way to five hosts, and an edit's way to three: `scripts/bench images`.
 
-Every measurement uses a new image of random bytes, so nothing is cached. A pull through swarmlet is timed from the
-deploy until Podman has the image, so it includes admission and scheduling, which `podman pull` does not have.
+Every measurement uses a new image of random bytes, so nothing is cached.
 """
 
 import json
@@ -16,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count
 
-from benchmarks.report import Row, compared_row, finish, ratio_row, row
+from benchmarks.report import Row, compared_row, finish, row
 from benchmarks.three_hosts import options, slowest_row
 from benchmarks.volumes import resident_mb
 from lab.cluster import Agent, Cluster, cluster, eventually
@@ -29,9 +28,7 @@ from lab.workspace import run
 
 HOSTS, UPSTREAM_MB_PER_S = 5, 20.0
 SPEEDUP_BAR, MEMORY_BAR_MB, EDIT_BAR_S = 2.0, 50.0, 10.0
-SLOWDOWN_BARS = {"push": 1.5, "pull": 1.3}
 START_TIMEOUT_S, TRANSFER_TIMEOUT_S = 120.0, 900.0
-PEER = "docker-registry"
 
 
 class Transfers:
@@ -138,19 +135,15 @@ def measure_transfers(size_mb: int, rounds: int) -> list[Row]:
         with watching_memory(lab) as growth_mb:
             for _ in range(rounds):
                 transfers.measure_fan_out()
-                transfers.measure_push_and_pull()
+                transfers.measure_push_and_pull()  # only for its use of memory: `registry` reports its times
     samples, fan_out = transfers.samples, f"{size_mb} MB to {HOSTS} hosts, upstream at {UPSTREAM_MB_PER_S:g} MB/s"
     speedups = [direct / ours for direct, ours in zip(samples["direct fan-out"], samples["fan-out"], strict=True)]
-    rows = [
+    return [
         row(fan_out, samples["fan-out"], "s", peer="direct pulls", peer_samples=samples["direct fan-out"]),
         compared_row(f"{fan_out}, speedup", speedups, "×", "", [], at_least=SPEEDUP_BAR),
         row("reads of each upstream blob", [max(samples["reads"])], "", at_most=1),
+        row("extra agent memory", [max(growth_mb)], "MB", at_most=MEMORY_BAR_MB),
     ]
-    for verb, bar in SLOWDOWN_BARS.items():
-        name, ours, theirs = f"{verb} of {size_mb} MB", samples[verb], samples[f"direct {verb}"]
-        rows.append(row(name, ours, "s", peer=PEER, peer_samples=theirs))
-        rows.append(ratio_row(f"{name}, vs. {PEER}", ours, PEER, theirs, bar))
-    return [*rows, row("extra agent memory", [max(growth_mb)], "MB", at_most=MEMORY_BAR_MB)]
 
 
 def measure_edits(project: NotesProject | GuestbookProject, port: int, name: str, rounds: int) -> Row:

@@ -68,8 +68,8 @@ class Load(NamedTuple):
 LOADS = (
     Load("requests by HTTPS", "wrk -t1 -c32 -d{seconds}s --timeout 10s", "/", 1.3),
     Load("requests by HTTP/2", "h2load -c4 -m8 -D{seconds}", "/", 1.0),
-    Load("10 MB by HTTPS", "wrk -t1 -c4 -d{seconds}s --timeout 10s", "/big"),
-    Load("10 MB by HTTP/2", "h2load -c4 -m1 -D{seconds}", "/big"),
+    Load("10 MB by HTTPS", "wrk -t1 -c4 -d{seconds}s --timeout 10s", "/big", 1.0),
+    Load("10 MB by HTTP/2", "h2load -c4 -m1 -D{seconds}", "/big", 1.0),
 )
 
 CADDYFILE = """{{

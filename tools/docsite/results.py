@@ -13,7 +13,18 @@ from benchmarks.report import RESULTS, Row
 from docsite.charts import BLUE, GREY, ORANGE, Bar, draw_bar_chart
 
 BENCHMARKS_PAGE = Path(__file__).parents[2] / "docs/reference/benchmarks.md"
-MAIN_BENCHMARKS = ("deploy", "edit", "start", "volumes", "undo", "rehearsal", "images", "machines")
+MAIN_BENCHMARKS = (
+    "deploy",
+    "edit",
+    "start",
+    "volumes",
+    "undo",
+    "rehearsal",
+    "images",
+    "registry",
+    "ingress",
+    "machines",
+)
 
 Results = Mapping[str, list[Row]]
 
@@ -53,7 +64,7 @@ def _format_value(value: float, unit: str) -> str:
 
 
 def _draw_charts(results: Results) -> dict[str, str]:
-    times = [row for name in ("deploy", "volumes", "images") for row in results[name] if row.unit == "s"]
+    times = [row for name in ("deploy", "volumes", "images", "registry") for row in results[name] if row.unit == "s"]
     outages = [row for name in ("deploy", "volumes") for row in results[name] if row.unit == "s" and row.bar]
     requests = [row for row in results["ingress"] if re.fullmatch("requests[^,]*", row.name)]
     return {

@@ -5,7 +5,7 @@ from pydantic import Field
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
-from swarmlet.cluster.transport import EMPTY, PeerNetwork, Rpc, StreamRpc, TrustLevel
+from swarmlet.cluster.transport import EMPTY, DuplexRpc, PeerNetwork, Rpc, StreamRpc, TrustLevel
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId
 from swarmlet.model.images import Digest
@@ -16,10 +16,11 @@ STALL_S = 10.0
 """How long a peer may send nothing before a call fails."""
 HEARTBEAT_S = 1.0
 """How often a waiting handler sends an empty message, so that its caller does not time out."""
+MESSAGE_BYTES = 256 << 10
 
 
 class BlobRequest(FrozenModel):
-    """The request of every blob RPC."""
+    """The request of an RPC that names a blob."""
 
     digest: Digest
     revision: int
@@ -35,10 +36,17 @@ READ = StreamRpc("image.read", BlobRequest, bytes, TrustLevel.MEMBER, STALL_S)
 """Streams a blob. An empty item is a heartbeat, sent while the node waits for the upstream registry."""
 COPY = StreamRpc("image.copy", BlobRequest, EMPTY, TrustLevel.VOTER, STALL_S)
 """Makes the node fetch a blob and sync it to disk. The node streams heartbeats until that is done."""
+EARLY_COPY = DuplexRpc("image.early-copy", EMPTY, TrustLevel.VOTER)
+"""Sends the node an upload that is still arriving. The call ends once the node has synced it to disk."""
 RELEASE = Rpc("image.release", BlobRequest, EMPTY, TrustLevel.MEMBER, STALL_S)
 """Tells a voter that the caller has lost its own copy of a blob."""
 REPORT_PRESSURE = Rpc("image.pressure", EMPTY, EMPTY, TrustLevel.MEMBER, STALL_S)
 """Tells the leader that the caller's disk for blobs is nearly full."""
+
+
+def split_into_messages(chunk: bytes) -> list[bytes]:
+    """Split part of a blob into pieces that fit a stream's flow-control window."""
+    return [chunk[start : start + MESSAGE_BYTES] for start in range(0, len(chunk), MESSAGE_BYTES)]
 
 
 class BlobCalls:

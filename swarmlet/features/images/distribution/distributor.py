@@ -16,6 +16,7 @@ from swarmlet.features.images.blob_errors import BlobMissing, NotReplicated, Tra
 from swarmlet.features.images.distribution import placement
 from swarmlet.features.images.distribution.calls import COPY, BlobCalls
 from swarmlet.features.images.distribution.downloads import Downloads, UpstreamSource, is_upstream
+from swarmlet.features.images.distribution.early_copies import EarlyCopies
 from swarmlet.features.images.distribution.server import BlobServer
 from swarmlet.features.images.store import BlobStore, Upload
 from swarmlet.model.identity import NodeRole
@@ -48,6 +49,7 @@ class Distributor:
         self._scope = TaskScope("images")
         self.downloads = Downloads(store, self.calls, self._scope, self.counters, open_upstream)
         self.server = BlobServer(store, self.calls, self.downloads, self._register_as_holder, self._remove_holder)
+        self._early_copies = EarlyCopies(store, self.calls, self._scope)
         self._registering_digests: set[str] = set()
         """The digests of the upstream blobs for which this node is recording itself as a holder."""
 
@@ -119,22 +121,30 @@ class Distributor:
 
     def start_upload(self, repository: str) -> Upload:
         """Start an upload, which `store.uploads` then lists. Append to it, and pass it to `finish_upload`."""
-        return self.store.start_upload(repository)
+        upload = self.store.start_upload(repository)
+        needs_second_copy = not is_upstream(repository)
+        if needs_second_copy:
+            self._early_copies.start(upload)
+        return upload
 
     async def finish_upload(self, upload: Upload, digest: str = "") -> ImageBlob:
         """Verify an upload and `commit` it. Raises `DigestMismatch` if `digest` is given and the content differs."""
-        return await self.commit(upload.repository, await upload.finish(digest))
+        early_holders = await self._early_copies.finish(upload, digest)
+        return await self.commit(upload.repository, upload.digest, preferred_nodes=early_holders)
 
     async def add(self, repository: str, content: bytes) -> ImageBlob:
         """Store and `commit` a small blob, such as a manifest."""
         return await self.commit(repository, await self.store.put(content))
 
-    async def commit(self, repository: str, digest: str, *, is_loaded: bool = False) -> ImageBlob:
+    async def commit(
+        self, repository: str, digest: str, *, is_loaded: bool = False, preferred_nodes: Sequence[NodeId] = ()
+    ) -> ImageBlob:
         """Replicate a blob and record it as an upload to a repository, which protects it from garbage collection.
 
         The blob must be in this node's store or, for a cross-repository mount, have a record. For the cache of an
         upstream repository, the caller guarantees that the content is not private. One copy is then enough, unless
-        `is_loaded` says that the blob came from an archive and may not be available upstream.
+        `is_loaded` says that the blob came from an archive and may not be available upstream. `preferred_nodes`
+        probably have a copy already.
 
         Raises:
             NotReplicated: If the cluster has other nodes, but too few of them can take a copy.
@@ -148,7 +158,8 @@ class Distributor:
 
         # Copy the blob to enough nodes, preferring this one, before anything is recorded.
         required_copies = placement.count_required_copies(self.calls.state, copies)
-        nodes = placement.rank_holders(self.calls.state, digest, self.calls.reachable_nodes(), [self.calls.node_id])
+        preferred = [self.calls.node_id, *preferred_nodes]
+        nodes = placement.rank_holders(self.calls.state, digest, self.calls.reachable_nodes(), preferred)
         confirmed_nodes, failure_reasons = await self.replicate(digest, required_copies, nodes)
         if len(confirmed_nodes) < required_copies:
             raise NotReplicated(

@@ -15,13 +15,12 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.images.blob_errors import BlobMissing, TransferFailed
 from swarmlet.features.images.distribution import calls as rpc
 from swarmlet.features.images.distribution.access import may_read_blob
-from swarmlet.features.images.distribution.calls import HEARTBEAT_S, BlobCalls, BlobRequest
-from swarmlet.features.images.distribution.downloads import Downloads, is_upstream
+from swarmlet.features.images.distribution.calls import HEARTBEAT_S, BlobCalls, BlobRequest, split_into_messages
+from swarmlet.features.images.distribution.downloads import HEARTBEAT, Downloads, is_upstream
 from swarmlet.features.images.store import BlobStore
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 
-MESSAGE_BYTES = 256 << 10
 CATCH_UP_S = 2.0
 """How long a handler waits for this node's cluster state to reach the caller's revision."""
 CLAIM_S = 3600.0
@@ -91,9 +90,10 @@ class BlobServer:
             raise TransferFailed(f"no task of node {self._calls.name_of(caller)} uses that blob")
         async with aclosing(self._read(request)) as chunks:
             async for chunk in chunks:
-                # An empty chunk is a heartbeat, and is sent too.
-                for start in range(0, len(chunk) or 1, MESSAGE_BYTES):
-                    yield chunk[start : start + MESSAGE_BYTES]
+                if chunk == HEARTBEAT:
+                    yield HEARTBEAT
+                for message in split_into_messages(chunk):
+                    yield message
 
     async def _read(self, request: BlobRequest) -> AsyncGenerator[bytes, None]:
         """Yield a blob from this node's store or, if asked to and this node is a voter, from the upstream registry."""
