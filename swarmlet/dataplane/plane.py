@@ -289,6 +289,13 @@ class DataPlane:
         if self._task_network is not None:
             self._task_network.update_local_tasks(clients, is_complete, subnet, one_off_ips)
 
+    def call_when_applied(self, callback: Callable[[], None]) -> None:
+        """Call back once all messages so far are in effect. This replaces a callback that is still waiting."""
+        if self._task_network is None:
+            callback()
+        else:
+            self._task_network.call_when_applied(callback)
+
     def expect_new_agent(self) -> None:
         """Prepare for a newly connected agent, which does not know the current routing table."""
         self._table.require_full_update()

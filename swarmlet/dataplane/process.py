@@ -193,6 +193,8 @@ class DataPlaneProcess:
         """Answer a request from the agent, or apply a configuration message and forward it to the workers."""
         if kind == ControlKind.START_SUCCESSOR:
             self._start_successor(*fields)
+        elif kind == ControlKind.BARRIER:
+            self._plane.call_when_applied(partial(write_message, agent, ControlKind.BARRIER_PASSED, *fields))
         elif kind == ControlKind.PORT_STATS_REQUEST:
             self._workers.collect_ports(lambda ports: write_message(agent, ControlKind.PORT_STATS, ports))
         elif kind == ControlKind.CALL_LOG_REQUEST:

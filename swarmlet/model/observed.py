@@ -144,7 +144,7 @@ class TaskStatus(FrozenModel):
     endpoints: tuple[Endpoint, ...] = ()
     """Empty unless the task may receive new connections: running, healthy, ready and not stopping."""
     address: PublicLocation = ""
-    """The container's IP address while it runs. Empty with host networking."""
+    """The container's IP address while it starts and runs. Empty with host networking."""
     message: PublicReport = ""
     """Human-readable reason for the current phase; the engine's message if the engine failed."""
     is_blocked: bool = False

@@ -121,6 +121,42 @@ def test_resolved_task_address_is_reachable_immediately() -> None:
     assert float(took_s) < 0.9
 
 
+BARRIER = """
+import asyncio, subprocess
+from swarmlet.dataplane.task_network import TaskNetwork
+from swarmlet.dataplane.protocol.table import StateVersion, RoutingTable
+
+async def main():
+    names = TaskNetwork(
+        "10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, RoutingTable(), containers="10.210.0.0/16", shared=(),
+        wake=lambda _service: None, on_firewall_installed=lambda: None, check_port=None, handshake_sockets={},
+    )
+    names.update_services(StateVersion(("log", 1, ""), 1), True, [("shop.web", "10.211.0.5", {"shop": ()})])
+    names.update_local_tasks({}, True, "10.210.7.0/24")
+    opening = asyncio.create_task(names.open(None))
+    await asyncio.sleep(0)  # a pass without the task is in progress
+    applied = asyncio.Event()
+
+    def report():
+        rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True).stdout
+        print(names.service_of_task_ip("10.210.7.2").id, "10.210.7.2" in rules)
+        applied.set()
+
+    names.update_local_tasks({"10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
+    names.call_when_applied(report)
+    await opening
+    await asyncio.wait_for(applied.wait(), 30)
+    await names.close()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.root
+def test_barrier_is_passed_once_dns_and_the_firewall_know_the_task() -> None:
+    assert run_in_network_namespace(BARRIER) == "shop.web True\n"
+
+
 SUCCEEDS = """
 import asyncio
 from swarmlet.dataplane.task_network import TaskNetwork

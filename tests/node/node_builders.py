@@ -321,6 +321,7 @@ def a_reconciler(
     """Build a reconciler for tasks without secrets or volumes, except as far as `hooks` supply them."""
     plain = TaskHooks(
         network=lambda _service: ENGINE_DEFAULT_NETWORK,
+        wait_for_network=lambda _task: asyncio.sleep(0),
         volumes=None,
         is_proven=lambda _task: False,
         observation_s=lambda _task: 0.0,

@@ -169,6 +169,49 @@ def test_dns_survives_a_data_plane_crash_a_firewall_flush_and_an_agent_crash(thr
     assert answers()
 
 
+FIRST_INSTRUCTIONS = """
+busybox nslookup -type=a peer.early 127.0.0.11 >/dev/null && echo resolved
+wget -q -O /dev/null http://peer/ && echo reached the service
+wget -q -O /dev/null http://tasks.peer/ && echo reached the task
+echo done
+exec sleep 86400
+"""
+
+
+def test_program_runs_only_once_the_data_plane_knows_its_task(three_hosts: Cluster) -> None:
+    """A stopped data plane stands for a busy node. It continues after the first start, and is killed in a restart."""
+    agent = three_hosts.agents[0]
+    assert isinstance(agent.host, NamespaceHost)
+    engine = agent.host.podman()
+    services = {"peer": a_server(agent.name, 80, **{"x-swarmlet": {"allow_from": ["client"]}})}
+    services["client"] = a_service(agent.name, "sh", "-c", FIRST_INSTRUCTIONS)
+    services["client"]["deploy"]["replicas"] = 0
+    three_hosts.deploy("early", json.dumps({"services": services}))
+    three_hosts.wait_converged("early")
+
+    def find_container(*statuses: str) -> str:
+        filters = [f"--filter=status={status}" for status in statuses]
+        return run(*engine, "ps", "-aq", "--filter=label=io.swarmlet.service=early.client", *filters).strip()
+
+    def check_run(start: Callable[[], object], release_signal: int, run_count: int) -> None:
+        (data_plane,) = data_plane_pids(agent.data_directory)
+        os.kill(data_plane, signal.SIGSTOP)
+        try:
+            start()
+            container = eventually("it has a network", lambda: find_container("initialized", "running"), 30)
+            assert find_container("initialized"), "the program must wait"
+        finally:
+            os.kill(data_plane, release_signal)
+        eventually("it has tried", lambda: run(*engine, "logs", container).count("done") == run_count, 60)
+        expected = ["resolved", "reached the service", "reached the task", "done"]
+        assert run(*engine, "logs", container).splitlines() == expected * run_count
+
+    services["client"]["deploy"]["replicas"] = 1
+    check_run(lambda: three_hosts.deploy("early", json.dumps({"services": services})), signal.SIGCONT, 1)
+    three_hosts.wait_converged("early")
+    check_run(lambda: kill_container(agent, three_hosts.tasks("early.client")[0]["id"]), signal.SIGKILL, 2)
+
+
 @pytest.mark.usefixtures("shop")
 def test_connection_to_a_closed_port_is_refused_promptly(three_hosts: Cluster) -> None:
     """This applies once the service is no longer considered to be starting."""

@@ -105,6 +105,11 @@ class Swarmlet:
         agent = self.cluster.agents[0]
         agent.request("DELETE", "/v1/stacks/bench")
         eventually("all tasks are gone", lambda: not self.cluster.tasks(agent=agent, everything=True), 300)
+        # Nodes remove containers after their tasks are gone. That work must not slow down the next measurement.
+        for host in self.cluster.hosts:
+            assert isinstance(host, NamespaceHost)
+            listing = (*host.podman(), "ps", "--all", "--quiet")
+            eventually("no container is left", lambda listing=listing: not run(*listing).strip(), 300, 0.2)
 
     def kill_a_container(self) -> float:
         entry_agent = self.cluster.agents[0]

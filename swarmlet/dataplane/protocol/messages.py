@@ -75,6 +75,8 @@ class ControlKind(StrEnum):
     """A query for the destinations that a stack's isolated services could not reach."""
     SAMPLE_REQUEST = "sample"
     """A query for the URLs that the ingress has sampled, by stack and `Rule.stack_created`."""
+    BARRIER = "barrier"
+    """A number, which `BARRIER_PASSED` repeats once DNS and the firewall reflect all earlier messages."""
     START_SUCCESSOR = "succeed"
     """An order to start a successor with this command, environment and setup, and hand it all listeners."""
 
@@ -82,6 +84,8 @@ class ControlKind(StrEnum):
     """The data plane's first message, with its setup and process ID."""
     FIREWALL_INSTALLED = "fenced"
     """Sent once to each agent when the nftables rules for this node's containers are installed."""
+    BARRIER_PASSED = "barrier_passed"
+    """The number of a `BARRIER`. It also stands for all earlier ones."""
     UPDATE_REJECTED = "refused"
     """The last update was rejected, because it was stale or a delta to another table."""
     REPORT = "report"

@@ -119,6 +119,7 @@ class TasksComponent(AgentComponent):
         cluster = self._cluster
         hooks = TaskHooks(
             network=self._network_of,
+            wait_for_network=self._network.wait_for_task_network,
             volumes=self.mounter,
             # A task that wakes a service from zero runs a revision that has served before. It therefore skips the
             # observation window, in which a newly ready task is watched for crashes.

@@ -101,6 +101,8 @@ class DataPlaneController:
         """Whether the agent has finished starting and runs this node's tasks."""
         self._is_caught_up = False
         """Whether this node has received all committed cluster state since the agent started."""
+        self._last_barrier = 0
+        """The number of the latest call of `wait_until_applied`."""
         self._reconcile_requested = ChangeSignal()
         self._loops = LoopSupervisor(time.monotonic)
         # With a service IP range (`virtual`), tasks need the data plane's DNS as soon as they start.
@@ -165,6 +167,18 @@ class DataPlaneController:
         Returns after `RULES_WAIT_S` in any case, because tasks must also run while the data plane is down.
         """
         await wait_for_event(self.reports.rules_installed, RULES_WAIT_S)
+
+    async def wait_until_applied(self, timeout_s: float) -> bool:
+        """Wait until the data plane's DNS and firewall reflect the current state and task statuses.
+
+        The wait outlasts a restart of the process. Returns False after the timeout, or at once while no process can be
+        started.
+        """
+        if self.supervisor.start_problem:
+            return False
+        self._last_barrier += 1
+        self._reconcile_requested.notify()
+        return await self.reports.passed_barrier.wait_until_reached(self._last_barrier, timeout_s)
 
     def renew_certificates(self) -> None:
         """Send the node's current mTLS certificates to the data plane."""
@@ -285,8 +299,12 @@ class DataPlaneController:
             routes = {**self._routes.table.routes, LOCAL_TASKS_KEY: self._routes.local_tasks_route}
             sender.send_routes(routes, state_version, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
 
-        # Ingress rules refer to routes, so they are sent last.
+        # Ingress rules refer to routes, so they follow them.
         self._send_ingress(sender, state_version, state)
+
+        # A new process gets a barrier that its predecessor has not passed, since each connection has its own sender.
+        if self._last_barrier > self.reports.passed_barrier.value:
+            sender.send_if_changed(ControlKind.BARRIER, self._last_barrier)
 
     def _send_task_network(
         self, sender: RoutingTableSender, state_version: StateVersion, state: ClusterState, observed: ObservedState

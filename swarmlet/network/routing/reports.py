@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from swarmlet._util.waiting import ChangeSignal
+from swarmlet._util.waiting import AwaitableCounter, ChangeSignal
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.protocol.messages import (
@@ -55,6 +55,8 @@ class DataPlaneReports:
         self.recent_requests = RecentRequests()
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
+        self.passed_barrier = AwaitableCounter()
+        """The number of the last `ControlKind.BARRIER` that the process has passed."""
         self._get_writer = writer
         self._queries = PendingQueries()
         self.rules_repaired = ChangeSignal()
@@ -87,6 +89,8 @@ class DataPlaneReports:
         match kind:
             case ControlKind.FIREWALL_INSTALLED:
                 self.rules_installed.set()
+            case ControlKind.BARRIER_PASSED:
+                self.passed_barrier.advance(*fields)
             case ControlKind.REPORT:
                 self.counters, ports, self.problems, self.firewall_problems = fields
                 self.port_problems = tuple(PortProblem(PublishedAddress(*port), reason) for port, reason in ports)

@@ -598,7 +598,9 @@ def map_local_task_ips(
     gossip omits fields above the cluster's feature level.
     """
     observed_statuses = {id_: status for id_, status in statuses.items() if not status.is_unobserved}
-    service_by_ip = {status.address: status.service for status in observed_statuses.values() if status.address}
+    # A starting task has just been given its address, so it overrides a task whose exit has not been noticed yet.
+    starting_last = sorted(observed_statuses.values(), key=lambda status: status.phase is Phase.STARTING)
+    service_by_ip = {status.address: status.service for status in starting_last if status.address}
     is_complete = all(task.id in observed_statuses for task in state.tasks_on(local))
     return service_by_ip, is_complete
 

@@ -195,6 +195,8 @@ RESYNC = ContainerEvent(ContainerId(""), TaskId(""), EventKind.RESYNC)
 Stream = Literal["stdout", "stderr"]
 Pause = Callable[[], Awaitable[None]] | None
 """An optional function that a log follower awaits, instead of its usual delay, at the end of the log file."""
+OnAddress = Callable[[str], Awaitable[None]] | None
+"""An optional function that a start awaits with the container's own IP address, before its program runs."""
 
 
 class LogLine(Struct, frozen=True):
@@ -437,12 +439,15 @@ class Runtime(Protocol):
     async def create(self, spec: ContainerSpec) -> ContainerId:
         """Create a container without starting it. Raises `ContainerFailed` if its name is taken."""
 
-    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
+    async def start(
+        self, container_id: ContainerId, staged_targets: Collection[str] = (), on_address: OnAddress = None
+    ) -> None:
         """Start a created or exited container. Does nothing if it is running.
 
         Args:
             staged_targets: The mount targets that now use a `StagedPath`. If the container was created with other
                 staged targets, it is removed, and `NoSuchContainer` is raised.
+            on_address: Awaited if the container has an address of its own and uses the node's DNS server.
         """
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:

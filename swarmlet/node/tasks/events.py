@@ -70,6 +70,12 @@ class ContainerCreated(Struct, frozen=True):
     """The image's HEALTHCHECK, if the task defines no health check."""
 
 
+class AddressAssigned(Struct, frozen=True):
+    """Event: the start in flight has given the container its IP address. The program does not run yet."""
+
+    address: str
+
+
 class OperationSucceeded(Struct, frozen=True):
     """Event: `StartContainer`, `StopContainer` or `RemoveContainer` succeeded."""
 
@@ -135,6 +141,7 @@ Event = (
     | ContainerInspected
     | ImageReady
     | ContainerCreated
+    | AddressAssigned
     | OperationSucceeded
     | OperationFailed
     | ContainerEvent

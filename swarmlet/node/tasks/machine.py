@@ -359,7 +359,7 @@ class TaskStateMachine:
             is_provisional=health is Health.HEALTHY and state.run.health is not None and state.run.health.is_early,
             unready=unready,
             endpoints=state.endpoints if is_ready else (),
-            address=state.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",
+            address=state.address if phase in (Phase.STARTING, Phase.RUNNING, Phase.STOPPING) else "",
             message=" ".join(self._build_message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,
             is_image_unavailable=state.retries.has_failed_with(ImageUnavailable),

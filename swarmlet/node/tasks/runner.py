@@ -78,6 +78,8 @@ class TaskHooks(Struct, frozen=True):
 
     network: Callable[[ServiceId], ContainerNetwork]
     """Returns the network settings for a service's new containers."""
+    wait_for_network: Callable[[Task], Awaitable[None]]
+    """Waits, within a deadline of its own, until DNS and the network policy know the address in a task's status."""
     volumes: TaskVolumes | None
     is_proven: Callable[[Task], bool]
     """Returns whether a new task may skip being watched for crashes, as when a proven revision wakes from zero."""
@@ -407,7 +409,7 @@ class TaskRunner:
                     if self._context.hooks.volumes is not None:
                         await self._context.hooks.volumes.check(self.task)
                 async with self._stage_host_paths(self.task) as staged_paths:
-                    await runtime.start(operation.container, staged_paths.keys())
+                    await runtime.start(operation.container, staged_paths.keys(), self._announce_address)
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
             case events.RemoveContainer():
@@ -419,6 +421,12 @@ class TaskRunner:
             case _:
                 assert_never(operation)
         return events.OperationSucceeded()
+
+    async def _announce_address(self, address: str) -> None:
+        """Publish the address of a container whose program is about to run, and wait until it can be used."""
+        self.handle_event(events.AddressAssigned(address))
+        if self.task is not None:
+            await self._context.hooks.wait_for_network(self.task)
 
     async def _create(self, task: Task) -> events.ContainerCreated:
         """Build the task's container spec, prepare its files and volumes, and create the container."""

@@ -104,6 +104,7 @@ class LocalTaskState:
         """None if no container is known."""
         self.endpoints: tuple[Endpoint, ...] = ()
         self.address = ""
+        """The container's IP, from just before its program runs until it exits. Empty if unknown or the host's."""
         self.exit_code: int | None = None
         self.last_end: RunOutcome | None = None
         self.image = TaskImage()
@@ -192,6 +193,8 @@ class LocalTaskState:
                 self.is_host_stopping = True
             case events.VolumesChanged():
                 self.retries.record_volume_change()
+            case events.AddressAssigned():
+                self.address = event.address
             case events.ContainerListed():
                 # A listing that overlaps an operation or an event may show the container as it was before.
                 if self.pending_operation is None and event.asked_at > self._last_change_at:
@@ -310,6 +313,8 @@ class LocalTaskState:
         self.retries.error_type = event.kind
         saw_exit = self._saw_exit_during_operation
         self._saw_exit_during_operation = False
+        if isinstance(operation, events.StartContainer):
+            self.address = ""  # the engine may have released it; if the container runs, a listing restores it
 
         if issubclass(event.kind, VolumeUnavailable):  # nothing was started, so this is not a crash
             self.is_start_outcome_unknown = False
@@ -468,7 +473,6 @@ class LocalTaskState:
         self.restarts.cancel_pending_restart()
         self.lease.begin_run()
         self.endpoints = ()
-        self.address = ""
         # An exit event that arrived during the start call may belong to this run or to the previous one.
         self.needs_inspection = self._saw_exit_during_operation
         self._saw_exit_during_operation = False

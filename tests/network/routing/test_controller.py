@@ -113,6 +113,49 @@ async def test_tasks_wait_for_firewall_rules_with_a_timeout(
     await until(waiting.done)
 
 
+async def test_wait_for_the_data_plane_is_limited_and_outlasts_its_restart(
+    host: DataPlaneHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        supervisor,
+        "launch_process",
+        lambda *arguments: host.started.append(launch_process(*arguments)) or host.started[-1],
+    )
+    data_plane = a_controller(host.directory, host.setup, CA.credentials(ALICE))
+    data_plane.supervisor.needed.set()
+    running = asyncio.create_task(data_plane.run(ClusterState, ObservedState, dict))
+    try:
+        assert await data_plane.wait_until_applied(30)
+
+        os.kill(data_plane.supervisor.pid, signal.SIGSTOP)
+        waiting = asyncio.create_task(data_plane.wait_until_applied(30))
+        assert not await data_plane.wait_until_applied(0.1)
+        assert not waiting.done()
+
+        os.kill(data_plane.supervisor.pid, signal.SIGKILL)
+        assert await waiting
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+
+
+async def test_tasks_do_not_wait_for_a_data_plane_that_cannot_be_started(
+    host: DataPlaneHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor, "build_command_line", lambda _directory: ["/nonexistent"])
+    data_plane = a_controller(host.directory, host.setup, CA.credentials(ALICE))
+    data_plane.supervisor.needed.set()
+    running = asyncio.create_task(data_plane.run(ClusterState, ObservedState, dict))
+    try:
+        await until(data_plane.problems)
+        assert not await asyncio.wait_for(data_plane.wait_until_applied(3600), 30)
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+
+
 def _status(port: int, name: str) -> int | None:
     """Return the HTTP status for the host name, or None if nothing listens."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)

@@ -423,6 +423,16 @@ def test_local_task_map_is_incomplete_until_all_tasks_are_observed() -> None:
     assert here(one, waiting.model_copy(update={"is_unobserved": True})) == ({"10.88.0.1": WEB}, False)
 
 
+def test_reused_address_belongs_to_the_starting_task() -> None:
+    """Its previous owner has exited, although that task's status may not say so yet."""
+    running = a_status(a_task("t1", ALICE, TEMPLATE)).model_copy(update={"address": "10.88.0.2"})
+    starting = running.model_copy(update={"task": "t2", "service": "other.db", "phase": Phase.STARTING})
+
+    for statuses in ((running, starting), (starting, running)):
+        service_by_ip, _ = map_local_task_ips(a_state(), {status.task: status for status in statuses}, ALICE)
+        assert service_by_ip == {"10.88.0.2": "other.db"}
+
+
 def test_allow_from_is_resolved_per_port() -> None:
     template = a_template((80, 8080), (90, 9100))
     service = a_service("web", template)

@@ -38,6 +38,7 @@ from swarmlet.node.runtime.interface import (
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
+    OnAddress,
     Pause,
     RunDiagnostics,
     RuntimeUnavailable,
@@ -233,7 +234,9 @@ class FakeRuntime:
         self._wake()
         return container_id
 
-    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
+    async def start(
+        self, container_id: ContainerId, staged_targets: Collection[str] = (), on_address: OnAddress = None
+    ) -> None:
         container = self._find("start", container_id)
         if container.seen.state is ContainerState.RUNNING:
             return

@@ -114,6 +114,45 @@ async def test_removed_firewall_rules_of_a_subnet_come_back(podman: RuntimeHarne
     assert not await podman.runtime.repair_firewall_rules()
 
 
+@pytest.mark.parametrize(("pod", "options"), [("", PLAIN), ("swarmlet-pod-demo.front-6", PLAIN), ("", OWN_USERS)])
+async def test_every_run_has_its_address_announced_and_its_dns_redirect_before_the_program(
+    podman: RuntimeHarness, monkeypatch: pytest.MonkeyPatch, pod: str, options: ContainerOptions
+) -> None:
+    pretend_ipv6_route(monkeypatch, is_there=False)
+    spec = a_spec(podman, "exec sleep 600", options=options)
+    network = replace(SUBNET, name_server="10.211.0.1")
+    container = await podman.runtime.create(replace(spec, network=network, pod=pod))
+    announced = []
+
+    async def on_address(address: str) -> None:
+        state = (await podman.runtime.engine.inspect_container(container)).state
+        rules = command_output("nsenter", f"--net=/proc/{state.pid}/ns/net", "nft", "list", "ruleset")
+        announced.append((address, state.status, "dnat to 10.211.0.1" in rules))
+
+    for _ in range(2):
+        announced.clear()
+        await podman.runtime.start(container, on_address=on_address)
+        assert announced == [((await inspect_container(podman.runtime, container)).address, "initialized", True)]
+        await podman.runtime.stop(container, 0)
+
+
+async def test_start_that_was_interrupted_before_the_program_can_be_repeated(podman: RuntimeHarness) -> None:
+    container = await podman.runtime.create(a_networked(podman, replace(SUBNET, name_server="10.211.0.1")))
+    announced = []
+
+    async def on_address(address: str) -> None:
+        announced.append(address)
+        if len(announced) == 1:
+            raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        await podman.runtime.start(container, on_address=on_address)
+    await podman.runtime.start(container, on_address=on_address)
+
+    running = await inspect_container(podman.runtime, container)
+    assert announced == [running.address, running.address]
+
+
 def pretend_ipv6_route(monkeypatch: pytest.MonkeyPatch, *, is_there: bool) -> None:
     """Decide for the runtime whether this machine has an IPv6 route, and leave its forwarding alone."""
     monkeypatch.setattr(task_ipv6, "has_ipv6_route", lambda: is_there)

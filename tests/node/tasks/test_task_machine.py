@@ -19,11 +19,13 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
+    AddressAssigned,
     ContainerListed,
     CreateContainer,
     EnsureImage,
     HostPortBlocked,
     InspectContainer,
+    OperationFailed,
     OperationSucceeded,
     PublishStatus,
     RemoveContainer,
@@ -54,6 +56,33 @@ def test_a_new_task_is_pulled_created_started_and_serves_once_its_port_answers()
     assert bench.status.health is Health.HEALTHY
     assert [endpoint.target_port for endpoint in bench.status.endpoints] == [80]
     assert bench.machine.wake_at is None
+
+
+def a_task_with_an_assigned_address() -> TaskHarness:
+    bench = TaskHarness.of(a_task())
+    bench.assign(bench.task)
+    bench.answer()
+    bench.answer()
+    assert isinstance(bench.operation, StartContainer)
+    bench.feed(AddressAssigned("10.210.7.2"))
+    return bench
+
+
+def test_address_is_published_from_before_the_program_runs_without_a_gap() -> None:
+    bench = a_task_with_an_assigned_address()
+    assert (bench.status.phase, bench.status.address, bench.status.ready) == (Phase.STARTING, "10.210.7.2", False)
+
+    bench.answer()
+    assert (bench.status.phase, bench.status.address) == (Phase.RUNNING, "10.210.7.2")
+
+
+@pytest.mark.parametrize("error", [ContainerFailed, HostResourcesExhausted, NoSuchContainer, RuntimeUnavailable])
+def test_failed_start_withdraws_the_address(error: type[ContainerRuntimeError]) -> None:
+    """The engine may give it to another task's container, which must not get this task's rights."""
+    bench = a_task_with_an_assigned_address()
+    bench.operation = None
+    bench.feed(OperationFailed(error, "no"))
+    assert bench.status.address == ""
 
 
 def test_task_without_ports_needs_no_inspection_and_no_probe() -> None:

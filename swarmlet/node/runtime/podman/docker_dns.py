@@ -2,11 +2,12 @@
 
 Existing configurations, such as nginx's `resolver`, often hard-code that address.
 
-- nftables rules in the container's network namespace do this from shortly after each start. No process is needed.
+- nftables rules in the container's network namespace do this from before its program runs. No process is needed.
 - Only these DNS packets leave a container with loopback addresses, and none are accepted from outside.
 - If the rules cannot be installed, the container only loses this address.
 """
 
+import asyncio
 import ctypes
 import os
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ import structlog
 
 from swarmlet._util.nftables import Nftables, NftablesError
 from swarmlet.model.ids import is_ip_address
+from swarmlet.node.runtime.interface import ContainerId
 from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 from swarmlet.node.runtime.processes import is_container_process
 
@@ -60,11 +62,24 @@ class DockerDnsRedirect:
         """A dedicated thread, because it enters containers' network namespaces."""
         self._last_logged_problem = ""
         """The last problem logged, to avoid repeating it."""
+        self._prepared_pids: dict[ContainerId, int] = {}
+        """The main process of the run that `prepare` has last seen, by container."""
+
+    async def prepare(self, observation: ContainerObservation) -> None:
+        """Install the redirect for a container whose program is about to start."""
+        if is_ip_address(observation.name_server):
+            await asyncio.wrap_future(self._thread.submit(self._install_rules, observation))
+            self._prepared_pids[observation.id] = observation.pid
 
     def on_container_started(self, observation: ContainerObservation) -> None:
-        """Install the redirect for a container that has just started. Does not block."""
-        if is_ip_address(observation.name_server):
+        """Install the redirect for a run that was not prepared, as after `podman restart`. Does not block."""
+        is_prepared = self._prepared_pids.pop(observation.id, None) == observation.pid
+        if is_ip_address(observation.name_server) and not is_prepared:
             self._thread.submit(self._install_rules, observation)
+
+    def forget(self, container_id: ContainerId) -> None:
+        """Forget a container that is being removed."""
+        self._prepared_pids.pop(container_id, None)
 
     def close(self) -> None:
         """Cancel pending work and release the thread."""

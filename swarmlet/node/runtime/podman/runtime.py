@@ -1,6 +1,6 @@
 """The `Runtime` implementation for Podman, using as few round trips as possible.
 
-A start, the most latency-sensitive operation, takes at most four calls. A stop holds no worker
+A start sets up the container's network first, and runs the program only once that is usable. A stop holds no worker
 during the grace period: it signals, waits for the exit event and kills on timeout. Where an HTTP status is ambiguous,
 the engine's message decides.
 """
@@ -26,6 +26,7 @@ from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
     CLUSTER_LABEL,
     LOOPBACK,
+    NAME_SERVER_LABEL,
     NODE_LABEL,
     TASK_LABEL,
     Container,
@@ -43,6 +44,7 @@ from swarmlet.node.runtime.interface import (
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
+    OnAddress,
     Pause,
     RunDiagnostics,
     RuntimeUnavailable,
@@ -355,10 +357,12 @@ class PodmanRuntime:
             return False
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
-    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
+    async def start(
+        self, container_id: ContainerId, staged_targets: Collection[str] = (), on_address: OnAddress = None
+    ) -> None:
         """Start a container. If Podman refuses, remove what is damaged and raise `EngineDamaged`, if anything is."""
         try:
-            await self._start(container_id, staged_targets)
+            await self._start(container_id, staged_targets, on_address)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
@@ -368,7 +372,7 @@ class PodmanRuntime:
                 raise ContainerFailed(reason) from None
             raise
 
-    async def _start(self, container_id: ContainerId, staged_targets: Collection[str]) -> None:
+    async def _start(self, container_id: ContainerId, staged_targets: Collection[str], on_address: OnAddress) -> None:
         """Start a container, checking its image and making it durable before the first run."""
         observation = self._observer.state_cache.last_observation(container_id)
         if observation is None:
@@ -378,7 +382,8 @@ class PodmanRuntime:
             # start it again. `NoSuchContainer` makes the caller create a new container.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
-        if not observation.running and await self._read_staged_targets(container_id) != set(staged_targets):
+        labels = await self._read_labels(container_id)
+        if not observation.running and staged_paths_from_labels(labels).keys() != set(staged_targets):
             # A "staged" host path is mounted indirectly, so that no task can swap it for a symbolic link. The set of
             # such paths has changed. A container's mounts are fixed, so it must be created again.
             await self.remove(container_id)
@@ -391,8 +396,8 @@ class PodmanRuntime:
             # So a power cut can damage only a container that has never run, and recreating that loses nothing.
             await self._storage.sync()
         self._exit_reasons.record_start_request(container_id)
-        if self._ipv6.is_available():
-            await self._prepare_ipv6(container_id)
+        if labels.get(NAME_SERVER_LABEL) or self._ipv6.is_available():
+            await self._prepare_network(observation, on_address)
         await self._engine.start_container(container_id)
 
         await self._networks.pin_bridge_macs()
@@ -403,19 +408,26 @@ class PodmanRuntime:
                 RUNTIME_NAME, f"the container started, but inspecting it failed: {error}"
             ) from None
 
-    async def _read_staged_targets(self, container_id: ContainerId) -> set[str]:
-        """Return the mount targets for which the container was created with staged host paths."""
+    async def _read_labels(self, container_id: ContainerId) -> Mapping[str, str]:
+        """Return a container's labels, without calling the engine if it has been listed."""
         container = self._lister.known_containers.get(container_id) or await self._engine.inspect_container(
             container_id
         )
-        return set(staged_paths_from_labels(container.labels))
+        return container.labels
 
-    async def _prepare_ipv6(self, container_id: ContainerId) -> None:
-        """Set up IPv6 before the program runs, since its first connection may need it."""
-        await wait_for_cleanup(await self._engine.inspect_container(container_id))  # of the previous run
+    async def _prepare_network(self, last_run: ContainerObservation, on_address: OnAddress) -> None:
+        """Set up a container's network before its program runs, since the first instruction may need it."""
+        container_id = last_run.id
+        if last_run.started_at is not None:
+            await wait_for_cleanup(await self._engine.inspect_container(container_id))
         await self._engine.init_container(container_id)  # creates its network, but does not run the program yet
         await self._networks.pin_bridge_macs()
-        await self._ipv6.prepare(observation_from_inspection(await self._engine.inspect_container(container_id)))
+        container = observation_from_inspection(await self._engine.inspect_container(container_id))
+        if self._ipv6.is_available():
+            await self._ipv6.prepare(container)
+        await self._dns_redirect.prepare(container)
+        if on_address is not None and container.name_server and container.address:
+            await on_address(container.address)
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
@@ -446,6 +458,7 @@ class PodmanRuntime:
         # The observation names the container's pod. It is saved now, because the cache forgets a removed container.
         observation = self._observer.state_cache.last_observation(container_id)
         self._container_repairer.forget(container_id)
+        self._dns_redirect.forget(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)

@@ -43,6 +43,7 @@ from swarmlet.node.runtime.interface import (
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
+    OnAddress,
     Pause,
     RunDiagnostics,
     raise_if_resources_exhausted,
@@ -168,7 +169,9 @@ class ProcessRuntime:
         self._tracked[folder.id] = _TrackedContainer(folder, spec)
         return folder.id
 
-    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
+    async def start(
+        self, container_id: ContainerId, staged_targets: Collection[str] = (), on_address: OnAddress = None
+    ) -> None:
         """Start the process. A start continues if its caller is cancelled, and the next caller waits for it."""
         container = self._find(container_id)
         if container.running:
