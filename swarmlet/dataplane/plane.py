@@ -290,7 +290,7 @@ class DataPlane:
             self._task_network.update_local_tasks(clients, is_complete, subnet, one_off_ips)
 
     def call_when_applied(self, callback: Callable[[], None]) -> None:
-        """Call back once all messages so far are in effect. This replaces a callback that is still waiting."""
+        """Call back once all messages so far are in effect. This may replace a callback that waits."""
         if self._task_network is None:
             callback()
         else:

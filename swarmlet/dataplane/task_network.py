@@ -103,8 +103,9 @@ class TaskNetwork:
         self._next_firewall_check_at = 0.0
         self._is_draining = False
         self._on_firewall_installed = on_firewall_installed
-        self._on_applied: Callable[[], None] | None = None
-        """The callback for the end of the next reconciliation."""
+        self._is_reconciling = False
+        self._after_this_pass: Callable[[], None] | None = None
+        self._after_next_pass: Callable[[], None] | None = None
 
     async def open(self, inherited: socket.socket | None) -> None:
         """Start serving, on the predecessor's listener if there is one."""
@@ -133,15 +134,16 @@ class TaskNetwork:
     async def _reconcile(self) -> None:
         """Apply the firewall rules for the latest directory, and then let DNS serve that directory."""
         directory = self._received_directory.directory
-        # A callback that arrives during this pass must wait for the next, which has the messages that preceded it.
-        on_applied, self._on_applied = self._on_applied, None
+        self._is_reconciling = True
+        self._after_this_pass, self._after_next_pass = self._after_next_pass, None
         try:
             await self._apply_host_setup()
         finally:  # DNS is updated even if the rules could not be applied
             if directory is not self._discovery.directory:
                 self._discovery.set_directory(directory)
-            if on_applied is not None:
-                on_applied()
+            self._is_reconciling = False
+            if self._after_this_pass is not None:
+                self._after_this_pass()
 
     async def _apply_host_setup(self) -> None:
         """Open the listeners and apply the firewall rules."""
@@ -317,9 +319,15 @@ class TaskNetwork:
             self._changed.set()
 
     def call_when_applied(self, callback: Callable[[], None]) -> None:
-        """Call back once DNS and the firewall reflect all updates so far. This replaces a callback that still waits."""
-        self._on_applied = callback
-        self._changed.set()
+        """Call back once DNS and the firewall reflect all updates so far. This may replace a callback that waits."""
+        if self._is_draining:
+            return  # the agent asks the next process
+        if self._changed.is_set():
+            self._after_next_pass = callback
+        elif self._is_reconciling:
+            self._after_this_pass = callback
+        else:
+            callback()
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task that has this address."""

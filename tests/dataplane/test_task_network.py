@@ -137,14 +137,21 @@ async def main():
     await asyncio.sleep(0)  # a pass without the task is in progress
     applied = asyncio.Event()
 
-    def report():
+    def report(address):
         rules = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True).stdout
-        print(names.service_of_task_ip("10.210.7.2").id, "10.210.7.2" in rules)
+        print(names.service_of_task_ip(address).id, address in rules)
         applied.set()
 
     names.update_local_tasks({"10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
-    names.call_when_applied(report)
+    names.call_when_applied(lambda: report("10.210.7.2"))
     await opening
+    await asyncio.wait_for(applied.wait(), 30)
+
+    applied.clear()
+    names.update_local_tasks({"10.210.7.3": "shop.web"}, True, "10.210.7.0/24")
+    for _ in range(3):
+        await asyncio.sleep(0)  # the pass with this task begins
+    names.call_when_applied(lambda: report("10.210.7.3"))
     await asyncio.wait_for(applied.wait(), 30)
     await names.close()
 
@@ -154,7 +161,7 @@ asyncio.run(main())
 
 @pytest.mark.root
 def test_barrier_is_passed_once_dns_and_the_firewall_know_the_task() -> None:
-    assert run_in_network_namespace(BARRIER) == "shop.web True\n"
+    assert run_in_network_namespace(BARRIER) == "shop.web True\n" * 2
 
 
 SUCCEEDS = """

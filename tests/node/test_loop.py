@@ -19,7 +19,14 @@ from swarmlet.model.spec import CommandProbe, HealthCheck, ImageHealthCheck, Mou
 from swarmlet.node.coalesced_calls import FRESH_S, SharedImagePuller
 from swarmlet.node.loop import NoContainerYet, NodeReconciler, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.image_source import ImageProvider
-from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ContainerState, ExecResult, ImageUnavailable
+from swarmlet.node.runtime.interface import (
+    ContainerId,
+    ContainerSpec,
+    ContainerState,
+    ExecResult,
+    ImageUnavailable,
+    OnAddress,
+)
 from swarmlet.node.settings import Backoff, NodeSettings
 from swarmlet.node.tasks.events import ContainerCreated, Effect, Event
 from swarmlet.node.tasks.machine import TaskStateMachine
@@ -471,11 +478,11 @@ async def test_timed_out_engine_call_is_reported_and_recovered_from() -> None:
 
     plain_start = runtime.start
 
-    async def hang_once(container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
+    async def hang_once(container_id: ContainerId, staged_targets: Collection[str], on_address: OnAddress) -> None:
         if not first.is_set():
             first.set()
             await asyncio.Event().wait()
-        await plain_start(container_id, staged_targets)
+        await plain_start(container_id, staged_targets, on_address)
 
     runtime.start = hang_once  # type: ignore[method-assign]
     settings = NodeSettings(engine=Backoff(0.01, 0.05), call_timeout_s=0.05)

@@ -171,6 +171,7 @@ def test_dns_survives_a_data_plane_crash_a_firewall_flush_and_an_agent_crash(thr
 
 FIRST_INSTRUCTIONS = """
 busybox nslookup -type=a peer.early 127.0.0.11 >/dev/null && echo resolved
+busybox nslookup -type=a 1.client.early | busybox grep -q "Address: 10.210" && echo resolved itself
 wget -q -O /dev/null http://peer/ && echo reached the service
 wget -q -O /dev/null http://tasks.peer/ && echo reached the task
 echo done
@@ -203,7 +204,7 @@ def test_program_runs_only_once_the_data_plane_knows_its_task(three_hosts: Clust
         finally:
             os.kill(data_plane, release_signal)
         eventually("it has tried", lambda: run(*engine, "logs", container).count("done") == run_count, 60)
-        expected = ["resolved", "reached the service", "reached the task", "done"]
+        expected = ["resolved", "resolved itself", "reached the service", "reached the task", "done"]
         assert run(*engine, "logs", container).splitlines() == expected * run_count
 
     services["client"]["deploy"]["replicas"] = 1

@@ -35,6 +35,7 @@ IDLE_MB_MAX = 130.0
 IDLE_CPU_PERCENT_MAX = {"agent": 3.0, "leader": 3.0}
 BARE_WORKERS = 6
 """Two for each host: more are no faster on two cores."""
+BARE_RATIO_MAX = 1.3
 REPAIR_DEADLINE_S = 120.0
 REST_S = 20.0
 SPREAD_PORT, SINGLE_PORT = 8080, 8081
@@ -427,11 +428,17 @@ class Measurements:
         self.take(f"{name} (peer)", taken)
         self.docker.bring_back(manager)
 
+    def rows_of_deploys(self) -> list[Row]:
+        ours, bare = self.samples["deploy, bridge"], self.samples["bare"]
+        rows = [ratio_row("30 replicas, vs. podman-py alone", ours, "podman-py", bare, BARE_RATIO_MAX)]
+        for network in self.networks:
+            rows += self._deploy_rows(network)
+        return rows
+
     def rows(self) -> list[Row]:
         samples = self.samples
         return [
-            ratio_row("30 replicas, vs. podman-py alone", samples["deploy, bridge"], "podman-py", samples["bare"], 1.5),
-            *(row for network in self.networks for row in self._deploy_rows(network)),
+            *self.rows_of_deploys(),
             _row("killed container restarted", samples, "container", 0.6),
             _row("killed leader, write accepted", samples, "leader", 1.5),
             *self._loss_rows("host failure", "host"),
@@ -471,6 +478,7 @@ def main() -> int:
         "--tasks-at-rest", type=int, nargs="+", default=[TASKS_AT_REST], help="tasks per host in the idle measurement"
     )
     parser.add_argument("--no-peer", action="store_true", help="without Docker Swarm")
+    parser.add_argument("--only-deploys", action="store_true", help="without the idle and recovery measurements")
     options = parser.parse_args()
     if reason := why_no_namespaces():
         say(f"bench: {reason}")
@@ -486,8 +494,9 @@ def main() -> int:
             swarm = DockerSwarm(workspace, hosts)
         measurements = Measurements(cluster, swarm, options)
         measurements.deploys()
-        measurements.rest()
-        measurements.losses()
+        if not options.only_deploys:
+            measurements.rest()
+            measurements.losses()
         stalls = cluster.stalls()
         for line in stalls:
             say(line)
@@ -495,7 +504,11 @@ def main() -> int:
         if swarm is not None:
             swarm.close()
         workspace.close()
-    return finish("deploy", measurements.rows(), f"the targets relative to {PEER}" if options.no_peer else "")
+    unmeasured = [f"the targets relative to {PEER}"] if options.no_peer else []
+    if options.only_deploys:
+        unmeasured.append("the targets for recovery and idle agents")
+    rows = measurements.rows_of_deploys() if options.only_deploys else measurements.rows()
+    return finish("deploy", rows, "; ".join(unmeasured))
 
 
 if __name__ == "__main__":

@@ -195,11 +195,11 @@ class Memberlist:
         """Publish a task's status, or delete it if `status` is None.
 
         In a large cluster a new task's `pulling` and `starting` statuses are delayed, so most are replaced before being
-        sent.
+        sent. A status with an address is not delayed, because the task's names must resolve before its program runs.
         """
         key = records.TASK_KEY_PREFIX + task
         is_first_status = key not in self._own_records
-        is_delayable = is_first_status and status is not None and status.phase in STARTUP_PHASES
+        is_delayable = is_first_status and status is not None and status.phase in STARTUP_PHASES and not status.address
         if status and is_delayable and len(self.members()) > SMALL_CLUSTER_NODES_MAX:
             if key not in self._delayed_statuses:
                 asyncio.get_running_loop().call_later(STARTUP_STATUS_DELAY_S, self._publish_delayed_status, key)

@@ -1,7 +1,7 @@
 """The DNS server for this node's tasks, over UDP and TCP.
 
-- Only local tasks are answered. A query from a new task that the agent has not reported yet waits for up to
-  `NEW_TASK_WAIT_S`.
+- Only local tasks are answered. A task is normally known before its program runs. A query from an unknown address, as
+  after a restart of this process, waits for up to `NEW_TASK_WAIT_S`.
 - Responses are cached per task and query until a service or task changes.
 - Each task is limited to `CONNECTIONS_PER_TASK_MAX` connections and `PENDING_PER_TASK_MAX` pending queries, so that it
   cannot starve the others (moby/moby#22185). Each stack, and all unknown clients together, get a share of

@@ -1,10 +1,11 @@
 """Reconciliation of the host's nftables rules for service IPs, network isolation, egress and return routes.
 
-Each feature has its own table, so the others keep working if the host does not support one. The rules are verified on
-every pass, because `nft flush ruleset` or a firewall restart may remove them.
+Each feature has its own table, so the others keep working if the host does not support one. The rules are verified
+twice a second, because `nft flush ruleset` or a firewall restart may remove them.
 """
 
 import socket
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -116,6 +117,8 @@ class NftablesReconciler:
         self._desired: DesiredRules | None = None
         self._generation = b""
         """The nftables generation ID from before the last successful verification."""
+        self._next_verification_at = 0.0
+        """Until this monotonic time, a pass with new inputs does not read the unchanged tables."""
         self._table_errors: dict[str, str] = {}
         """The kernel's error for each feature whose table it rejected."""
         self.problems: dict[str, str] = {}
@@ -157,7 +160,11 @@ class NftablesReconciler:
         is_verified = self._generation != b"" and self._generation == current_generation
         if not is_verified:
             self._table_errors = {}
-            was_changed = self._reconcile_tables(self._desired_tables(desired))
+            # Each starting task waits for a pass, and reading all tables would take about half of it.
+            verifies_all = not have_inputs_changed or time.monotonic() >= self._next_verification_at
+            if verifies_all:
+                self._next_verification_at = time.monotonic() + VERIFY_INTERVAL_S
+            was_changed = self._reconcile_tables(self._desired_tables(desired), verifies_all=verifies_all)
             # Our own writes change the generation, which causes one more full check.
             self._generation = b"" if self._table_errors else current_generation
         self.problems = dict(self._table_errors)
@@ -199,12 +206,15 @@ class NftablesReconciler:
                 if needs_redirect and was_not_redirected and (flow.protocol == UDP or not flow.is_answered):
                     conntrack.delete(flow)
 
-    def _reconcile_tables(self, tables: Iterable[_Table]) -> bool:
+    def _reconcile_tables(self, tables: Iterable[_Table], *, verifies_all: bool) -> bool:
         """Reconcile each table and record failures. Return whether another program had changed any table."""
         was_changed = False
         for feature, family, name, rules, parts in tables:
+            table = self.table(family, name)
+            if not verifies_all and table.was_written_with(rules, parts):
+                continue
             try:
-                was_changed |= self.table(family, name).reconcile(rules, parts)
+                was_changed |= table.reconcile(rules, parts)
             except (NftablesError, OSError) as error:
                 if rules:  # a failure does not matter if the table should be empty
                     self._table_errors[feature] = str(error)

@@ -276,6 +276,10 @@ class NftablesTable:
         # Having to write the same rules again means that another program had changed the table, so return True then.
         return has_same_rules
 
+    def was_written_with(self, rules: str, parts: frozenset[SetElementGroup]) -> bool:
+        """Return whether the last write had this content, without asking the kernel."""
+        return rules == self._rules and parts == self._parts
+
     def exists(self) -> bool:
         """Return whether the table exists in the kernel, regardless of which process wrote it."""
         return bool(self._list_table())

@@ -1,15 +1,13 @@
 """Networking: the data plane process and its routes, canary counts and scale-to-zero."""
 
-import asyncio
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from functools import partial
 
-import structlog
 from typing_extensions import override
 
 import swarmlet
 from swarmlet._util.supervision import Loop
-from swarmlet._util.waiting import subscribe_to_signals, wait_until
+from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.reachability import ReachabilityComponent
@@ -20,7 +18,6 @@ from swarmlet.dataplane.protocol.messages import DataPlaneConfig, protocol_versi
 from swarmlet.features.ingress.component import CertificatesComponent
 from swarmlet.features.machines.release import running_release_id
 from swarmlet.features.secrets.component import SecretsComponent
-from swarmlet.model.objects import Task
 from swarmlet.model.observed import USES_KEY, Address
 from swarmlet.network.routing.canaries import CanaryReporter
 from swarmlet.network.routing.controller import DataPlaneController
@@ -28,13 +25,6 @@ from swarmlet.network.routing.scale_to_zero import WAKE_RPC, ServiceWaker
 from swarmlet.network.routing.stats_rpc import ProxyStatsRpc
 from swarmlet.node.config import Config
 from swarmlet.node.local_tasks import LocalTaskTable
-
-SERVICE_IP_WAIT_S = 10.0
-"""How long a starting task waits for its service IP. It never comes if the range is exhausted."""
-DATA_PLANE_WAIT_S = 60.0
-"""How long a starting task waits for the data plane. That is enough to replace a process that hangs."""
-
-log = structlog.get_logger()
 
 
 class NetworkComponent(AgentComponent):
@@ -136,27 +126,6 @@ class NetworkComponent(AgentComponent):
         if has_task_ips:
             # No container may start before its network policy is in place.
             await self.data_plane.wait_for_firewall_rules()
-
-    async def wait_for_task_network(self, task: Task) -> None:
-        """Wait until DNS and the network policy know a starting task, whose status already has its address.
-
-        The wait is limited, because tasks must also run while the data plane is down. The firewall blocks an unknown
-        address, so such a task gains no access.
-        """
-        if not self.ranges.virtual:
-            return
-        cluster = self._cluster
-
-        def is_allocation_over() -> bool:
-            return task.service not in cluster.state.services or cluster.state.service_ip_of(task.service) is not None
-
-        # The data plane knows only services with a service IP, which the leader may commit after their first tasks.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SERVICE_IP_WAIT_S):
-                await wait_until(is_allocation_over, cluster.consensus.replica.changed)
-        is_applied = await self.data_plane.wait_until_applied(DATA_PLANE_WAIT_S)
-        if not is_applied or not is_allocation_over():
-            log.warning("task_starts_without_dns", task=task.id, hint="see 'swarmlet status'")
 
     async def _follow_credentials(self) -> None:
         with subscribe_to_signals(self._cluster.trust.changed) as changed:

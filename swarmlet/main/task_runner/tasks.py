@@ -31,6 +31,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import TaskStatus
 from swarmlet.model.subnets import get_node_subnet
 from swarmlet.model.task_addresses import ISOLATED_MAC_PREFIX
+from swarmlet.network.routing.task_start import wait_for_task_network
 from swarmlet.node.config import Config
 from swarmlet.node.exclusive_leases import ExclusiveLeases
 from swarmlet.node.image_upkeep import ImagePrepuller, remove_unused_images
@@ -119,7 +120,12 @@ class TasksComponent(AgentComponent):
         cluster = self._cluster
         hooks = TaskHooks(
             network=self._network_of,
-            wait_for_network=self._network.wait_for_task_network,
+            wait_for_network=partial(
+                wait_for_task_network,
+                self._network.data_plane,
+                lambda: cluster.state,
+                cluster.consensus.replica.changed,
+            ),
             volumes=self.mounter,
             # A task that wakes a service from zero runs a revision that has served before. It therefore skips the
             # observation window, in which a newly ready task is watched for crashes.

@@ -543,9 +543,11 @@ def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:
     A task that may run only with a lease from the leader is excluded, because it may not have the lease yet. So is a
     task that has already failed a check.
     """
-    is_starting = status.phase is Phase.RUNNING and status.health is Health.UNKNOWN
+    # This begins just before the program runs, since its first lookup may be for its own name.
+    is_starting = status.phase in (Phase.STARTING, Phase.RUNNING) and status.health is Health.UNKNOWN
     has_own_address = status.address != ""
-    fails_readiness_probe = status.unready
+    awaits_readiness_probe = status.phase is Phase.STARTING and task.template.readiness is not None
+    fails_readiness_probe = status.unready or awaits_readiness_probe
     return is_starting and has_own_address and not fails_readiness_probe and not task.template.needs_lease
 
 

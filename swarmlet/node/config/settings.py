@@ -87,7 +87,7 @@ class RuntimeSettings(ConfigSection):
     Each image is a subdirectory with its programs in `bin/`. Default: `images` in the data directory.
     """
     workers: int = Field(default=4, ge=1, le=64)
-    """Maximum number of containers being created, started or removed concurrently."""
+    """Maximum number of containers being created, set up or removed concurrently."""
 
 
 class ProxySettings(ConfigSection):

@@ -441,8 +441,10 @@ class Runtime(Protocol):
 
     async def start(
         self, container_id: ContainerId, staged_targets: Collection[str] = (), on_address: OnAddress = None
-    ) -> None:
+    ) -> Container | None:
         """Start a created or exited container. Does nothing if it is running.
+
+        Returns the running container if that saves the caller a `list`, which a busy engine is slow to answer.
 
         Args:
             staged_targets: The mount targets that now use a `StagedPath`. If the container was created with other

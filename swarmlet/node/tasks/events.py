@@ -79,6 +79,9 @@ class AddressAssigned(Struct, frozen=True):
 class OperationSucceeded(Struct, frozen=True):
     """Event: `StartContainer`, `StopContainer` or `RemoveContainer` succeeded."""
 
+    running: Container | None = None
+    """The container, if the runtime has seen it running at the end of a start."""
+
 
 class OperationFailed(Struct, frozen=True):
     """Event: the operation in flight failed."""

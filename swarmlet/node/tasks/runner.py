@@ -409,7 +409,8 @@ class TaskRunner:
                     if self._context.hooks.volumes is not None:
                         await self._context.hooks.volumes.check(self.task)
                 async with self._stage_host_paths(self.task) as staged_paths:
-                    await runtime.start(operation.container, staged_paths.keys(), self._announce_address)
+                    running = await runtime.start(operation.container, staged_paths.keys(), self._announce_address)
+                return events.OperationSucceeded(running)
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
             case events.RemoveContainer():

@@ -187,10 +187,14 @@ class LocalTaskState:
     def apply_event(self, event: events.Event, now: float) -> None:
         """Update the state from one event."""
         match event:
-            case events.TaskAssigned() | events.LeaseExtended() | events.HostPortBlocked() | events.RetryRequested():
+            case (
+                events.TaskAssigned()
+                | events.LeaseExtended()
+                | events.HostPortBlocked()
+                | events.RetryRequested()
+                | events.HostShuttingDown()
+            ):
                 self._apply_control_event(event, now)
-            case events.HostShuttingDown():
-                self.is_host_stopping = True
             case events.VolumesChanged():
                 self.retries.record_volume_change()
             case events.AddressAssigned():
@@ -217,7 +221,11 @@ class LocalTaskState:
 
     def _apply_control_event(
         self,
-        event: events.TaskAssigned | events.LeaseExtended | events.HostPortBlocked | events.RetryRequested,
+        event: events.TaskAssigned
+        | events.LeaseExtended
+        | events.HostPortBlocked
+        | events.RetryRequested
+        | events.HostShuttingDown,
         now: float,
     ) -> None:
         """Apply an event that does not come from the engine."""
@@ -231,6 +239,8 @@ class LocalTaskState:
             case events.RetryRequested():
                 self.retries.retry_now()
                 self.restarts.retry(now)
+            case events.HostShuttingDown():
+                self.is_host_stopping = True
 
     def _on_assigned(self, event: events.TaskAssigned) -> None:
         """Adopt the task's new record and desired state."""
@@ -293,8 +303,8 @@ class LocalTaskState:
                 self._starts_refused = 0
                 self.retries.clear_resource_shortage()
                 self._has_never_run = True
-            case _, events.StartContainer():
-                self._begin_run(now)
+            case events.OperationSucceeded(), events.StartContainer():
+                self._on_started(event.running, now)
             case _, events.StopContainer():
                 # The exit event has usually arrived by now; otherwise inspect to get the exit code.
                 self.has_stop_call_returned = True
@@ -302,6 +312,13 @@ class LocalTaskState:
             case _, events.RemoveContainer():
                 self.container = None
                 self.container_state = None
+
+    def _on_started(self, running: Container | None, now: float) -> None:
+        """Begin the run that a start call has started. If the call has described it, no listing is needed."""
+        if running is not None and not self._saw_exit_during_operation:
+            self._apply_listing(running, now)
+        else:
+            self._begin_run(now)
 
     def _on_operation_failed(self, event: events.OperationFailed, now: float) -> None:
         """End the operation in flight, and schedule its retry according to the kind of error."""

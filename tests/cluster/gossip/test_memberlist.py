@@ -14,8 +14,9 @@ from tests.cluster.in_process_nodes import Node, running_nodes, until
 QUICK, SLOW = TaskId("quick"), TaskId("slow")
 
 
-def publish(node: Node, task: TaskId, phase: Phase) -> None:
-    node.membership.publish_task(task, TaskStatus(task=task, service=ServiceId("web.app"), revision="r", phase=phase))
+def publish(node: Node, task: TaskId, phase: Phase, address: str = "") -> None:
+    status = TaskStatus(task=task, service=ServiceId("web.app"), revision="r", phase=phase, address=address)
+    node.membership.publish_task(task, status)
 
 
 def phase_of(node: Node, task: TaskId) -> Phase | None:
@@ -41,6 +42,9 @@ async def test_a_large_cluster_publishes_startup_phases_only_for_slow_tasks(
         assert phase_of(node, QUICK) is Phase.RUNNING
         publish(node, QUICK, Phase.STARTING)
         assert phase_of(node, QUICK) is Phase.STARTING, "that it serves no more is told at once"
+
+        publish(node, TaskId("addressed"), Phase.STARTING, "10.210.7.2")
+        assert phase_of(node, TaskId("addressed")) is Phase.STARTING, "its program waits for this"
 
 
 async def test_only_one_exchange_per_join_address_is_in_flight(tmp_path: Path) -> None:

@@ -167,6 +167,30 @@ def test_rules_survive_a_second_flush_during_repair(containers: str) -> None:
     assert run_in_network_namespace(RESTARTED.format(containers=containers)) == "3\n"
 
 
+KEEPS_CHANGING = """
+import subprocess
+from itertools import count
+from lab.cluster import eventually
+from swarmlet.dataplane.protocol.directory import ServiceEntry
+from swarmlet.dataplane.service_ips.host_rules import NftablesReconciler, DesiredRules
+
+rules, numbers = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423), count()
+def start_a_task():
+    tasks = {f"10.210.7.{2 + next(numbers) % 200}": ServiceEntry("a.b", "", {})}
+    return rules.reconcile(DesiredRules(True, 8424, "10.210.7.0/24", tasks, {}))
+
+start_a_task()
+subprocess.run(["nft", "delete table ip swarmlet_8423"], check=True)
+eventually("it is repaired", start_a_task)
+print(rules.table("ip", "").exists())
+"""
+
+
+@pytest.mark.root
+def test_rules_are_verified_although_tasks_keep_starting() -> None:
+    assert run_in_network_namespace(KEEPS_CHANGING) == "True\n"
+
+
 LEFT_BY_ANOTHER = """
 import subprocess
 from swarmlet.dataplane.service_ips.host_rules import TABLES, remove_nftables_rules

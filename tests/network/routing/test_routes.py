@@ -16,7 +16,7 @@ from swarmlet.model.revisions import Rollout
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
-from swarmlet.model.spec import PublishedPort
+from swarmlet.model.spec import HealthCheck, HttpProbe, PublishedPort
 from swarmlet.network.routing.routes import (
     PortConflict,
     RouteTable,
@@ -372,6 +372,20 @@ def test_unready_task_is_a_last_resort_for_service_ip_traffic() -> None:
     state.put(sleeper.key, encode(sleeper), 9)
     table = RouteTable.from_state(state, observed_nodes(statuses), ALICE)
     assert tasks_of(table, PublishedAddress("10.211.0.5", ANY_PORT)) == ["t1"], "who wakes it waits"
+
+
+def test_task_is_listed_before_its_program_runs_unless_it_has_a_readiness_probe() -> None:
+    """The first lookup of a clustered application is often for its own name."""
+    probed = TEMPLATE.model_copy(update={"readiness": HealthCheck(probe=HttpProbe(port=80))})
+    tasks = a_task("t1", ALICE, TEMPLATE), a_task("t2", ALICE, probed)
+    state = a_state(a_service("web", TEMPLATE), *tasks, ServiceIp(address="10.211.0.5", service=WEB))
+    starting = {"address": "10.88.0.2", "phase": Phase.STARTING, "health": Health.UNKNOWN}
+    statuses = [a_status(task).model_copy(update=starting) for task in tasks]
+
+    table = RouteTable.from_state(state, observed_nodes({ALICE: statuses}), ALICE)
+
+    route = table.routes[PublishedAddress("10.211.0.5", ANY_PORT)]
+    assert {endpoint.task: endpoint.is_unready for endpoint in route.endpoints} == {"t1": True}
 
 
 def test_host_network_task_is_reached_only_on_its_declared_ports() -> None:

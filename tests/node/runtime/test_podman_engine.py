@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 
 from swarmlet.node.runtime.interface import NoSuchContainer, RuntimeUnavailable
+from swarmlet.node.runtime.podman.client_pool import SLOW_S
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.responses import UnexpectedResponse
@@ -132,3 +133,40 @@ async def test_a_cancelled_write_keeps_its_slot_and_delays_neither_reads_nor_pin
         await queued
 
     assert completed == ["slow", "queued"]
+
+
+async def test_an_initialised_container_starts_while_others_are_still_being_initialised(tmp_path: Path) -> None:
+    arrived, released = asyncio.Event(), asyncio.Event()
+    completed: list[str] = []
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        if request.path.endswith("/init"):
+            arrived.set()
+            await released.wait()
+        completed.append(request.path.split("/")[-2])
+        return web.Response(status=204)
+
+    async with engine_served_by(respond, tmp_path) as engine:
+        others = [asyncio.create_task(engine.init_container(name)) for name in ("second", "third")]
+        await arrived.wait()
+        starting = asyncio.create_task(engine.start_container("first"))
+        await asyncio.wait([starting], timeout=SLOW_S / 2)
+        released.set()
+        await asyncio.gather(starting, *others)
+
+    assert completed == ["first", "second", "third"]
+
+
+async def test_replicas_share_their_reads_of_one_image(tmp_path: Path) -> None:
+    requested: list[str] = []
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        requested.append(request.path.split("/")[-2])
+        return web.json_response({"Id": requested[-1]})
+
+    async with engine_served_by(respond, tmp_path) as engine:
+        names = ["web"] * 10 + ["db"]
+        images = await asyncio.gather(*map(engine.inspect_image, names))
+
+    assert [image.id for image in images] == names
+    assert sorted(requested) == ["db", "web", "web"]

@@ -131,8 +131,10 @@ async def test_every_run_has_its_address_announced_and_its_dns_redirect_before_t
 
     for _ in range(2):
         announced.clear()
-        await podman.runtime.start(container, on_address=on_address)
-        assert announced == [((await inspect_container(podman.runtime, container)).address, "initialized", True)]
+        running = await podman.runtime.start(container, on_address=on_address)
+        listed = await inspect_container(podman.runtime, container)
+        assert announced == [(listed.address, "initialized", True)]
+        assert running == listed
         await podman.runtime.stop(container, 0)
 
 

@@ -1,6 +1,7 @@
 """Step-by-step tests of the task state machine against a scripted engine."""
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Health, Phase
@@ -33,7 +34,17 @@ from swarmlet.node.tasks.events import (
     StopContainer,
 )
 from swarmlet.node.tasks.health import ProbeVerdict
-from tests.node.node_builders import NEVER, ON_FAILURE, TaskHarness, a_task, an_http_check, exit_of, start_of, stopped
+from tests.node.node_builders import (
+    NEVER,
+    ON_FAILURE,
+    TaskHarness,
+    a_task,
+    an_http_check,
+    endpoints_of,
+    exit_of,
+    start_of,
+    stopped,
+)
 
 
 def test_a_new_task_is_pulled_created_started_and_serves_once_its_port_answers() -> None:
@@ -83,6 +94,24 @@ def test_failed_start_withdraws_the_address(error: type[ContainerRuntimeError]) 
     bench.operation = None
     bench.feed(OperationFailed(error, "no"))
     assert bench.status.address == ""
+
+
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_start_that_describes_the_run_needs_no_inspection_unless_an_exit_was_reported(has_exited: bool) -> None:
+    bench = TaskHarness.of(a_task(port=80))
+    bench.assign(bench.task)
+    bench.answer()
+    bench.answer()
+    assert bench.held is not None
+    running = replace(bench.held, state=ContainerState.RUNNING, address="10.0.0.2", endpoints=endpoints_of(bench.task))
+
+    if has_exited:
+        bench.feed(exit_of(running.id, 1))
+    bench.operation = None
+    bench.feed(OperationSucceeded(running))
+
+    assert bench.operation == (InspectContainer() if has_exited else None)
+    assert (bench.probe is None) == has_exited
 
 
 def test_task_without_ports_needs_no_inspection_and_no_probe() -> None:

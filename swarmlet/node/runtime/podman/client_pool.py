@@ -3,8 +3,8 @@
 Invariants:
 - A request continues when its caller is cancelled, because Podman abandons an operation halfway if the client
   disconnects. Pings are the exception: abandoned ones would pile up while Podman hangs.
-- Each lane (reads, writes, pings) has its own slots, which limit its concurrent requests. Otherwise, with a hundred
-  starts queued, the first container could be inspected only after the last container had started.
+- Each lane (reads, writes, starts, pings) has its own slots, which limit its concurrent requests. Otherwise, with a
+  hundred containers queued, the first could be inspected or started only after the last had been initialised.
 - A task can make Podman hold its container's lock forever, for example by replacing its /etc/passwd with a pipe. So a
   container has one request in flight, and a request gives up its slot after `SLOW_S`. Until Podman responds about
   that container again, its requests take no slot.
@@ -49,6 +49,7 @@ class RequestConcurrencyClass(Enum):
 
     READ = auto()
     WRITE = auto()
+    START = auto()
     PING = auto()
 
 
@@ -95,12 +96,14 @@ class PodmanClientPool:
         limits = {
             RequestConcurrencyClass.READ: READERS_MAX,
             RequestConcurrencyClass.WRITE: writers,
+            RequestConcurrencyClass.START: writers,
             RequestConcurrencyClass.PING: 1,
         }
         self._socket_path = socket_path
         self._slots_by_lane = {lane: asyncio.Semaphore(limit) for lane, limit in limits.items()}
         self._idle_workers: list[_Worker] = []
-        self._idle_workers_max = sum(limits.values())
+        # Starts are short and follow writes, so they do not justify idle threads of their own.
+        self._idle_workers_max = sum(limits.values()) - limits[RequestConcurrencyClass.START]
         self._container_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._slotless_call_count = 0
         self._unresponsive_since: dict[str, float] = {}

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
 from podman import PodmanClient
 from podman.api.client import APIResponse
@@ -23,6 +24,7 @@ from podman.domain.manager import PodmanResource
 from podman.domain.pods import Pod as PodHandle
 
 from swarmlet._util import strict_paths
+from swarmlet._util.shared_call import SharedCall
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, HostResourcesExhausted, RuntimeUnavailable
 from swarmlet.node.runtime.podman.client import socket_path_of
 from swarmlet.node.runtime.podman.client_pool import PodmanClientPool, RequestConcurrencyClass
@@ -71,7 +73,7 @@ class PodmanEngine:
     """
 
     def __init__(self, socket_url: str, workers: int, state_dir: Path | None = None) -> None:
-        """`workers` is the number of containers that are created, started or removed at the same time.
+        """`workers` is the number of containers that are created, initialised or removed at the same time.
 
         `state_dir` holds the containers' seccomp profile. Without it they get the engine's.
         """
@@ -81,6 +83,8 @@ class PodmanEngine:
         self.socket_path = socket_path_of(socket_url)
         self.streams = EngineStreams(self.socket_path)
         self._pool = PodmanClientPool(self.socket_path, workers)
+        self._shared_reads: WeakValueDictionary[str, SharedCall[Any]] = WeakValueDictionary()
+        """The reads in progress that replicas make at the same time, by path."""
 
     @property
     def is_closed(self) -> bool:
@@ -208,7 +212,13 @@ class PodmanEngine:
 
     async def start_container(self, container: str) -> None:
         """Start a container. Starting a running container is not an error."""
-        await self._write("start a container", lambda client: _container_handle(client, container).start(), container)
+        await self._pool.run(
+            RequestConcurrencyClass.START,
+            "start a container",
+            lambda client: _container_handle(client, container).start(),
+            CALL_TIMEOUT_S,
+            container,
+        )
 
     async def kill_container(self, container: str, signal_number: int) -> None:
         """Send a signal to a container's main process."""
@@ -321,8 +331,10 @@ class PodmanEngine:
 
     async def inspect_image(self, image: str) -> ImageDetails:
         """Return a local image's details."""
-        return await self._read(
-            "inspect an image", lambda client: validate_response(ImageDetails, client.images.get(image).attrs)
+        return await self._read_shared(
+            f"/images/{image}/json",
+            "inspect an image",
+            lambda client: validate_response(ImageDetails, client.images.get(image).attrs),
         )
 
     async def import_image(self, name: str, root_archive: bytes) -> None:
@@ -437,7 +449,7 @@ class PodmanEngine:
     async def _exists(self, collection: str, name: str) -> bool:
         # podman-py's `exists` methods report a server error as "does not exist".
         path = f"/{collection}/{quote(name, safe='')}/exists"
-        return await self._read(f"look up {name}", lambda client: _get_if_found(client, path) is not None)
+        return await self._read_shared(path, f"look up {name}", lambda client: _get_if_found(client, path) is not None)
 
     async def _resize(self, path: str, rows: int, columns: int, container: str = "") -> None:
         # With `running=False`, Podman also resizes a container whose program has not started yet.
@@ -448,6 +460,11 @@ class PodmanEngine:
 
     async def _read(self, action: str, request: Callable[[PodmanClient], T], container: str = "") -> T:
         return await self._pool.run(RequestConcurrencyClass.READ, action, request, CALL_TIMEOUT_S, container)
+
+    async def _read_shared(self, path: str, action: str, request: Callable[[PodmanClient], T]) -> T:
+        """Send one request for all callers that are waiting to read `path`."""
+        shared: SharedCall[T] = self._shared_reads.setdefault(path, SharedCall())
+        return await shared.run(lambda: self._read(action, request))
 
     async def _write(self, action: str, request: Callable[[PodmanClient], T], container: str = "") -> T:
         return await self._pool.run(RequestConcurrencyClass.WRITE, action, request, CALL_TIMEOUT_S, container)

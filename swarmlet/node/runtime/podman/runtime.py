@@ -359,10 +359,10 @@ class PodmanRuntime:
 
     async def start(
         self, container_id: ContainerId, staged_targets: Collection[str] = (), on_address: OnAddress = None
-    ) -> None:
+    ) -> Container | None:
         """Start a container. If Podman refuses, remove what is damaged and raise `EngineDamaged`, if anything is."""
         try:
-            await self._start(container_id, staged_targets, on_address)
+            return await self._start(container_id, staged_targets, on_address)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             with suppress(ContainerFailed):  # the refusal says more than a failure to examine it
@@ -372,7 +372,9 @@ class PodmanRuntime:
                 raise ContainerFailed(reason) from None
             raise
 
-    async def _start(self, container_id: ContainerId, staged_targets: Collection[str], on_address: OnAddress) -> None:
+    async def _start(
+        self, container_id: ContainerId, staged_targets: Collection[str], on_address: OnAddress
+    ) -> Container | None:
         """Start a container, checking its image and making it durable before the first run."""
         observation = self._observer.state_cache.last_observation(container_id)
         if observation is None:
@@ -392,6 +394,7 @@ class PodmanRuntime:
         await self._container_repairer.check_before_restart(observation)
         if observation.started_at is None:
             inspected = await check_created_container(self._engine, container_id)
+            self._lister.known_containers[container_id] = inspected.to_summary()  # now with its image's id
             await move_writable_layer(inspected)
             # So a power cut can damage only a container that has never run, and recreating that loses nothing.
             await self._storage.sync()
@@ -402,11 +405,13 @@ class PodmanRuntime:
 
         await self._networks.pin_bridge_macs()
         try:
-            await self._observer.refresh(container_id)
+            observation = await self._observer.refresh(container_id)
         except ContainerFailed as error:
             raise RuntimeUnavailable(
                 RUNTIME_NAME, f"the container started, but inspecting it failed: {error}"
             ) from None
+        summary = self._lister.known_containers.get(container_id)
+        return self._to_container(summary, observation) if summary and observation.running else None
 
     async def _read_labels(self, container_id: ContainerId) -> Mapping[str, str]:
         """Return a container's labels, without calling the engine if it has been listed."""

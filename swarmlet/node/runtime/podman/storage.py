@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from swarmlet._util.shared_call import SharedCall
 from swarmlet.node.runtime.interface import RESOURCE_EXHAUSTION_MESSAGES, HostResourcesExhausted
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
@@ -42,22 +43,12 @@ class EngineStorage:
     def __init__(self, engine: PodmanEngine) -> None:
         self._engine = engine
         self._info: EngineInfo | None = None
-        self._sync_lock = asyncio.Lock()
-        self._begun_sync_count = 0
-        self._last_completed_sync = 0
-        """The value of `_begun_sync_count` for the last sync that succeeded."""
+        self._shared_sync = SharedCall[None]()
 
     async def sync(self) -> None:
         """Make all that Podman has written so far durable. Concurrent callers share their system calls."""
         directory = await self.find_directory()
-        # A sync that is already running may have missed the caller's writes.
-        first_sufficient_sync = self._begun_sync_count + 1
-        async with self._sync_lock:
-            if self._last_completed_sync >= first_sufficient_sync:
-                return
-            self._begun_sync_count += 1
-            await sync_file_system(directory)
-            self._last_completed_sync = self._begun_sync_count
+        await self._shared_sync.run(lambda: sync_file_system(directory))
 
     async def find_directory(self) -> str:
         """Return the directory of Podman's images and containers."""
