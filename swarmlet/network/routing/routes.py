@@ -543,9 +543,11 @@ def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:
     A task that may run only with a lease from the leader is excluded, because it may not have the lease yet. So is a
     task that has already failed a check.
     """
-    is_starting = status.phase is Phase.RUNNING and status.health is Health.UNKNOWN
+    # This begins just before the program runs, since its first lookup may be for its own name.
+    is_starting = status.phase in (Phase.STARTING, Phase.RUNNING) and status.health is Health.UNKNOWN
     has_own_address = status.address != ""
-    fails_readiness_probe = status.unready
+    awaits_readiness_probe = status.phase is Phase.STARTING and task.template.readiness is not None
+    fails_readiness_probe = status.unready or awaits_readiness_probe
     return is_starting and has_own_address and not fails_readiness_probe and not task.template.needs_lease
 
 
@@ -598,7 +600,9 @@ def map_local_task_ips(
     gossip omits fields above the cluster's feature level.
     """
     observed_statuses = {id_: status for id_, status in statuses.items() if not status.is_unobserved}
-    service_by_ip = {status.address: status.service for status in observed_statuses.values() if status.address}
+    # A starting task has just been given its address, so it overrides a task whose exit has not been noticed yet.
+    starting_last = sorted(observed_statuses.values(), key=lambda status: status.phase is Phase.STARTING)
+    service_by_ip = {status.address: status.service for status in starting_last if status.address}
     is_complete = all(task.id in observed_statuses for task in state.tasks_on(local))
     return service_by_ip, is_complete
 

@@ -70,8 +70,17 @@ class ContainerCreated(Struct, frozen=True):
     """The image's HEALTHCHECK, if the task defines no health check."""
 
 
+class AddressAssigned(Struct, frozen=True):
+    """Event: the start in flight has given the container its IP address. The program does not run yet."""
+
+    address: str
+
+
 class OperationSucceeded(Struct, frozen=True):
     """Event: `StartContainer`, `StopContainer` or `RemoveContainer` succeeded."""
+
+    running: Container | None = None
+    """The container, if the runtime has seen it running at the end of a start."""
 
 
 class OperationFailed(Struct, frozen=True):
@@ -135,6 +144,7 @@ Event = (
     | ContainerInspected
     | ImageReady
     | ContainerCreated
+    | AddressAssigned
     | OperationSucceeded
     | OperationFailed
     | ContainerEvent

@@ -16,7 +16,7 @@ from swarmlet.model.revisions import Rollout
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
-from swarmlet.model.spec import PublishedPort
+from swarmlet.model.spec import HealthCheck, HttpProbe, PublishedPort
 from swarmlet.network.routing.routes import (
     PortConflict,
     RouteTable,
@@ -374,6 +374,20 @@ def test_unready_task_is_a_last_resort_for_service_ip_traffic() -> None:
     assert tasks_of(table, PublishedAddress("10.211.0.5", ANY_PORT)) == ["t1"], "who wakes it waits"
 
 
+def test_task_is_listed_before_its_program_runs_unless_it_has_a_readiness_probe() -> None:
+    """The first lookup of a clustered application is often for its own name."""
+    probed = TEMPLATE.model_copy(update={"readiness": HealthCheck(probe=HttpProbe(port=80))})
+    tasks = a_task("t1", ALICE, TEMPLATE), a_task("t2", ALICE, probed)
+    state = a_state(a_service("web", TEMPLATE), *tasks, ServiceIp(address="10.211.0.5", service=WEB))
+    starting = {"address": "10.88.0.2", "phase": Phase.STARTING, "health": Health.UNKNOWN}
+    statuses = [a_status(task).model_copy(update=starting) for task in tasks]
+
+    table = RouteTable.from_state(state, observed_nodes({ALICE: statuses}), ALICE)
+
+    route = table.routes[PublishedAddress("10.211.0.5", ANY_PORT)]
+    assert {endpoint.task: endpoint.is_unready for endpoint in route.endpoints} == {"t1": True}
+
+
 def test_host_network_task_is_reached_only_on_its_declared_ports() -> None:
     template = TEMPLATE.model_copy(update={"options": ContainerOptions(network=NetworkMode.HOST)})
     task = a_task("t1", ALICE, template)
@@ -421,6 +435,16 @@ def test_local_task_map_is_incomplete_until_all_tasks_are_observed() -> None:
     waiting = two.model_copy(update={"phase": Phase.PENDING, "address": ""})
     assert here(one, waiting) == ({"10.88.0.1": WEB}, True), "for its lease, say, and that may take long"
     assert here(one, waiting.model_copy(update={"is_unobserved": True})) == ({"10.88.0.1": WEB}, False)
+
+
+def test_reused_address_belongs_to_the_starting_task() -> None:
+    """Its previous owner has exited, although that task's status may not say so yet."""
+    running = a_status(a_task("t1", ALICE, TEMPLATE)).model_copy(update={"address": "10.88.0.2"})
+    starting = running.model_copy(update={"task": "t2", "service": "other.db", "phase": Phase.STARTING})
+
+    for statuses in ((running, starting), (starting, running)):
+        service_by_ip, _ = map_local_task_ips(a_state(), {status.task: status for status in statuses}, ALICE)
+        assert service_by_ip == {"10.88.0.2": "other.db"}
 
 
 def test_allow_from_is_resolved_per_port() -> None:
