@@ -34,7 +34,7 @@ def run_relay() -> None:
     agent = socket.socket(socket.AF_UNIX)
     user = os.environ.get("SUDO_USER") or os.environ.get("USER", "")
     try:
-        path = _find_socket()
+        path = find_api_socket()
         if path is None:  # only root can reach the socket, so replace this process with one that runs as root
             os.execvp("sudo", ["sudo", "-n", INSTALLED_PROGRAM, RELAY_ARGUMENT])  # nosec B606 B607
     except OSError as error:
@@ -64,7 +64,7 @@ def _upload(agent: socket.socket) -> None:
         agent.shutdown(socket.SHUT_RDWR)  # clients never half-close, and this ends the relay even if the agent hangs
 
 
-def _find_socket() -> str | None:
+def find_api_socket() -> str | None:
     """Return the path of this host's API socket, or None if it takes root to reach it."""
     address = os.environ.get("SWARMLET_ADDR", "")
     if address.startswith("unix://"):

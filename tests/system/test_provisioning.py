@@ -23,6 +23,7 @@ from lab.servers import PASSWORD, USER, Server, ServerLab, prepare_root, server_
 from swarmlet.api.relay import SYSTEM_SOCKET
 from swarmlet.errors import HEARTBEAT_PREFIX
 from swarmlet.features.machines.commands.provisioning.setup import TOKEN_TTL_S
+from swarmlet.features.machines.ssh.steps import KEPT_ARCHIVE
 from tests.system.fresh_hosts import PUBLIC_IMAGE
 
 COMMAND_TIMEOUT_S = 900.0
@@ -197,6 +198,7 @@ def test_init_resumes_after_an_interruption_at_each_step(laptop: Laptop) -> None
     assert laptop.read("cluster", "join-token", "ls") == []
     stored = json.loads(laptop.servers[0].run(f"curl -sf --unix-socket {SYSTEM_SOCKET} http://localhost/v1/releases"))
     assert laptop.servers[0].run("readlink /opt/swarmlet/current") == f"releases/{stored['current']['id']}"
+    assert not laptop.servers[0].path(str(KEPT_ARCHIVE)).exists()
 
 
 def test_add_resumes_after_an_interruption_at_each_step(laptop: Laptop) -> None:
@@ -283,9 +285,15 @@ def test_removed_host_can_found_another_cluster_which_then_protects_it(laptop: L
     command = "machine", "init", f"solo={laptop.destinations[2]}"
     laptop.assert_refused("is for another cluster", *command)
 
+    founder = laptop.servers[2]
+    received_before = founder.count_received_bytes()
+
     laptop.run(*command, "--context=other")
 
     laptop.wait_for_nodes("solo")
+    stored = json.loads(founder.run(f"curl -sf --unix-socket {SYSTEM_SOCKET} http://localhost/v1/releases"))
+    upload_count = (founder.count_received_bytes() - received_before) / stored["current"]["size_bytes"]
+    assert round(upload_count) == 1
     laptop.assert_refused("last live voter", "machine", "rm", "solo")
     laptop.run("context", "use", "default")
     laptop.assert_refused("belongs to another cluster", "machine", "add", laptop.destinations[2])

@@ -150,6 +150,10 @@ class Server:
         """Return the path at which this machine sees a file of the running server. Absolute symlinks lead outside."""
         return Path(f"/proc/{self._init_pid()}/root{inside}")
 
+    def count_received_bytes(self) -> int:
+        """Return how much the server has received over its network link since it booted."""
+        return int(Path(f"/sys/class/net/{self.link}/statistics/tx_bytes").read_text())
+
     def load_image(self, *names: str) -> None:
         """Load the lab's busybox image into Podman, with further names. It has the same id on all servers."""
         saved, inside = self._workspace.path / "saved-image.tar", self.path("/var/tmp/image.tar")

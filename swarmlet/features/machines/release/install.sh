@@ -105,6 +105,11 @@ install_packages() {
   [ -n "$missing" ] || return 0
   wait_for_cloud_init
   echo "installing packages: ${missing% }"
+  # apt mostly waits for the network and the disk, and unpacking needs only Python and a CPU.
+  case " $missing" in
+    *" python3 "*) ;;
+    *) start_unpacking ;;
+  esac
   # A broken third-party source fails the update. Whether that matters shows in the next step.
   run_when_unlocked apt-get update -qq -o Acquire::Retries=3 || printf '%s\n' "$output" >&2
   run_when_unlocked dpkg --force-confold --configure --pending || true # completes an interrupted run
@@ -130,17 +135,24 @@ discard() {
   rm -rf "$ROOT/.discarded"
 }
 
-unpack_release() {
+# Fill `.staging` in the background, unless the release is installed or that has begun. Sets `unpacker`.
+start_unpacking() {
   # After an upgrade of the distribution, the same release is installed again for the new Python.
-  [ ! -d "$release/lib/python$python_version" ] || return 0
+  if [ -n "$unpacker" ] || [ -d "$release/lib/python$python_version" ]; then return 0; fi
   python=/usr/bin/python$python_version
   [ -x "$python" ] || fail "$python is missing: reinstall the package python3"
+  "$python" -I "$source/unpack.py" "$listing" "$ROOT/.staging" "$release" &
+  unpacker=$!
+  trap 'wait; rm -rf "$ROOT/.staging"' EXIT
+}
+
+unpack_release() {
+  start_unpacking
+  [ -n "$unpacker" ] || return 0
   echo "unpacking release $id"
-  "$python" -I "$source/unpack.py" "$listing" "$ROOT/.staging" "$release" &&
-    "$ROOT/.staging/bin/python3" -I -c 'import swarmlet.main.cli' && check_with_doctor || {
-    rm -rf "$ROOT/.staging"
+  wait "$unpacker" &&
+    "$ROOT/.staging/bin/python3" -I -c 'import swarmlet.main.cli' && check_with_doctor ||
     fail "release $id cannot be installed, and the current one is unchanged: see the error above"
-  }
   sync -f "$ROOT/.staging"
   [ ! -e "$release" ] || discard "$release"
   mv -T "$ROOT/.staging" "$release"
@@ -178,7 +190,7 @@ prune_releases() {
   done
 }
 
-stages=false allows_unsupported=false is_supported=true
+stages=false allows_unsupported=false is_supported=true unpacker=
 for option; do
   case $option in
     --stage) stages=true ;;

@@ -1,7 +1,12 @@
-"""Transfers of release archives to and from the cluster. They need the admin role."""
+"""Transfers of release archives to and from the cluster. They need the admin role.
 
+`python -m swarmlet.features.machines.release.upload FILE` gives an archive's content to this host's agent.
+"""
+
+import sys
 from pathlib import Path
 
+from swarmlet.api.relay import find_api_socket
 from swarmlet.client.blocking import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.images.client.protocol import Descriptor, Repository
@@ -17,11 +22,7 @@ def upload_release(client: ApiClient, release: Release, *, make_current: bool = 
 
     `make_current` sets the cluster's first release, or replaces it with an archive of the same code.
     """
-    repository = Repository(client, RELEASE_REPOSITORY)
-    blob = Descriptor("", f"sha256:{release.digest}", release.path.stat().st_size)
-    if not repository.has_blob(blob.digest):
-        with release.path.open("rb") as file:
-            repository.upload_blob(blob, file, lambda _done_bytes: None)
+    _upload_content(client, release)
     stored = client.call(RECORD_RELEASE, body=ReleaseRequest(digest=release.digest, make_current=make_current)).uploaded
     assert stored is not None
     return stored
@@ -40,3 +41,15 @@ def download_release(client: ApiClient, release: StoredRelease) -> Release:
     if archive.digest != release.digest:
         raise ActionFailed("BadDigest", f"{path} is damaged: delete it, and try again")
     return archive
+
+
+def _upload_content(client: ApiClient, release: Release) -> None:
+    repository = Repository(client, RELEASE_REPOSITORY)
+    blob = Descriptor("", f"sha256:{release.digest}", release.path.stat().st_size)
+    if not repository.has_blob(blob.digest):
+        with release.path.open("rb") as file:
+            repository.upload_blob(blob, file, lambda _done_bytes: None)
+
+
+if __name__ == "__main__":
+    _upload_content(ApiClient(f"unix://{find_api_socket()}"), read_release(Path(sys.argv[1])))

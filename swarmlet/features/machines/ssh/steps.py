@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import IO
 
 from swarmlet.features.machines.release import Release
+from swarmlet.features.machines.release.layout import CURRENT, ROOT
 from swarmlet.features.machines.ssh.connection import HostConnection
 from swarmlet.features.machines.ssh.facts import INSPECT, HostFacts, parse_facts, parse_ip
 from swarmlet.features.machines.ssh.planning import HostPlan
@@ -26,14 +27,25 @@ flock --nonblock /run/swarmlet-setup.lock true || echo "waiting for a step of an
 exec flock --close /run/swarmlet-setup.lock sh -ec "$@"
 """
 # Reads a release archive from standard input, verifies it against the digest $1, and runs its installer.
+# If $2 is not empty, the archive is moved there.
 INSTALL = """
 upload=/var/lib/swarmlet-upload
 trap 'rm -rf $upload' EXIT; trap 'exit 1' HUP PIPE TERM
 rm -rf $upload; mkdir -m 700 $upload; cd $upload
 cat >release.tar
 echo "$1  release.tar" | sha256sum --check --status || { echo "the upload was damaged: try again" >&2; exit 1; }
-tar -xmf release.tar; rm release.tar
+tar -xmf release.tar
+[ -n "$2" ] || rm release.tar
 sh install.sh --allow-unsupported-os # the plan has refused such a host unless the user allows it
+[ -z "$2" ] || mv release.tar "$2"
+"""
+KEPT_ARCHIVE = ROOT / ".archive.tar"
+"""Where the first host of a cluster keeps its archive until its agent can store it."""
+# Passes the kept archive $1 to the local agent, and deletes it. $2 is the release's Python.
+HAND_OVER_ARCHIVE = """
+[ -e "$1" ] || exit 0
+trap 'rm -f "$1"' EXIT
+"$2" -P -m swarmlet.features.machines.release.upload "$1"
 """
 # Installs the sudoers rule $2 for user ID $1. sudo ignores file names with a dot, so the rule takes effect only once it
 # is validated and renamed.
@@ -88,12 +100,23 @@ def inspect_host(host: HostConnection, voter: str = "") -> HostFacts:
     return parse_facts(output, needs_password=host.needs_password)
 
 
-def install_release(host: HostConnection, release: Release, report: Callable[[str], None]) -> None:
-    """Upload a release and run its installer, reporting each line that it prints."""
+def install_release(
+    host: HostConnection, release: Release, report: Callable[[str], None], *, keeps_archive: bool
+) -> None:
+    """Upload a release and run its installer, reporting each line that it prints.
+
+    With `keeps_archive`, the archive stays on the host for `hand_over_archive`.
+    """
+    kept_path = str(KEPT_ARCHIVE) if keeps_archive else ""
     # Take the lock with a no-op first. Output is not read during the upload, so a wait for the lock would be silent.
     _run_locked(host, ":", report=report, timeout_s=INSTALL_TIMEOUT_S)
     with release.path.open("rb") as archive:
-        _run_locked(host, INSTALL, release.digest, stdin=archive, report=report, timeout_s=INSTALL_TIMEOUT_S)
+        _run_locked(host, INSTALL, release.digest, kept_path, stdin=archive, report=report, timeout_s=INSTALL_TIMEOUT_S)
+
+
+def hand_over_archive(host: HostConnection) -> None:
+    """Put the archive that a host has kept, if any, into the registry of its running agent."""
+    _run_locked(host, HAND_OVER_ARCHIVE, str(KEPT_ARCHIVE), str(CURRENT / "bin/python"))
 
 
 def add_sudo_rule(host: HostConnection, rule: str) -> None:

@@ -153,6 +153,9 @@ def _describe_service(node: NodeView) -> dict[str, object]:
         "command": f"/busybox httpd -f -p {PORT} -h /",
         "user": "65534:65534",  # nobody
         "stop_grace_period": "0s",
-        "deploy": {"placement": {"constraints": [f"node.id == {node.id}"]}},
+        "deploy": {
+            "placement": {"constraints": [f"node.id == {node.id}"]},
+            "update_config": {"monitor": "0s"},  # the download is the test, so an observation window only delays it
+        },
         "x-swarmlet": {"tolerations": [{"effect": "no-schedule"}, {"effect": "no-execute"}]},
     }

@@ -208,6 +208,9 @@ class _Setup:
             remaining_steps = set(Step)
         if self._release is not None and self._uploads_release:
             self._progress.update("storing the release in the cluster")
+            if self._options.creates_cluster:
+                # The first host has the archive already, so it need not cross the user's uplink a second time.
+                steps.hand_over_archive(hosts[0].connection)
             publish_release(self._client, self._release)
         run_on_all(partial(self._set_up_host, selected_steps=remaining_steps), joining_hosts)
 
@@ -228,7 +231,9 @@ class _Setup:
                 case Step.INSTALL:
                     assert self._release is not None
                     report("uploading the release")
-                    steps.install_release(connection, self._release, report)
+                    is_founder = Step.CREATE in plan.steps or Step.RESTORE in plan.steps
+                    keeps_archive = is_founder and self._uploads_release
+                    steps.install_release(connection, self._release, report, keeps_archive=keeps_archive)
                 case Step.ALLOW_API:
                     report("adding the sudo rule")
                     steps.add_sudo_rule(connection, render_sudoers_rule(connection.user_id))
