@@ -42,6 +42,15 @@ def tune_interpreter() -> None:
     gc.freeze()
 
 
+def hide_rich() -> None:
+    """Make rich look uninstalled in this process. Call this before importing any module that logs.
+
+    structlog and podman-py import rich whenever they find it, for terminal output that only the CLI has. With pygments
+    and attrs, that takes 4 MB and 40 ms.
+    """
+    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # importing a name that maps to None fails
+
+
 def forbid_core_dumps() -> None:
     """Disable core dumps, because the process memory contains keys.
 

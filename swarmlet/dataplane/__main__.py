@@ -12,15 +12,17 @@ from pathlib import Path
 import uvloop
 
 from swarmlet._util import interpreter
-from swarmlet.dataplane.host.privileges import drop_privileges
-from swarmlet.dataplane.process import DataPlaneProcess
-from swarmlet.dataplane.protocol.messages import StartupState
-from swarmlet.dataplane.service_ips.handshakes import RAW_SOCKET, open_raw_socket
-from swarmlet.dataplane.workers import run_worker
 
 
 def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
+    interpreter.hide_rich()
+    from swarmlet.dataplane.host.privileges import drop_privileges
+    from swarmlet.dataplane.process import DataPlaneProcess
+    from swarmlet.dataplane.protocol.messages import StartupState
+    from swarmlet.dataplane.service_ips.handshakes import RAW_SOCKET, open_raw_socket
+    from swarmlet.dataplane.workers import run_worker
+
     start = StartupState.unpack(sys.stdin.buffer.read())
 
     is_worker = start.helps is not None  # only a worker is told which main process it serves

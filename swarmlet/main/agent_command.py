@@ -32,6 +32,9 @@ def agent(
     if config is None:
         raise typer.BadParameter("missing option '--config'")
     require_agent_platform()
+    from swarmlet._util.interpreter import hide_rich
+
+    hide_rich()
     from swarmlet.main.agent_process import run_agent
     from swarmlet.node.config import Config
 

@@ -4,7 +4,8 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import get_args
 
 import structlog
 import uvloop
@@ -71,9 +72,27 @@ def build_models(base: type[BaseModel] = BaseModel) -> None:
     Models are otherwise built on first use, so that the CLI starts quickly. In the agent that would stall the event
     loop, also while it waits for a build in another thread, since pydantic has one lock for all.
     """
+    visited: set[type[BaseModel]] = set()
+    for model in _iter_subclasses(base):
+        _build_inner_models_first(model, visited)
+
+
+def _iter_subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
     for model in base.__subclasses__():
-        model.model_rebuild(raise_errors=False)
-        build_models(model)
+        yield model
+        yield from _iter_subclasses(model)
+
+
+def _build_inner_models_first(annotation: object, visited: set[type[BaseModel]]) -> None:
+    """Build the models in a type. A model shares the validators of those in its fields only if they exist already."""
+    if not (isinstance(annotation, type) and issubclass(annotation, BaseModel)):
+        for argument in get_args(annotation):
+            _build_inner_models_first(argument, visited)
+    elif annotation not in visited:
+        visited.add(annotation)
+        for field in annotation.model_fields.values():
+            _build_inner_models_first(field.annotation, visited)
+        annotation.model_rebuild(raise_errors=False)
 
 
 def _flatten_errors(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:

@@ -42,6 +42,7 @@ METADATA_NETWORKS = (
 
 In IPv4: link-local, Alibaba, Azure and Oracle. In IPv6: AWS, Google, Oracle, Akamai and Scaleway.
 """
+_PARSED_PRIVATE_NETWORKS = tuple(map(ip_network, PRIVATE_NETWORKS))
 _PARSED_METADATA_NETWORKS = tuple(map(ip_network, METADATA_NETWORKS))
 
 
@@ -53,7 +54,8 @@ def is_metadata_address(host: str) -> bool:
 
 def is_private_address(host: str) -> bool:
     """Return whether an IP address is in `PRIVATE_NETWORKS`, and so means nothing in other networks."""
-    return any(ip_address(host) in ip_network(network) for network in PRIVATE_NETWORKS)
+    address = ip_address(host)
+    return any(address in network for network in _PARSED_PRIVATE_NETWORKS)
 
 
 def describe_peer_ports(port: int = PEER_PORT) -> str:

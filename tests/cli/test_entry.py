@@ -33,6 +33,7 @@ def test_the_agent_loads_no_other_command_and_no_compose_parser(tmp_path: Path) 
     assert loaded & COMMANDS == {MODULES["agent"]}
     assert not loaded & {
         "typer.rich_utils",
+        "rich.console",
         "podman",
         "requests",
         "swarmlet.compose",
