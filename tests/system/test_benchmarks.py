@@ -16,6 +16,7 @@ TINY_OPTIONS = {
     "diagnose": "three-replicas",
     "edit": "--rounds 1",
     "failover": "--replicas 2 --rate 20",
+    "first_deploy": "",
     "fleet": "--agents 5 --tasks 10 --losses 1",
     "images": "--rounds 1 --megabytes 5",
     "ingress": "--rounds 1 --seconds 1",

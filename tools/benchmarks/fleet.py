@@ -5,15 +5,18 @@ The agents use the process runtime. A hundred of them need 16 GB.
 
 import argparse
 import json
+import shutil
 import sys
 import time
 from collections.abc import Callable
 from functools import partial
 
+from benchmarks import serf
 from benchmarks.report import Row, finish, row
 from lab.cluster import Agent, Cluster, cluster, eventually
 
 SERVICES = 10
+FORMED_S_MAX = 100.0
 DEADLINE_S = 300.0
 STACK = "fleet"
 LOOK_EVERY_S = 0.5
@@ -23,34 +26,44 @@ LOOK_EVERY_S = 0.5
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench fleet", description=__doc__)
     parser.add_argument("--agents", type=int, default=50)
-    parser.add_argument("--tasks", type=int, default=500, help=f"a multiple of {SERVICES}")
+    parser.add_argument("--tasks", type=int, default=500, help=f"a multiple of {SERVICES}; 0 only forms the cluster")
     parser.add_argument("--losses", type=int, default=5, help="host failures, one after another")
     options = parser.parse_args()
     return finish("fleet", measure(options.agents, options.tasks, options.losses))
 
 
 def measure(agents: int, tasks: int, losses: int) -> list[Row]:
+    size = f"{agents} agents, {tasks:,} tasks"
     with cluster(agents, "process") as fleet:
+        serf_s = [serf.time_forming_s(fleet.hosts, DEADLINE_S)] if shutil.which("serf") else []
         formed_s = _took_s(lambda: _form(fleet))
-        deployed_s = _took_s(lambda: _deploy(fleet, tasks))
-        replaced_s = []
-        for _ in range(losses):
-            leader = fleet.leader()
-            lost = next(agent for agent in fleet.alive()[3:] if agent is not leader)
-            replaced_s.append(_took_s(partial(_lose, fleet, lost, tasks)))
-            eventually("the stack converges", partial(_has_converged, fleet), DEADLINE_S, LOOK_EVERY_S)
+        name = f"all started and formed, {agents} agents"
+        rows = [row(name, [formed_s], "s", peer="Serf", peer_samples=serf_s, at_most=FORMED_S_MAX)]
+        if tasks:
+            rows += _measure_tasks(fleet, tasks, losses, size)
         terms = {agent.name: agent.log_file.read_text(errors="replace").count("role=leader") for agent in fleet.agents}
         stalls = [line for line in fleet.stalls() if terms[line.partition(":")[0]]]
     for line in stalls:
         print(line)
-    size = f"{agents} agents, {tasks:,} tasks"
     return [
-        row(f"all started and formed, {size}", [formed_s], "s"),
+        *rows,
+        row(f"leaders elected, {size}", [sum(terms.values())], ""),
+        row(f"event-loop stalls of over 100 ms in any leader, {size}", [len(stalls)], "", at_most=0),
+    ]
+
+
+def _measure_tasks(fleet: Cluster, tasks: int, losses: int, size: str) -> list[Row]:
+    deployed_s = _took_s(lambda: _deploy(fleet, tasks))
+    replaced_s = []
+    for _ in range(losses):
+        leader = fleet.leader()
+        lost = next(agent for agent in fleet.alive()[3:] if agent is not leader)
+        replaced_s.append(_took_s(partial(_lose, fleet, lost, tasks)))
+        eventually("the stack converges", partial(_has_converged, fleet), DEADLINE_S, LOOK_EVERY_S)
+    return [
         row(f"deployed and running, {size}", [deployed_s], "s"),
         row(f"host failure, tasks rescheduled, {size}", replaced_s, "s"),
         row(f"the slowest of these, {size}", [max(replaced_s)], "s"),
-        row(f"leaders elected, {size}", [sum(terms.values())], ""),
-        row(f"event-loop stalls of over 100 ms in any leader, {size}", [len(stalls)], "", at_most=0),
     ]
 
 

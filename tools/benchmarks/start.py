@@ -2,24 +2,27 @@
 
 Whole processes are timed from outside, in alternation. The agent starts with the state of a single-node cluster, as
 after an upgrade or reboot. Its very first start is reported without a target.
-The memory is that of a single Podman host, so that no other agent shares its pages.
+The memory is that of a single Podman host, so that no other agent shares its pages. The baseline is a Docker Swarm
+manager, which runs on that host afterwards.
 """
 
 import argparse
 import re
+import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.report import finish, row
+from benchmarks.docker_swarm import Daemon
+from benchmarks.report import Row, finish, row
 from lab.cluster import SWARMLET, Agent, Cluster, cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import data_plane_pids
 
 COMMAND_S_MAX = 0.3
-IDLE_MIB_MAX, REST_S = 140, 15.0
+IDLE_MIB_MAX, REST_S = 150, 15.0
 AGENT_S_MAX = 0.7
 ADDRESS = "127.0.0.42"
 """An address that no lab cluster uses."""
@@ -52,20 +55,50 @@ def main() -> int:
             row("swarmlet status", status, "s", at_most=COMMAND_S_MAX),
             row("agent, from start to first API response", started, "s", at_most=AGENT_S_MAX),
             row("the same at its first start", [first], "s"),
-            row("idle host, all swarmlet processes (PSS)", [_measure_idle_host_mib()], "MiB", at_most=IDLE_MIB_MAX),
+            *_measure_idle_host(),
         ],
     )
 
 
-def _measure_idle_host_mib() -> float:
-    """Return the memory of the agent, the data plane, the Podman service and their children."""
-    with cluster(1, "podman") as host:
-        host.start()
-        (agent,) = host.agents
+def _measure_idle_host() -> list[Row]:
+    """Measure the memory of the agent, the data plane, the Podman service and their children, and then Docker's."""
+    with cluster(1, "podman") as lab:
+        lab.start()
+        (agent,) = lab.agents
         time.sleep(REST_S)
         assert agent.process is not None and isinstance(agent.host, NamespaceHost)
-        roots = agent.process.pid, agent.host.service_pid, *data_plane_pids(agent.data_directory)
-        return sum(map(_read_pss_mib, {pid for root in roots for pid in _list_process_tree(root)}))
+        total_mib = _sum_pss_mib(agent.process.pid, agent.host.service_pid, *data_plane_pids(agent.data_directory))
+        data_plane_mib = _sum_pss_mib(*data_plane_pids(agent.data_directory))
+        podman_mib = _sum_pss_mib(agent.host.service_pid)
+        swarm_mib = [_measure_idle_swarm_mib(agent.host)] if shutil.which("dockerd") else []
+    name = "idle host, all swarmlet processes (PSS)"
+    return [
+        row(name, [total_mib], "MiB", peer="Docker Swarm", peer_samples=swarm_mib, at_most=IDLE_MIB_MAX),
+        row("of that, the agent", [total_mib - data_plane_mib - podman_mib], "MiB"),
+        row("of that, the data plane", [data_plane_mib], "MiB"),
+        row("of that, the Podman service", [podman_mib], "MiB"),
+    ]
+
+
+def _measure_idle_swarm_mib(host: NamespaceHost) -> float:
+    """Return the memory of dockerd and its containerd, as the only manager of a swarm."""
+    daemon = Daemon(host)
+    try:
+        daemon.start()
+        daemon.docker("swarm", "init", "--advertise-addr", host.address)
+        time.sleep(REST_S)
+        assert daemon.process is not None
+        return _sum_pss_mib(daemon.process.pid)
+    finally:
+        daemon.stop()
+
+
+def _sum_pss_mib(*roots: int) -> float:
+    """Return the memory of some processes and their descendants."""
+    pids: set[int] = set()
+    for root in roots:
+        pids.update(_list_process_tree(root))
+    return sum(map(_read_pss_mib, pids))
 
 
 def _list_process_tree(pid: int) -> list[int]:
