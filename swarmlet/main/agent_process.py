@@ -1,6 +1,7 @@
 """The agent process's lifecycle, from configuration to shutdown. The agent restarts if its Raft log is superseded."""
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -75,6 +76,7 @@ def build_models(base: type[BaseModel] = BaseModel) -> None:
     visited: set[type[BaseModel]] = set()
     for model in _iter_subclasses(base):
         _build_inner_models_first(model, visited)
+        gc.collect(0)  # a build leaves cyclic garbage, which would otherwise pile up to 4 MB and be frozen
 
 
 def _iter_subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
