@@ -43,7 +43,7 @@ def test_the_agent_does_not_import_unneeded_libraries() -> None:
 import sys
 import swarmlet.main.agent_process
 swarmlet.main.agent_process.load_features()
-unneeded = {"prometheus_client", "typer", "yaml", "dnslib", "h2", "podman", "pyroute2", "swarmlet.compose"}
+unneeded = {"prometheus_client", "typer", "yaml", "dnslib", "h2", "podman", "swarmlet.compose"}
 assert not unneeded & sys.modules.keys(), unneeded & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -8,26 +8,26 @@ asyncio API fails on uvloop ("invalid family 16"), and its blocking API takes 2 
 dump 20 times more slowly while holding the GIL, and cannot combine the filters of `list_flows`.
 """
 
+import os
 import socket
 import struct
 from collections.abc import Iterator
 from types import TracebackType
 from typing import NamedTuple
 
-from swarmlet._util.netlink import (
-    ACKNOWLEDGED,
-    DUMP,
-    NESTED,
-    pack_attribute,
-    parse_netlink_attributes,
-    send_netlink_request,
-)
 from swarmlet._util.nftables import NETLINK_NETFILTER
 from swarmlet.model.ids import Address
 
 # Types of requests: the subsystem NFNL_SUBSYS_CTNETLINK in the high byte, and IPCTNL_MSG_CT_* in the low byte.
 GET = 1 << 8 | 1
 DELETE = 1 << 8 | 2
+# Types of the messages that end a response (NLMSG_*).
+ERROR = 2
+DONE = 3
+# Flags of a netlink message (NLM_F_*).
+REQUEST = 1
+ACKNOWLEDGED = 4
+DUMP = 0x300
 # Attributes of a conntrack entry (CTA_*).
 TUPLE_ORIG = 1
 TUPLE_REPLY = 2
@@ -48,9 +48,19 @@ ORIG_FLAGS = 1
 BY_PROTOCOL = struct.pack("I", 1 << 3)
 SEEN_REPLY = 1 << 1
 """The status bit of a flow that has had a reply (IPS_SEEN_REPLY)."""
+MESSAGE_HEAD = struct.Struct("IHHII")
+"""`struct nlmsghdr`: length, type, flags, sequence number and port ID."""
 NETFILTER_HEAD = struct.Struct("BBH")
 """`struct nfgenmsg`: address family, version and resource ID."""
+ATTRIBUTE = struct.Struct("HH")
+"""`struct nlattr`: length and type."""
 PORT = struct.Struct("!H")
+ERROR_NUMBER = struct.Struct("i")
+NESTED = 0x8000
+"""The flag in the type of an attribute that contains further attributes (NLA_F_NESTED)."""
+KIND_BITS = 0x3FFF
+"""The bits of an attribute's type that are not flags (NLA_TYPE_MASK)."""
+RESPONSE_BYTES_MAX = 8_192
 PROTOCOL_NUMBERS = {"tcp": bytes([socket.IPPROTO_TCP]), "udp": bytes([socket.IPPROTO_UDP])}
 NULL_ADDRESS = Address("0.0.0.0", 0)
 
@@ -142,8 +152,21 @@ class Conntrack:
     def _request(self, kind: int, flags: int, payload: bytes) -> Iterator[dict[int, bytes]]:
         """Send a netlink request and yield the attributes of each entry in the response."""
         body = NETFILTER_HEAD.pack(socket.AF_INET, 0, 0) + payload
-        for message in send_netlink_request(self._socket, kind, flags, body):
-            yield parse_netlink_attributes(message[NETFILTER_HEAD.size :])
+        self._socket.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), kind, REQUEST | flags, 0, 0) + body)
+        while True:
+            response = self._socket.recv(RESPONSE_BYTES_MAX)
+            offset = 0
+            while offset < len(response):
+                length, kind, *_ = MESSAGE_HEAD.unpack_from(response, offset)
+                # Both types end the response. They carry a negative errno, or 0 for success.
+                if kind in (ERROR, DONE):
+                    if error_number := -ERROR_NUMBER.unpack_from(response, offset + MESSAGE_HEAD.size)[0]:
+                        raise OSError(error_number, os.strerror(error_number))
+                    return
+                yield parse_netlink_attributes(
+                    response[offset + MESSAGE_HEAD.size + NETFILTER_HEAD.size : offset + length]
+                )
+                offset += length
 
 
 def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
@@ -169,3 +192,20 @@ def _parse_tuple(packed: bytes) -> tuple[Address, Address]:
 def _pack_protocol(name: str, ports: bytes = b"") -> bytes:
     """Encode the protocol part of a tuple. `ports` holds already encoded port attributes."""
     return pack_attribute(PROTOCOL | NESTED, pack_attribute(NUMBER, PROTOCOL_NUMBERS[name]) + ports)
+
+
+def pack_attribute(kind: int, data: bytes) -> bytes:
+    """Encode a netlink attribute."""
+    length = ATTRIBUTE.size + len(data)
+    return ATTRIBUTE.pack(length, kind) + data + bytes(-length % 4)  # padded to a multiple of four bytes
+
+
+def parse_netlink_attributes(packed: bytes) -> dict[int, bytes]:
+    """Parse netlink attributes into a mapping from type to payload."""
+    by_type = {}
+    offset = 0
+    while offset < len(packed):
+        length, kind = ATTRIBUTE.unpack_from(packed, offset)
+        by_type[kind & KIND_BITS] = packed[offset + ATTRIBUTE.size : offset + length]
+        offset += length + -length % 4  # attributes are padded to multiples of four bytes
+    return by_type

@@ -16,7 +16,7 @@ import struct
 from pathlib import Path
 
 from swarmlet._util.iproute import run_iproute_batch
-from swarmlet._util.netlink import pack_attribute
+from swarmlet.dataplane.host.conntrack import pack_attribute
 
 ALIAS_FIRST_OCTET = "240"
 """First octet of alias addresses, from a reserved range (RFC 1112, section 4)."""

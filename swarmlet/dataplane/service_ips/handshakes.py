@@ -17,21 +17,21 @@ from contextlib import suppress
 
 import structlog
 
-from swarmlet._util.netlink import (
+from swarmlet._util.nftables import NETLINK_NETFILTER
+from swarmlet._util.shares import SharedLimit
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.dataplane.dns.server import UNKNOWN_STACK, DiscoveryState
+from swarmlet.dataplane.host.conntrack import (
     ACKNOWLEDGED,
     ERROR,
     ERROR_NUMBER,
     MESSAGE_HEAD,
+    NETFILTER_HEAD,
     REQUEST,
     RESPONSE_BYTES_MAX,
     pack_attribute,
     parse_netlink_attributes,
 )
-from swarmlet._util.nftables import NETLINK_NETFILTER
-from swarmlet._util.shares import SharedLimit
-from swarmlet._util.task_scope import TaskScope
-from swarmlet.dataplane.dns.server import UNKNOWN_STACK, DiscoveryState
-from swarmlet.dataplane.host.conntrack import NETFILTER_HEAD
 from swarmlet.dataplane.service_ips.kernel import ACCEPT_MARK, BLOCKED_PREFIX, REFUSE_MARK
 from swarmlet.model.ids import Address, stack_of
 

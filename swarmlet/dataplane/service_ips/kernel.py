@@ -15,9 +15,14 @@ from ipaddress import IPv4Network
 from typing import Protocol
 
 from swarmlet._util.ipv6 import has_ipv6_route
-from swarmlet._util.netlink import MESSAGE_HEAD, REQUEST, RESPONSE_BYTES_MAX, parse_netlink_attributes
 from swarmlet._util.nftables import NETLINK_NETFILTER, Nftables, NftablesError
-from swarmlet.dataplane.host.conntrack import NETFILTER_HEAD
+from swarmlet.dataplane.host.conntrack import (
+    MESSAGE_HEAD,
+    NETFILTER_HEAD,
+    REQUEST,
+    RESPONSE_BYTES_MAX,
+    parse_netlink_attributes,
+)
 from swarmlet.dataplane.policy.isolation import ISOLATED_MACS
 from swarmlet.dataplane.service_ips.firewalls import IPTABLES, find_blocking_chain
 from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX, TASK_IPV6_RANGE, task_ipv6

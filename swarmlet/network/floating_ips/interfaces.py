@@ -13,18 +13,13 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
-
-if TYPE_CHECKING:
-    from pyroute2 import IPRoute
+from pyroute2 import IPRoute, NetlinkError
+from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, IFA_F_NOPREFIXROUTE
+from pyroute2.netlink.rtnl.ifinfmsg import IFF_NOARP, IFF_RUNNING
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-IFA_F_NODAD = 0x02
-IFA_F_NOPREFIXROUTE = 0x200
-IFF_RUNNING = 0x40
-IFF_NOARP = 0x80
 ETH_P_IP = 0x800
 ETH_P_ARP = 0x806
 ARPHRD_ETHER = 1
@@ -121,9 +116,7 @@ def announce_address(interface: int, address: Ip) -> None:
 
 
 @contextmanager
-def _netlink() -> Iterator["IPRoute"]:
-    from pyroute2 import IPRoute, NetlinkError  # 8 MB, which only a node with a floating IP needs
-
+def _netlink() -> Iterator[IPRoute]:
     try:
         with IPRoute(groups=0) as kernel:  # by default it subscribes to every change on the host
             yield kernel

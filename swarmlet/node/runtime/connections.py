@@ -6,15 +6,18 @@ The kernel's *ping-pong* flag in /proc/net/tcp then gives the order. It is set w
 received, and cleared when received data stays unanswered until the delayed acknowledgement.
 """
 
+import socket
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+from pyroute2 import DiagSocket, NetlinkError
+
 from swarmlet.node.runtime.podman.docker_dns import enter_network_namespace
-from swarmlet.node.runtime.sock_diag import list_tcp_sockets
 
 TCP_ESTABLISHED = 1
+INET_DIAG_INFO = 2
 _INODE_COLUMN = 9
 _PING_PONG_COLUMN = 14
 
@@ -31,7 +34,7 @@ def list_unused_connections(pid: int, unused_s: float) -> set[int]:
         return query_unused_connections(unused_s)
 
     # A thread of its own, which ends in the task's namespace, so that no other work can ever run there.
-    with suppress(OSError), ThreadPoolExecutor(1, "task sockets") as thread:
+    with suppress(OSError, NetlinkError), ThreadPoolExecutor(1, "task sockets") as thread:
         return thread.submit(query_in_namespace).result()
     return set()
 
@@ -39,12 +42,19 @@ def list_unused_connections(pid: int, unused_s: float) -> set[int]:
 def query_unused_connections(unused_s: float) -> set[int]:
     """Return the inodes of the connections that await no reply and have carried no data for `unused_s`. Blocks."""
     ping_pong_inodes = _read_ping_pong_inodes(Path("/proc/thread-self/net", table) for table in ("tcp", "tcp6"))
+    messages = []
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with DiagSocket() as kernel:
+            messages += kernel.get_sock_stats(family, states=1 << TCP_ESTABLISHED, extensions=1 << (INET_DIAG_INFO - 1))
+
     unused_inodes = set()
-    for connection in list_tcp_sockets(TCP_ESTABLISHED):
-        if connection.last_data is None:
+    for message in messages:
+        info = message.get_attr("INET_DIAG_INFO")
+        if info is None:
             continue
-        inode = connection.inode
-        sent_ago_ms, received_ago_ms = connection.last_data
+        inode = message["idiag_inode"]
+        sent_ago_ms = info["tcpi_last_data_sent"]
+        received_ago_ms = info["tcpi_last_data_recv"]
         is_same_tick = sent_ago_ms == received_ago_ms
         # A connection awaits a reply if it sent last. Within one kernel tick, only the ping-pong flag gives the order.
         awaits_reply = inode in ping_pong_inodes if is_same_tick else sent_ago_ms < received_ago_ms

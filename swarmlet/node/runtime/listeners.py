@@ -15,9 +15,10 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from pyroute2 import DiagSocket, NetlinkError
+
 from swarmlet.node.runtime.interface import LOOPBACK
 from swarmlet.node.runtime.processes import iter_processes
-from swarmlet.node.runtime.sock_diag import list_tcp_sockets
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 UDP_TABLES = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
@@ -36,11 +37,24 @@ class ListeningSocket(NamedTuple):
 
 def listening_sockets() -> list[ListeningSocket]:
     """List this host's listening TCP sockets, or none if the kernel does not expose them. Blocks."""
-    try:
-        listeners = list_tcp_sockets(TCP_LISTEN)
-    except OSError:
-        return list(read_proc_listeners(TABLES))
-    return [ListeningSocket(listener.port, listener.inode, listener.address, listener.uid) for listener in listeners]
+    with suppress(OSError, NetlinkError):
+        # On a kernel without sock_diag, `DiagSocket` returns nothing instead of failing. So fall back if it is empty.
+        if sockets := [*query_sock_diag(socket.AF_INET), *query_sock_diag(socket.AF_INET6)]:
+            return sockets
+    return list(read_proc_listeners(TABLES))
+
+
+def query_sock_diag(family: int) -> list[ListeningSocket]:
+    """List the TCP listeners of one address family. pyroute2 runs its own event loop, so call this in a thread."""
+    with DiagSocket() as kernel:
+        messages = kernel.get_sock_stats(family, states=1 << TCP_LISTEN)
+    return [
+        ListeningSocket(
+            message["idiag_sport"], message["idiag_inode"], ip_address(message["idiag_src"]), message["idiag_uid"]
+        )
+        for message in messages
+        if "idiag_inode" in message  # an error message has none
+    ]
 
 
 def read_proc_listeners(tables: Iterable[Path], listening_state: int = TCP_LISTEN) -> Iterator[ListeningSocket]:

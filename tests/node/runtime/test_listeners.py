@@ -7,7 +7,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from swarmlet.node.runtime import listeners, sock_diag
+from swarmlet.node.runtime import listeners
 from swarmlet.node.runtime.listeners import listening_sockets
 
 LOOPBACK = ip_address("127.0.0.1")
@@ -18,7 +18,7 @@ def test_all_listeners_are_found_and_no_connection(has_sock_diag: bool, monkeypa
     if has_sock_diag:
         monkeypatch.setattr(listeners, "TABLES", ())
     else:
-        monkeypatch.setattr(sock_diag, "SOCK_DIAG_BY_FAMILY", 99)  # the kernel responds with an error
+        monkeypatch.setattr("pyroute2.netlink.diag.SOCK_DIAG_BY_FAMILY", 99)  # the kernel responds with an error
     with ExitStack() as opened:
         # enough to span several netlink messages
         servers = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(400)]
