@@ -86,7 +86,7 @@ AREAS = {
     "registry upstream upstream_parity",
     "ingress": "certificates dns_challenges ingress",
     "kubernetes": "migration",
-    "logs": "log_archive logs",
+    "logs": "log_archive logs long_log",
     "machines": "bootstrap cluster_upgrade doctor first_machine getting_started installation other_systems "
     "provisioning python_packages readiness readme real_networks reboot servers setup_script tutorial upgrade",
     "mcp": "mcp risks",

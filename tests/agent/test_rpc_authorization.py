@@ -77,7 +77,7 @@ REVIEWED = {
     "node.history": (Rpc, MEMBER),
     "node.host_usage": (Rpc, MEMBER),
     "node.identity": (Rpc, CERTIFIED),
-    "logs.search": (Rpc, VOTER),
+    "logs.scan": (StreamRpc, VOTER),
     "logs.sink_headers": (Rpc, MEMBER),
     "node.logs": (StreamRpc, VOTER),
     "node.blocked_attempts": (Rpc, VOTER),

@@ -50,7 +50,7 @@ from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.ingress.certificates.imports import CertificateImporter
 from swarmlet.features.ingress.certificates.records import RaftCertificateStore
 from swarmlet.features.logs.component import LogsComponent
-from swarmlet.features.logs.endpoints import LogSearchQuery, LogSearchReply
+from swarmlet.features.logs.endpoints import LogChunk, LogSearchQuery, LogSearchReply, LogStreamQuery
 from swarmlet.features.machines.upgrade.driver import UpgradeDriver
 from swarmlet.features.metrics.history.service import MetricsHistory
 from swarmlet.features.volumes.calls import VolumeCalls
@@ -82,9 +82,16 @@ class _IdleNode:
     async def query_node(self, _node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
         return NodeEvidence(at=time.time())
 
-    async def logs(self, _task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
+    async def logs(self, _task: Task, _follow: bool) -> AsyncGenerator[LogLine, None]:
         return
         yield
+
+    async def stream(self, _stack: str, _query: LogStreamQuery) -> AsyncGenerator[LogChunk, None]:
+        async def read_chunks() -> AsyncGenerator[LogChunk, None]:
+            return
+            yield
+
+        return read_chunks()
 
     async def search(self, _stack: str, _query: LogSearchQuery) -> LogSearchReply:
         return LogSearchReply(lines=[], gaps=[], is_truncated=False)

@@ -11,15 +11,19 @@ from swarmlet.api.schema.services import LogLineView
 from swarmlet.client import ApiClient, ApiError, ConnectionLostError, NoAgentError, NotAnAgentError, is_transient_error
 from swarmlet.client.calls import TIMEOUT_S
 from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.features.logs.endpoints import LogStreamQuery
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.nodes.event_cursor import EventCursor
 from swarmlet.features.nodes.schema.cluster import EventView
-from swarmlet.features.stacks.commands.log_streams.reading import LogOptions, print_task_logs
+from swarmlet.features.stacks.commands.log_streams.printing import LogPrinter
+from swarmlet.features.stacks.commands.log_streams.reading import print_logs
 from swarmlet.features.stacks.endpoints import STREAM_LOGS, LogsQuery
-from tests.cli.cli_builders import RawPeer, a_task, an_endpoint, an_http_response
+from tests.cli.cli_builders import RawPeer, an_endpoint, an_http_response
+from tests.features.stacks.log_chunks import a_chunk
 
 RawPeers = Callable[..., RawPeer]
 
+CHUNK = a_chunk("hello").model_dump_json().encode() + b"\n"
 LINE = LogLineView(task="t1", node="node1", at=1.0, stream="stdout", text="hello").model_dump_json().encode() + b"\n"
 LOG_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n"
 EVENTS_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -51,16 +55,20 @@ def test_lines_are_reassembled_from_arbitrary_chunks(raw_peer: RawPeers) -> None
     assert log_of(raw_peer(LOG_HEAD + body + END)) == ["ä", "b\r", "last"]
 
 
-@pytest.mark.parametrize("answer", [LOG_HEAD + chunk(LINE) + b"40\r\n{", LOG_HEAD + chunk(LINE + b"{}\n") + END])
-def test_reading_several_logs_fails_if_one_is_truncated(raw_peer: RawPeers, answer: bytes) -> None:
-    lines: list[LogLineView] = []
+@pytest.mark.parametrize(
+    "rest",
+    [b"40\r\n{", chunk(b"{}\n") + END, chunk(CHUNK.replace(b'["hello"]', b"[]")) + END],
+    ids=["truncated", "no chunk", "short column"],
+)
+def test_printing_logs_fails_if_the_stream_is_broken(
+    raw_peer: RawPeers, rest: bytes, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client = ApiClient((raw_peer(LOG_HEAD + chunk(CHUNK) + rest).address,), None)
 
-    with pytest.raises(SwarmletError, match=r"not all logs could be read: .*(was interrupted|not a compatible agent)"):
-        print_task_logs(
-            ApiClient((raw_peer(answer).address,), None), [a_task("t1"), a_task("t2")], LogOptions(), lines.append
-        )
+    with pytest.raises(SwarmletError, match=r"was interrupted|not a compatible agent"):
+        print_logs(client, "shop", LogStreamQuery(), LogPrinter(None), has_ended=lambda: True)
 
-    assert [line.text for line in lines] == ["hello", "hello"]
+    assert capsys.readouterr().out == "hello\n"
 
 
 @pytest.mark.parametrize(("ending", "resumed_at"), [("\n", 7), ("", 5)], ids=["after", "within"])

@@ -25,7 +25,7 @@ ONLY_READ = {
     "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
     "auth roots", "auth whoami", "cluster backup verify", "agent check-config",
     "agent example-config", "backup repository password", "image sbom", "cluster metrics", "stack config",
-    "stack diff", "stack source", "stack git",
+    "stack diff", "stack source", "stack git", "task output",
 }  # fmt: skip
 """The read-only commands other than listings."""
 WITHOUT_DRY_RUN = {

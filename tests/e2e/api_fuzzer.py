@@ -60,6 +60,7 @@ ALLOWED = (
     (r"GET diagnose(/bundle)?", "viewer", "any"),
     (r"GET policy-findings", "deployer", "any"),
     (r"POST (tasks|services)/.*/(exec|attach|debug|download|upload|forward)", "admin", "own"),
+    (r"GET tasks/.*/output", "admin", "own"),
     (r"(PUT|DELETE) services/.*/one-offs/.*", "admin", "own"),
     (r"POST stacks/.*/builds", "admin", "no"),
     (r"POST stacks/.*/clones", "admin", "own"),
@@ -100,6 +101,7 @@ KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "GET image-scans/report": {"query": {"image": "shop.web"}},
     "GET secrets/{name}/value": {"query": {"for": "CQ" + "A" * 41 + "="}},
     "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},
+    "GET tasks/{task}/output": {"query": {"follow": 1, "since": 2**33}},
 }
 """Valid requests that the generator would not find."""
 

@@ -227,7 +227,7 @@ def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path)
 
     agent.cli("deploy", "--profile", "debug", *merged)
 
-    printed = {name: agent.cli("logs", f"merged.{name}").stdout.split("  ")[-1].strip() for name in ("app", "other")}
+    printed = {name: agent.cli("task", "output", f"merged.{name}").stdout.strip() for name in ("app", "other")}
     assert printed == {"app": "one three", "other": "from more"}
     services = {task["service"] for task in hello.tasks() if task["service"].startswith("merged.")}
     assert services == {"merged.app", "merged.debug", "merged.other"}

@@ -152,7 +152,7 @@ async def test_t2_3_worker_cannot_call_rpcs_reserved_for_other_roles(
 
 async def test_t2_11_worker_can_decrypt_only_its_own_tasks_sensitive_fields(hosts_lab: Cluster) -> None:
     voter, stolen, (task,) = hosts_lab.agents[0], hosts_lab.agents[4], hosts_lab.tasks("bank.app")
-    eventually("the task has it", lambda: voter.cli("logs", "bank.app").stdout.count(PLANTED) == 2, WITHIN_S)
+    eventually("the task has it", lambda: voter.cli("task", "output", "bank.app").stdout.count(PLANTED) == 2, WITHIN_S)
     assert stolen.get("/v1/services?consistency=linearizable")["items"]
 
     disk = b"".join(path.read_bytes() for path in stolen.data_directory.glob("raft.db*"))

@@ -15,6 +15,7 @@ TINY_OPTIONS = {
     "deploy": "--rounds 1 --tasks-at-rest 1 --no-peer",
     "diagnose": "three-replicas",
     "edit": "--rounds 1",
+    "logs": "--lines 1000 --rounds 1",
     "failover": "--replicas 2 --rate 20",
     "fleet": "--agents 5 --tasks 10 --losses 1",
     "images": "--rounds 1 --megabytes 5",

@@ -180,7 +180,7 @@ def test_records_survive_container_removal_and_agent_restart(shop: Cluster) -> N
     assert first_crash(shop, "web") == before
     assert stopped is not None and stopped.by is TerminationCause.STOP and stopped.ignored_stop_signal
     previous = kept.cli("logs", "shop.web", "--previous")
-    assert len(previous.stdout.splitlines()) == 100 and "only the last lines of this run" in previous.stderr
+    assert "  1\n" in previous.stdout and len(previous.stdout.splitlines()) > 100 and not previous.stderr
 
 
 REPLICAS, ROLLOUTS = 4, 5
@@ -227,7 +227,7 @@ def test_followed_log_has_each_line_once_across_rollouts_rotations_and_failover(
                 wait_for(200, REPLICAS * (number + 1))
                 wait_for(450, REPLICAS * number)
             ended = [task for task in three_hosts.tasks("count.er", everything=True) if task["phase"] == "stopped"]
-            rotated = entry.cli("logs", ended[-1]["id"]).stderr
+            late = entry.cli("logs", ended[-1]["id"])
             entry.kill()
             for agent in three_hosts.agents:
                 assert isinstance(agent.host, NamespaceHost)
@@ -241,4 +241,4 @@ def test_followed_log_has_each_line_once_across_rollouts_rotations_and_failover(
 
     assert all(lines == list(range(1, len(lines) + 1)) for lines in printed().values())
     assert "was rotated" not in output.read_text()
-    assert "was rotated" in rotated, "whoever comes late is told"
+    assert (late.stdout.split(), late.stderr) == ([str(number) for number in range(1, 451)], "")

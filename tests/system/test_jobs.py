@@ -104,7 +104,7 @@ def test_failed_completion_is_retried_until_the_run_fails(three_hosts: Cluster, 
     assert "completion 1 failed 2 times, most recently: exit status 3 on " in failing.stderr
     by_hand = agent.cli("job", "run", "--wait", "batch.work", check=False)
     assert by_hand.returncode == 1 and "exit status 3" in by_hand.stderr
-    assert [line.partition("  ")[2] for line in agent.cli("job", "logs", "batch.work").stderr.splitlines()] == [
+    assert [line.partition("  ")[2] for line in agent.cli("job", "logs", "batch.work").stdout.splitlines()] == [
         "no"
     ] * 2
 

@@ -142,7 +142,7 @@ def test_release_that_migrates_and_never_becomes_ready_is_undone_without_losing_
         assert ntfy.get("/deployments/2")["status"] == "rolled back"
         ntfy.wait_for_writes(3)
 
-    assert "Migrating cache database schema" in output(ntfy.cli("logs", f"{ntfy.stack}.web", "--all"))
+    assert "Migrating cache database schema" in output(ntfy.cli("logs", f"{ntfy.stack}.web"))
     assert ntfy.get()["state"] == "healthy"
     assert ntfy.list_running_versions() == [ntfy.old_version]
     assert ntfy.read() >= ntfy.acknowledged

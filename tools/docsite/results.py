@@ -13,7 +13,7 @@ from benchmarks.report import RESULTS, Row
 from docsite.charts import BLUE, GREY, ORANGE, Bar, draw_bar_chart
 
 BENCHMARKS_PAGE = Path(__file__).parents[2] / "docs/reference/benchmarks.md"
-MAIN_BENCHMARKS = ("deploy", "edit", "start", "volumes", "undo", "rehearsal", "images", "machines")
+MAIN_BENCHMARKS = ("deploy", "edit", "logs", "start", "volumes", "undo", "rehearsal", "images", "machines")
 
 Results = Mapping[str, list[Row]]
 

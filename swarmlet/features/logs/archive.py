@@ -32,6 +32,8 @@ EVICTIONS_MAX = 64
 """How many batches of old blocks one write may delete to make room."""
 ROW_BYTES = 150
 """The estimated size of a database row without its body."""
+READ_BYTES = 64 << 10
+"""The size of the blocks of one task that are read at once."""
 EXPIRED = "earlier lines were deleted after seven days"
 EVICTED = "earlier lines were deleted for lack of space"
 _SCHEMA = """
@@ -39,6 +41,7 @@ PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA journal_size_limit 
 CREATE TABLE IF NOT EXISTS blocks (
     id INTEGER PRIMARY KEY AUTOINCREMENT, stack, service, task, slot, revision, first_at, last_at, gap, size, body);
 CREATE INDEX IF NOT EXISTS by_time ON blocks (stack, last_at, id, first_at, size);
+CREATE INDEX IF NOT EXISTS by_task ON blocks (stack, task);
 CREATE TABLE IF NOT EXISTS positions (name PRIMARY KEY, value);
 """
 
@@ -47,7 +50,7 @@ class ArchiveFailed(SwarmletError):
     """The log archive cannot be read or written."""
 
 
-class Source(Struct, frozen=True, array_like=True):
+class Source(Struct, frozen=True, array_like=True, gc=False):
     """The task that has written a log."""
 
     stack: str
@@ -99,6 +102,16 @@ class Block(NamedTuple):
     def describe_gap(self) -> str:
         """Return the reason why the block has no lines."""
         return self.gap or "lines are missing, because a part of the log archive is damaged"
+
+
+class TaskBlocks(NamedTuple):
+    """The range of a task's blocks, and the period of their lines."""
+
+    source: Source
+    first_id: int
+    last_id: int
+    first_at: float
+    last_at: float
 
 
 class LogArchive:
@@ -159,6 +172,50 @@ class LogArchive:
         self.shipped = block_id
         with self._transaction() as database:
             database.execute("REPLACE INTO positions VALUES ('shipped', ?)", [block_id])
+
+    def read_last_id(self) -> int:
+        """Return the id of the newest block that was ever written, or 0."""
+        if not self.has_file:
+            return 0
+        with self._transaction() as database:
+            (last_id,) = database.execute("SELECT max(seq) FROM sqlite_sequence").fetchone()
+        return int(last_id or 0)
+
+    def list_tasks(self, stack: str, after_id: int, last_id: int) -> list[TaskBlocks]:
+        """Return the tasks of a stack that have blocks after one id and up to another."""
+        if after_id >= last_id or not self.has_file:
+            return []
+        # The index would make a follower visit all of the stack's blocks to find the few new ones.
+        table = "blocks NOT INDEXED" if after_id else "blocks INDEXED BY by_task"
+        query = f"""
+            SELECT first.service, first.task, first.slot, first.id, last.id, first.first_at, last.last_at
+            FROM (SELECT min(id) AS first_id, max(id) AS last_id FROM {table}
+                  WHERE stack = ? AND task != '' AND id > ? AND id <= ? GROUP BY task)
+            JOIN blocks AS first ON first.id = first_id JOIN blocks AS last ON last.id = last_id ORDER BY first.id
+        """  # nosec B608
+        with self._transaction() as database:
+            rows = database.execute(query, (stack, after_id, last_id)).fetchall()
+        return [TaskBlocks(Source(stack, service, task, slot), *extent) for service, task, slot, *extent in rows]
+
+    def list_deletions(self, stack: str, after_id: int) -> list[Block]:
+        """Return the gaps that have replaced a stack's blocks after an id."""
+        return self.select("stack = ? AND task = '' AND id > ? ORDER BY id", (stack, after_id), READ_BYTES)
+
+    def read_blocks(
+        self, source: Source, ids: tuple[int, int], period: tuple[float, float], is_reversed: bool
+    ) -> Iterator[Block]:
+        """Yield a task's blocks that lie in a range of ids and overlap a period, in the order of their writing."""
+        first_id, last_id = ids
+        # The plus sign keeps SQLite from using the index by time, whose rows it would have to sort.
+        condition = "stack = ? AND task = ? AND id BETWEEN ? AND ? AND +last_at >= ? AND first_at <= ? ORDER BY id"
+        if is_reversed:
+            condition += " DESC"
+        while blocks := self.select(condition, (source.stack, source.task, first_id, last_id, *period), READ_BYTES):
+            yield from blocks
+            if is_reversed:
+                last_id = blocks[-1].id - 1
+            else:
+                first_id = blocks[-1].id + 1
 
     def select(self, condition: str, parameters: Sequence[Any], bytes_max: int) -> list[Block]:
         """Return the blocks that an SQL `WHERE ... ORDER BY ...` selects, until their size reaches `bytes_max`."""

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
+from typing import NamedTuple
 
 from swarmlet._util.waiting import ChangeSignal, wait_for_event, wait_until
 from swarmlet.errors import SwarmletError
@@ -25,11 +26,19 @@ from swarmlet.node.tasks.state import LocalTaskState
 FLUSH_S = 5.0
 """How long lines are collected before they are written, unless a flush is urgent."""
 CATCH_UP_S = 2.0
-"""How long a search waits for lines that are not archived yet."""
+"""How long `catch_up` waits for lines that are not archived yet."""
 LAST_LINES_S = 30.0
 """How long the removal of a container waits for its last lines."""
 BYTES_PER_S_MAX = 8 << 20
 """Limits the processor time that a flood of output can take from the node."""
+
+
+class LaggingTask(NamedTuple):
+    """A task whose newest lines are not archived yet."""
+
+    source: Source
+    is_advancing: bool
+    """Whether some of its lines were archived during the wait."""
 
 
 class LogCollector:
@@ -104,22 +113,24 @@ class LogCollector:
             await asyncio.wait([reader.follow_task])
             await self._flush_and_wait(lambda: not reader.lines or self.problem, LAST_LINES_S)
 
-    async def catch_up(self, is_selected: Callable[[Source], bool]) -> list[Source]:
-        """Archive the lines that the selected tasks have written so far. Return the tasks for which this timed out."""
-        readers = [reader for reader in self._readers.values() if is_selected(reader.archived_cursor.source)]
-        now = time.time()
-        for reader in readers:
-            reader.woken.set()
+    async def catch_up(self, is_selected: Callable[[Source], bool], until: float | None = None) -> list[LaggingTask]:
+        """Archive the lines that the selected tasks wrote before `until`, or now. Return those that have timed out."""
+        now = time.time() if until is None else until
+        cursors = {}
+        for reader in self._readers.values():
+            if is_selected(reader.archived_cursor.source):
+                cursors[reader] = reader.archived_cursor
+                reader.woken.set()
 
-        # First the readers reach the present, then their lines are written.
-        await self._flush_and_wait(lambda: all(reader.read_until >= now for reader in readers), CATCH_UP_S)
-        await self._flush_and_wait(lambda: not any(reader.has_lines_before(now) for reader in readers), CATCH_UP_S)
+        # First the readers reach that time, then their lines are written.
+        await self._wait(lambda: all(reader.has_read(now) for reader in cursors), CATCH_UP_S)
+        await self._flush_and_wait(lambda: not any(reader.has_lines_before(now) for reader in cursors), CATCH_UP_S)
 
-        lagging_sources = []
-        for reader in readers:
-            if reader.read_until < now or reader.has_lines_before(now):
-                lagging_sources.append(reader.archived_cursor.source)
-        return lagging_sources
+        lagging_tasks = []
+        for reader, cursor in cursors.items():
+            if not reader.has_read(now) or reader.has_lines_before(now):
+                lagging_tasks.append(LaggingTask(cursor.source, is_advancing=reader.archived_cursor != cursor))
+        return lagging_tasks
 
     async def run(self) -> None:
         """Write batches and delete expired lines, until cancelled."""
@@ -172,9 +183,13 @@ class LogCollector:
         """Request a flush and wait until a condition holds, or the timeout passes."""
         if not condition():
             self._request_flush(is_urgent=any(reader.lines for reader in self._readers.values()))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await wait_until(condition, self.changed)
+            await self._wait(condition, timeout_s)
+
+    async def _wait(self, condition: Callable[[], object], timeout_s: float) -> None:
+        """Wait until a condition holds, or the timeout passes."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await wait_until(condition, self.changed)
 
     def _refresh_metadata(self, reader: LogReader) -> None:
         """Give a reader the current deployments and secrets of its task, for labeling and redacting lines."""

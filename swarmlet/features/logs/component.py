@@ -1,13 +1,13 @@
-"""This node's log archive and its shipping, and the search of all nodes' archives."""
+"""This node's log archive and its shipping, and the reading of all nodes' archives."""
 
 import asyncio
 import re
 import time
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
+from math import inf
 
-from msgspec import Struct
-from msgspec.structs import replace
 from typing_extensions import override
 
 from swarmlet._util.linear_regex import LineFinder
@@ -16,11 +16,15 @@ from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.queries import InvalidQuery
-from swarmlet.cluster.transport import CallFailed, Rpc, TrustLevel
-from swarmlet.features.logs.archive import RETENTION_S, ArchiveFailed, LogArchive
-from swarmlet.features.logs.collector import LogCollector
-from swarmlet.features.logs.endpoints import ArchivedLine, LogSearchQuery, LogSearchReply
-from swarmlet.features.logs.search import GAPS_MAX, Findings, is_selected, search_archive
+from swarmlet.api.schema.services import GAP
+from swarmlet.cluster.transport import Rpc, StreamRpc, TrustLevel
+from swarmlet.features.logs.archive import ArchiveFailed, LogArchive
+from swarmlet.features.logs.collector import LaggingTask, LogCollector
+from swarmlet.features.logs.endpoints import LogChunk, LogFilter, LogSearchQuery, LogSearchReply, LogStreamQuery
+from swarmlet.features.logs.gathering import ClusterAccess, Cursor, LogStream, ScanRequest, list_task_nodes
+from swarmlet.features.logs.lines import Line, Selection
+from swarmlet.features.logs.replies import build_chunk_view, collect_reply
+from swarmlet.features.logs.scan import ArchiveScan, Page
 from swarmlet.features.logs.shipping import LogShipper
 from swarmlet.features.secrets.calls import CALL_TIMEOUT_S, KeyRequest, KeysRefused
 from swarmlet.features.secrets.component import SecretsComponent
@@ -30,23 +34,18 @@ from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretVal
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import Runtime
 
-SEARCH_S = 30.0
-SEARCHES_MAX = 2
-"""How many searches run on this node at once."""
+BACKLOG_WAIT_S = 60.0
+"""How long a stream waits for the archiving of lines that were written before it began, while that advances."""
+SCANS_MAX = 2
+"""How many scans take a step on this node at once."""
 _HEADER = re.compile(r"([\w-]+): *([ -~]+)", re.ASCII)
 
-
-class _SearchRequest(Struct, frozen=True):
-    stack: str
-    query: LogSearchQuery
-
-
-SEARCH = Rpc("logs.search", _SearchRequest, Findings, TrustLevel.VOTER, SEARCH_S + 15)
+SCAN = StreamRpc("logs.scan", ScanRequest, Page, TrustLevel.VOTER, stall_timeout_s=30.0)
 SINK_HEADERS = Rpc("logs.sink_headers", KeyRequest[str], dict[str, str], TrustLevel.MEMBER, CALL_TIMEOUT_S)
 
 
 class LogsComponent(AgentComponent):
-    """Archives and ships the logs of this node's tasks, and searches those of the cluster."""
+    """Archives and ships the logs of this node's tasks, and reads those of the cluster."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._cluster = cluster = agent.get(ClusterComponent)
@@ -57,65 +56,44 @@ class LogsComponent(AgentComponent):
             self._archive, agent.get(Runtime), lambda: cluster.state, secrets.delivery.plaintext_secrets
         )
         self.shipper = LogShipper(self._archive, agent.outbound, cluster.config.name, self._get_headers)
-        self._searches = asyncio.Semaphore(SEARCHES_MAX)
+        self._scans = asyncio.Semaphore(SCANS_MAX)
+        self._access = ClusterAccess(
+            state=lambda: cluster.state,
+            now=cluster.clocks.now,
+            is_alive=self._is_alive,
+            scan=lambda node, request: cluster.network.stream(node, SCAN, request),
+        )
         self._secret = ""
         """The name of the secret that holds the HTTP headers for the log sink, or ""."""
         self._headers: tuple[SecretValue, dict[str, str]] | None = None
         """The cached sink headers from a voter, with the version of the secret that they came from."""
-        cluster.network.serve(SEARCH, self._search_here)
+        cluster.network.serve(SCAN, self._scan_here)
         self._voters.serve(SINK_HEADERS, lambda _node, _name: self._decrypt_headers())
 
-    async def search(self, stack: str, query: LogSearchQuery) -> LogSearchReply:
-        """Search a stack's logs on all nodes. Only a voter may ask them, and the caller checks permissions.
+    async def stream(self, stack: str, query: LogStreamQuery) -> AsyncGenerator[LogChunk, None]:
+        """Return a stream of a stack's logs. Only a voter may ask other nodes, and the caller checks permissions.
 
         Raises:
-            InvalidQuery: If `grep` is not a valid pattern.
+            InvalidQuery: If `grep` or `cursor` is not valid.
         """
-        try:
-            # The pattern is compiled here only to reject a bad one before any node is asked.
-            await asyncio.to_thread(LineFinder, query.grep or "")
-        except ValueError as error:
-            raise InvalidQuery(f"grep takes a regular expression in RE2's syntax: {error}") from None
+        selection = await _build_selection(stack, query, tuple(filter(None, query.only.split(","))), task=None)
+        stream = LogStream(self._access, selection, query.tail, Cursor.decode(query.cursor) if query.cursor else None)
 
-        cluster = self._cluster
-        findings = Findings()
-        unreached = list[str]()
-        observed = cluster.membership.observed()
+        async def read_views() -> AsyncGenerator[LogChunk, None]:
+            async with aclosing(stream.read(BACKLOG_WAIT_S, query.follow)) as chunks:
+                async for chunk in chunks:
+                    needed_nodes = list_task_nodes(self._cluster.state, selection) if chunk.unreached else set()
+                    yield build_chunk_view(chunk, needed_nodes)
 
-        async def ask(node: NodeId, name: str) -> None:
-            """Search one node's archive, and merge its reply into the findings."""
-            is_alive = node == cluster.node_id or observed.liveness(node) is Liveness.ALIVE
-            timeout_s = None if is_alive else 3.0  # a node that seems to be down must not delay the search for long
-            try:
-                reply = await cluster.network.call(node, SEARCH, _SearchRequest(stack, query), timeout_s)
-            except CallFailed:
-                unreached.append(name)
-                return
-            # The reply is cut to its limits, so that one node cannot flood the result.
-            findings.matches += [replace(match, node=name) for match in reply.matches[: query.tail]]
-            # The limit is doubled to leave room for both kinds of gaps: those in the archive, and lagging tasks.
-            findings.gaps += [f"{name}: {gap[:500]}" for gap in reply.gaps[: 2 * GAPS_MAX]]
-            findings.is_truncated |= reply.is_truncated
-            findings.trim(query)
+        return read_views()
 
-        await asyncio.gather(*(ask(node, stored.value.name) for node, stored in cluster.state.nodes.items()))
-
-        # A removed node took its lines with it. Report that only if it was removed within the period that the reply
-        # covers. That period is shorter than the requested one if `trim` had to drop matches.
-        period_start, _period_end = findings.trim(query)
-        since = max(period_start, cluster.clocks.now() - RETENTION_S)
-        removed = []
-        for identity in cluster.state.identities.values():
-            if identity.value.removed_at > since:
-                removed.append(identity.value.name)
-        gaps = [f"{name} did not respond, so its lines are missing" for name in sorted(unreached)]
-        gaps += [f"{name} was removed from the cluster, with any lines that it had" for name in sorted(removed)]
-
-        matches = findings.matches if query.from_start else reversed(findings.matches)
-        lines = await asyncio.to_thread(lambda: [ArchivedLine.from_sources(match, match.source) for match in matches])
-        return LogSearchReply(
-            lines=lines, gaps=gaps + findings.gaps, unreached=unreached, is_truncated=findings.is_truncated
-        )
+    async def search(self, stack: str, query: LogSearchQuery) -> LogSearchReply:
+        """Return the first or last lines of the same stream, without waiting for a backlog. Raises `InvalidQuery`."""
+        selection = await _build_selection(stack, query, (query.service,) if query.service else (), query.task)
+        # One more line shows whether the reply is truncated.
+        stream = LogStream(self._access, selection, tail=None if query.from_start else query.tail + 1)
+        async with aclosing(stream.read(backlog_wait_s=0.0, is_following=False)) as chunks:
+            return await collect_reply(chunks, query)
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
@@ -154,20 +132,36 @@ class LogsComponent(AgentComponent):
     def counters(self) -> CounterGroups:
         return {"logs": self.collector.counters | self.shipper.counters}
 
-    async def _search_here(self, _caller: NodeId, request: _SearchRequest) -> Findings:
-        """Search this node's archive, after archiving the newest lines of the selected tasks."""
-        stack = request.stack
-        query = request.query
-        deadline = time.monotonic() + SEARCH_S
-        lagging_tasks = await self.collector.catch_up(
-            lambda source: source.stack == stack and is_selected(source, query)
-        )
-        async with self._searches:
-            findings = await asyncio.to_thread(search_archive, self._archive, stack, query, deadline)
-        gaps = [
-            f"the newest lines of task {task.task} of {task.service} are not archived yet" for task in lagging_tasks
-        ]
-        return replace(findings, gaps=gaps + findings.gaps)
+    def _is_alive(self, node: NodeId) -> bool:
+        return node == self._cluster.node_id or self._cluster.membership.observed().liveness(node) is Liveness.ALIVE
+
+    async def _scan_here(self, _caller: NodeId, request: ScanRequest) -> AsyncGenerator[Page, None]:
+        """Yield the selected lines of this node's archive, after archiving the newest ones."""
+        asked_at = time.time()
+        deadline = time.monotonic() + request.backlog_wait_s
+        while True:
+            yield Page()  # tells the voter that this node is at work
+            lagging_tasks = await self.collector.catch_up(request.selection.has_task, asked_at)
+            if time.monotonic() >= deadline or not any(task.is_advancing for task in lagging_tasks):
+                break
+        # A follower gets the lines of an advancing task in its next rounds.
+        missing_tasks = [task for task in lagging_tasks if not (request.is_following and task.is_advancing)]
+        if missing_tasks:
+            yield Page(notices=[self._describe_lag(task) for task in missing_tasks])
+
+        pages = ArchiveScan(self._archive, request.selection, request.position).read_pages()
+        while True:
+            async with self._scans:
+                page = await asyncio.to_thread(next, pages, None)
+            if page is None:
+                return
+            yield page
+
+    def _describe_lag(self, task: LaggingTask) -> Line:
+        text = f"the newest lines of task {task.source.task} of {task.source.service} are not archived yet"
+        if self.collector.problem:
+            text += f": {self.collector.problem}"
+        return Line(time.time(), task.source, GAP, text)
 
     async def _get_headers(self) -> dict[str, str]:
         """Return the HTTP headers for the log sink. A node that cannot decrypt their secret asks a voter."""
@@ -200,3 +194,14 @@ class LogsComponent(AgentComponent):
                 raise KeysRefused(f"the secret {self._secret} must hold lines such as 'Authorization: Bearer TOKEN'")
             headers[header[1]] = header[2]
         return headers
+
+
+async def _build_selection(stack: str, query: LogFilter, names: tuple[str, ...], task: str | None) -> Selection:
+    """Return the selection for a query. Raises `InvalidQuery` for a bad pattern, before any node is asked."""
+    if query.grep:
+        try:
+            await asyncio.to_thread(LineFinder, query.grep)
+        except ValueError as error:
+            raise InvalidQuery(f"grep takes a regular expression in RE2's syntax: {error}") from None
+    until = inf if query.until is None else query.until
+    return Selection(stack, names, task, query.revision, query.since, until, query.grep)

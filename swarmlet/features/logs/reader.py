@@ -181,6 +181,13 @@ class LogReader:
             # Keep the first version, and after it only the previous and the new version.
             del self._secret_versions[1:-2]
 
+    def has_read(self, until: float) -> bool:
+        """Return whether all lines that were written before a time have been read."""
+        # The reader of a fast writer never reaches the end of the log, but it does reach a later line. A line from the
+        # future proves nothing, because the clock was set back.
+        has_read_later_line = self._lines_at_last_time > 0 and until <= self._last_line_at <= time.time()
+        return self.read_until >= until or has_read_later_line
+
     def has_lines_before(self, at: float) -> bool:
         """Return whether a line that was written before a time still waits to be archived."""
         return bool(self.lines) and self.lines[0].at < at

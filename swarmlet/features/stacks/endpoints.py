@@ -42,6 +42,13 @@ class LogsQuery(Query):
     gaps: Flag = False
 
 
+class OutputQuery(Query):
+    """The query parameters that select and follow a container's output."""
+
+    since: UnixTime = 0.0
+    follow: Flag = False
+
+
 GET_STACK = Endpoint("GET /v1/stacks/{stack}", in_stack(Permission.READ), reply=StackView)
 REMOVE_STACK = Endpoint(
     "DELETE /v1/stacks/{stack}",
@@ -116,6 +123,16 @@ STREAM_LOGS = Endpoint(
     timeout_s=60,
     produces=(JSON_LINES,),
 )
+"""Serves one task's part of the stack's log stream, with an object for each line."""
+STREAM_OUTPUT = Endpoint(
+    "GET /v1/tasks/{task}/output",
+    in_stack(Permission.EXEC),
+    query=OutputQuery,
+    reply=LogLineView,
+    timeout_s=60,
+    produces=(JSON_LINES,),
+)
+"""Is not redacted, so it needs the permission with which a user could read the task's secrets anyway."""
 
 LIST_JOBS = filtered_listing("/v1/jobs", JobView, lambda job: job.stack, StackQuery)
 GET_JOB = Endpoint("GET /v1/jobs/{job}", in_stack(Permission.READ), reply=JobDetailView)

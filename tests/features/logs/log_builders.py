@@ -6,28 +6,38 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from math import inf
 from typing import Any, NamedTuple
 
 from google.protobuf import json_format  # type: ignore[import-untyped]
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 
 from swarmlet.features.logs.archive import Block, Lines, LogArchive, Source
-from swarmlet.features.logs.endpoints import LINES_MAX, LogSearchQuery
-from swarmlet.features.logs.search import Findings, search_archive
+from swarmlet.features.logs.lines import Line, Selection
+from swarmlet.features.logs.scan import ArchiveScan, Position
 
 NOW = time.time()
 
 
-def a_block(texts: Sequence[str], at: float = NOW, service: str = "shop.web", revision: int = 1) -> Block:
-    source = Source(service.partition(".")[0], service, "t1", 1, revision)
+def a_block(
+    texts: Sequence[str], at: float = NOW, service: str = "shop.web", revision: int = 1, task: str = "", slot: int = 1
+) -> Block:
+    source = Source(service.partition(".")[0], service, task or f"t-{service}", slot, revision)
     return Block(
         source, at, at, body=Lines([at] * len(texts), ["stdout"] * len(texts), "\n".join(texts).encode()).compress()
     )
 
 
-def search(archive: LogArchive, stack: str = "shop", **query: Any) -> Findings:
-    return search_archive(archive, stack, LogSearchQuery(**{"tail": LINES_MAX, "from_start": True, **query}), inf)
+class Findings(NamedTuple):
+    matches: list[Line]
+    gaps: list[str]
+
+
+def search(archive: LogArchive, stack: str = "shop", tail: int | None = None, **selection: Any) -> Findings:
+    lines: list[Line] = []
+    for page in ArchiveScan(archive, Selection(stack, **selection), Position(tail=tail)).read_pages():
+        lines += page.notices + page.lines
+    matches = [line for line in lines if line.stream != "gap"]
+    return Findings(matches, [line.text for line in lines if line.stream == "gap"])
 
 
 def texts_of(found: Findings) -> list[str]:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from swarmlet._util.linear_regex import LineFinder
 from swarmlet.features.logs import archive as archive_module
 from swarmlet.features.logs.archive import EVICTED, EXPIRED, ArchiveFailed, LogArchive
-from swarmlet.features.logs.endpoints import LogSearchQuery
-from swarmlet.features.logs.search import REPLY_BYTES_MAX, search_archive
+from swarmlet.features.logs.lines import Selection
+from swarmlet.features.logs.scan import ArchiveScan, Position
 from tests.features.logs.log_builders import NOW, a_block, search, texts_of
 
 DAY_S, MIB = 86_400, 1 << 20
@@ -36,33 +36,41 @@ def test_lines_are_selected_by_stack_service_revision_time_and_pattern(archive: 
 
     assert texts_of(search(archive)) == ["a1", "b1", "a2", "a3"]
     assert (
-        texts_of(search(archive, service="web"))
-        == texts_of(search(archive, service="shop.web.1"))
+        texts_of(search(archive, names=("web",)))
+        == texts_of(search(archive, names=("shop.web.1",)))
         == ["a1", "b1", "a2"]
     )
     assert texts_of(search(archive, revision=2)) == texts_of(search(archive, since=NOW + 1, until=NOW + 1)) == ["a2"]
+    assert texts_of(search(archive, names=("db", "t-shop.web"), since=NOW + 1)) == ["a2", "a3"]
     assert texts_of(search(archive, grep="(?i)^B")) == ["b1"]
-    assert search(archive, service="bank.web").matches == search(archive, task="t2").matches == []
+    assert search(archive, names=("bank.web",)).matches == search(archive, task="t2").matches == []
 
 
-@pytest.mark.parametrize("from_start", [True, False])
-@pytest.mark.parametrize("tail", [0, 1, 1500, 3000])
-def test_tail_keeps_the_order_of_lines_that_share_a_time(archive: LogArchive, from_start: bool, tail: int) -> None:
-    texts = [str(number) for number in range(3000)]
-    archive.write([a_block(texts[at : at + 2], NOW + at // 2000) for at in range(0, 3000, 2)], {}, NOW)
+def test_tail_counts_the_matches_of_each_replica_across_its_tasks(archive: LogArchive) -> None:
+    old, new = a_block(["a1", "a2", "b"], NOW, task="old"), a_block(["a3", "b"], NOW + 2, task="new")
+    archive.write([old, a_block(["a4", "a5", "a6"], NOW + 1, slot=2), new], {}, NOW)
 
-    found = search(archive, tail=tail, from_start=from_start)
-
-    assert texts_of(found) == (texts if from_start else texts[::-1])[:tail]
-    assert found.is_truncated == (tail < 3000)
+    assert texts_of(search(archive, tail=2, grep="a")) == ["a2", "a5", "a6", "a3"]
+    assert texts_of(search(archive, tail=0)) == []
 
 
-def test_a_reply_is_limited_in_size(archive: LogArchive) -> None:
-    archive.write([a_block(["x" * 60_000] * 8, NOW + number) for number in range(20)], {}, NOW)
+def test_a_task_keeps_its_order_when_the_clock_is_set_back(archive: LogArchive) -> None:
+    blocks = [a_block(["a1"], NOW + 5), a_block(["a2"], NOW + 2), a_block(["b"], NOW + 3, "shop.db")]
+    archive.write(blocks, {}, NOW)
 
-    found = search(archive)
+    assert texts_of(search(archive, names=("web",))) == ["a1", "a2"]
+    assert sorted(texts_of(search(archive))) == ["a1", "a2", "b"]
 
-    assert found.is_truncated and sum(map(len, texts_of(found))) <= REPLY_BYTES_MAX + 60_000
+
+def test_lines_deleted_during_a_scan_are_stated(archive: LogArchive) -> None:
+    flood(archive, 60)
+    pages = ArchiveScan(archive, Selection("noisy"), Position()).read_pages()
+    assert not next(pages).notices
+
+    archive.size_bytes_max = MIB
+    archive.write([], {}, NOW)
+
+    assert EVICTED in list(pages)[-1].notices[0].text
 
 
 @given(
@@ -83,12 +91,6 @@ def test_a_pattern_that_would_backtrack_takes_linear_time(archive: LogArchive) -
         LineFinder("[a-z]{999}")
 
 
-def test_a_search_that_runs_out_of_time_says_so(archive: LogArchive) -> None:
-    archive.write([a_block(["a"])], {}, NOW)
-
-    assert "incomplete" in search_archive(archive, "shop", LogSearchQuery(), 0.0).gaps[0]
-
-
 def test_a_noisy_stack_evicts_only_its_own_lines(archive: LogArchive) -> None:
     archive.size_bytes_max = MIB
     archive.write([a_block(["old and quiet"], NOW - DAY_S)], {}, NOW)
@@ -98,6 +100,7 @@ def test_a_noisy_stack_evicts_only_its_own_lines(archive: LogArchive) -> None:
     assert (texts_of(search(archive)), search(archive).gaps) == (["old and quiet"], [])
     (gap,) = search(archive, "noisy").gaps
     assert EVICTED in gap and not search(archive, "noisy", since=NOW + 90).gaps
+    assert not search(archive, "noisy", tail=3).gaps and search(archive, "noisy", tail=100).gaps
     archive.close()
     assert archive.path.stat().st_size < 1.1 * MIB
 

@@ -11,13 +11,12 @@ import pytest
 from swarmlet.features.logs.archive import LogArchive
 from swarmlet.features.logs.collector import LogCollector
 from swarmlet.features.logs.reader import UNREAD, WITHHELD
-from swarmlet.features.logs.search import Findings
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
-from tests.features.logs.log_builders import search, texts_of
+from tests.features.logs.log_builders import Findings, search, texts_of
 from tests.node.node_builders import a_reconciler, a_task, stopped
 from tests.node.runtime.conftest import podman, podman_engine, processes  # noqa: F401
 from tests.node.runtime.runtime_builders import RuntimeHarness, shell

@@ -50,7 +50,7 @@ async def test_a_record_has_its_time_text_and_origin(archive: LogArchive, sink: 
     assert sink.records[0].attributes == {
         "service.name": "shop.web",
         "service.namespace": "shop",
-        "service.instance.id": "t1",
+        "service.instance.id": "t-shop.web",
         "service.version": "4",
         "host.name": "node1",
         "log.iostream": "stdout",

@@ -75,12 +75,11 @@ class Tools:
         context: Context,
         stack: Stack,
         service: Service = "",
-        # `since` must not be empty, because `swarmlet logs` redacts secrets only when it is given a filter.
-        since: Annotated[Time, Field(min_length=1)] = "1h",
+        since: Time = "1h",
         until: Time = "",
         grep: Annotated[str, Field(max_length=1000, description="A regular expression.")] = "",
         revision: DeploymentNumber = 0,
-        tail: Annotated[int, Field(ge=1, le=500)] = 100,
+        tail: Annotated[int, Field(ge=1, le=500, description="The number of last lines of each replica.")] = 100,
     ) -> str:
         """Search the last seven days of a stack's logs, including those of replaced tasks."""
         options = _format_options(since=since, until=until, grep=grep, revision=revision, tail=tail)

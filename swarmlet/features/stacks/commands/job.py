@@ -27,10 +27,10 @@ from swarmlet.cli.output import (
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
+from swarmlet.features.logs.endpoints import LogStreamQuery
 from swarmlet.features.projects.commands.names import resolve_service
-from swarmlet.features.stacks.commands.log_streams.following import follow_task_logs
-from swarmlet.features.stacks.commands.log_streams.printing import make_log_printer
-from swarmlet.features.stacks.commands.log_streams.reading import LogOptions, print_task_logs
+from swarmlet.features.stacks.commands.log_streams.printing import LogPrinter
+from swarmlet.features.stacks.commands.log_streams.reading import have_tasks_ended, join_names, print_logs
 from swarmlet.features.stacks.endpoints import CANCEL_JOB_RUN, GET_JOB, GET_JOB_RUN, LIST_JOBS, RUN_JOB
 from swarmlet.model.quantities import format_duration
 
@@ -161,22 +161,19 @@ def logs(
     target: RunArgument,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow new output.")] = False,
     tail: Annotated[
-        int | None, typer.Option("--tail", "-n", min=0, help="Show only the last N lines of each task.")
+        int | None, typer.Option("--tail", "-n", min=0, help="Show only the last N lines of each replica.")
     ] = None,
 ) -> None:
-    """Print the logs of a run. They are available as long as the run is kept."""
+    """Print the logs of a run. They are available for seven days, as long as the run is kept."""
     client = connect()
     run = client.call(GET_JOB_RUN, _resolve_run_id(client, target))
     if not run.tasks:
         why = "no task of it was started" if not run.started_at else "its tasks have been garbage-collected"
         raise ActionFailed("NoLogs", f"{_format_run_name(run)} has no logs: {why}")
-    names = {task.id: f"{task.slot}.{task.id}" for task in run.tasks}
-    print_line = make_log_printer(timestamps=False, names=names)
-    options = LogOptions(follow, tail)
-    if follow:
-        follow_task_logs(client, run.tasks, options, print_line)
-    else:
-        print_task_logs(client, run.tasks, options, print_line)
+    printer = LogPrinter(lambda source: f"{source.slot}.{source.task}@{source.node}")
+    query = LogStreamQuery(only=join_names([task.id for task in run.tasks]), tail=tail, follow=follow)
+    stack = run.tasks[0].service.partition(".")[0]
+    print_logs(client, stack, query, printer, has_ended=lambda: have_tasks_ended(client, run.tasks))
 
 
 @app.command()

@@ -14,9 +14,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import build_session_request, print_notice
 from swarmlet.features.sessions.commands.terminal import relay_session, send_input
-from swarmlet.features.stacks.commands.log_streams.following import follow_task_logs
-from swarmlet.features.stacks.commands.log_streams.printing import make_log_printer
-from swarmlet.features.stacks.commands.log_streams.reading import LogOptions
+from swarmlet.features.stacks.commands.log_streams.container_output import FollowedOutput
+from swarmlet.features.stacks.commands.log_streams.printing import print_output_line
 from swarmlet.features.stacks.endpoints import GET_ONE_OFF, REMOVE_ONE_OFF, START_ONE_OFF
 from swarmlet.features.stacks.schema.one_off import OneOffRequest, OneOffView
 from swarmlet.node.exec.requests import AttachRequest
@@ -57,8 +56,8 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
     else:
         with ThreadPoolExecutor(1) as threads, session or nullcontext():
             sending = threads.submit(send_input, session) if session else None
-            printer = make_log_printer(timestamps=False, names={})
-            follow_task_logs(client, [started.task], LogOptions(follow=True), printer)
+            for line in FollowedOutput(client, started.task).read_lines():
+                print_output_line(line)
             if sending is not None:
                 # Raise any error from sending: a command that got only a part of its input may still exit with 0.
                 sending.result()

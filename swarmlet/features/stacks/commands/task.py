@@ -44,7 +44,8 @@ from swarmlet.features.sessions.commands.relay import (
 )
 from swarmlet.features.sessions.commands.terminal import relay_session
 from swarmlet.features.stacks.commands.explanations import format_placement_explanation
-from swarmlet.features.stacks.endpoints import EXPLAIN_TASK, RETRY_TASK
+from swarmlet.features.stacks.commands.log_streams.printing import print_output_line
+from swarmlet.features.stacks.endpoints import EXPLAIN_TASK, RETRY_TASK, STREAM_OUTPUT
 from swarmlet.model.ids import stack_of
 from swarmlet.model.quantities import parse_size_bytes
 from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest
@@ -76,6 +77,14 @@ def inspect(task: TaskArgument) -> None:
     except ApiError as error:
         details["missing"] = str(error)
     print_document(details)
+
+
+@app.command()
+def output(task: TaskArgument) -> None:
+    """Print the recent output of a task's container without redaction, such as a first password. Needs 'exec'."""
+    client = connect()
+    for line in client.stream(STREAM_OUTPUT, require_single_task(client, task).id):
+        print_output_line(line)
 
 
 @app.command()

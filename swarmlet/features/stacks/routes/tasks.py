@@ -1,12 +1,13 @@
 """Routes that list and retry tasks, and stream their logs."""
 
-from collections.abc import Iterable
+import math
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 
 from aiohttp import web
 
 from swarmlet.api import common_endpoints
-from swarmlet.api.agent_context import AGENT, ClusterSnapshot
+from swarmlet.api.agent_context import AGENT, AgentContext, ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.common_endpoints import TasksQuery
 from swarmlet.api.responses import stream_response
@@ -15,14 +16,15 @@ from swarmlet.api.schema import JSON_LINES, WriteReply
 from swarmlet.api.schema.services import GAP, LogLineView, TaskView
 from swarmlet.api.task_lookup import task_from_path
 from swarmlet.cluster.transport import PeerUnavailable
+from swarmlet.features.logs.component import LogsComponent
+from swarmlet.features.logs.endpoints import LogStreamQuery
 from swarmlet.features.nodes.views import find_nodes
 from swarmlet.features.stacks import endpoints
-from swarmlet.features.stacks.endpoints import LogsQuery
-from swarmlet.model.ids import ServiceId, StackName, TaskId
+from swarmlet.features.stacks.endpoints import LogsQuery, OutputQuery
+from swarmlet.model.ids import ServiceId, StackName, TaskId, stack_of
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.node.loop import RETRYABLE_PHASES, NothingToRetry, UnknownTask
-from swarmlet.node.runtime.interface import LogLine
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 
@@ -151,31 +153,79 @@ def _sort_tasks(tasks: Iterable[Task]) -> list[Task]:
 
 @routes.handle(endpoints.STREAM_LOGS, by_voter=_runs_elsewhere)
 async def stream_logs(call: Call[None, LogsQuery]) -> web.StreamResponse:
-    """Stream a task's log as JSON lines.
+    """Stream a task's redacted log as JSON lines.
 
-    `tail=N` starts with the last N lines, `since=T` skips lines up to a Unix time, and `follow=1` waits for new lines.
-    With `gaps=1`, a line with the stream `gap` marks missing lines.
+    `tail=N` starts with the last N lines, `since=T` skips lines up to a Unix time, and `follow=1` waits for new lines
+    until the task has ended. With `gaps=1`, a line with the stream `gap` marks missing lines.
     """
-    agent = call.agent
-    task = task_from_path(call, agent.consensus.replica.state)
-    node = agent.take_snapshot().node_name(task.node)
-    options = call.query
-    has_begun = False
+    task = task_from_path(call, call.agent.consensus.replica.state)
+    return await _send_lines(call.request, _read_log(call.agent, task, call.query))
 
-    async with aclosing(agent.get(TaskRpc).logs(task, options.tail, options.follow)) as lines:
-        # Await the first line before responding, so that an error becomes a problem document instead of a truncated
+
+@routes.handle(endpoints.STREAM_OUTPUT, by_voter=_runs_elsewhere)
+async def stream_output(call: Call[None, OutputQuery]) -> web.StreamResponse:
+    """Stream the output that a task's container still holds as JSON lines, without redaction.
+
+    `since=T` skips lines up to a Unix time, and `follow=1` waits for new lines until the container exits. A line with
+    the stream `gap` marks missing lines.
+    """
+    task = task_from_path(call, call.agent.consensus.replica.state)
+    return await _send_lines(call.request, _read_output(call.agent, task, call.query))
+
+
+async def _send_lines(request: web.Request, parts: AsyncGenerator[list[LogLineView], None]) -> web.StreamResponse:
+    async with aclosing(parts):
+        # Await the first part before responding, so that an error becomes a problem document instead of a truncated
         # body.
-        line = await anext(lines, None)
-        async with stream_response(call.request, {"Content-Type": JSON_LINES}) as response:
-            while line is not None:
-                # Once one line is newer than `since`, all later lines are sent, even if the node's clock steps back.
-                has_begun |= line.at > options.since
-                if has_begun and (options.gaps or line.stream != GAP):
-                    await response.write(_encode(task.id, node, line))
-                line = await anext(lines, None)
+        lines = await anext(parts, None)
+        async with stream_response(request, {"Content-Type": JSON_LINES}) as response:
+            while lines is not None:
+                if lines:
+                    await response.write("".join(f"{line.model_dump_json()}\n" for line in lines).encode())
+                lines = await anext(parts, None)
     return response
 
 
-def _encode(task: str, node: str, line: LogLine) -> bytes:
-    view = LogLineView.from_sources(line, task=task, node=node)
-    return view.model_dump_json().encode() + b"\n"
+async def _read_log(agent: AgentContext, task: Task, options: LogsQuery) -> AsyncGenerator[list[LogLineView], None]:
+    """Yield a task's lines from its stack's log stream. Raises `PeerUnavailable` if its node does not send them."""
+    node = agent.take_snapshot().node_name(task.node)
+    # The stack's stream includes the lines at `since`, and this one does not.
+    since = math.nextafter(options.since, math.inf)
+    query: LogStreamQuery | None = LogStreamQuery(only=task.id, tail=options.tail, since=since, follow=options.follow)
+    last_at = options.since
+    while query is not None:
+        async with aclosing(await agent.get(LogsComponent).stream(stack_of(task.service), query)) as chunks:
+            is_following, final_query = query.follow, None
+            async for chunk in chunks:
+                if chunk.unreached:
+                    raise PeerUnavailable(task.node, "its log cannot be read")
+                lines = []
+                for line in chunk.iterate_lines():
+                    # Clients resume at the time of the last line, so a notice about the node must not advance it.
+                    last_at = line.at if line.task else last_at
+                    if options.gaps or line.stream != GAP:
+                        lines.append(
+                            LogLineView(task=task.id, node=node, at=last_at, stream=line.stream, text=line.text)
+                        )
+                yield lines
+                if is_following and not chunk.texts and _has_ended(agent.take_snapshot(), task):
+                    final_query = query.model_copy(update={"follow": False, "cursor": chunk.cursor})
+                    break
+        query = final_query
+
+
+def _has_ended(snapshot: ClusterSnapshot, task: Task) -> bool:
+    status = snapshot.task_status(task)
+    return task.id not in snapshot.state.tasks or (status is not None and status.phase in (Phase.STOPPED, Phase.EXITED))
+
+
+async def _read_output(
+    agent: AgentContext, task: Task, options: OutputQuery
+) -> AsyncGenerator[list[LogLineView], None]:
+    node = agent.take_snapshot().node_name(task.node)
+    has_begun = False
+    async with aclosing(agent.get(TaskRpc).logs(task, options.follow)) as lines:
+        async for line in lines:
+            # Once one line is newer than `since`, all later lines are sent, even if the node's clock steps back.
+            has_begun |= line.at > options.since
+            yield [LogLineView.from_sources(line, task=task.id, node=node)] if has_begun else []

@@ -1,4 +1,4 @@
-"""Task logs over HTTP: complete lines, errors before the first line, and streams that are interrupted."""
+"""A task's log and output over HTTP: complete lines, errors before the first line, and streams that are interrupted."""
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
@@ -11,6 +11,8 @@ from structlog.testing import capture_logs
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.transport import PeerUnavailable
+from swarmlet.features.logs.component import LogsComponent
+from swarmlet.features.logs.endpoints import LogChunk, LogStreamQuery
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import TaskTemplate
@@ -19,6 +21,7 @@ from swarmlet.node.loop import NoContainerYet
 from swarmlet.node.runtime.interface import LogLine
 from swarmlet.node.task_calls import TaskRpc
 from tests.api.api_builders import NODE, a_single_node_agent, an_api, with_service
+from tests.features.stacks.log_chunks import a_chunk
 
 TEMPLATE = TaskTemplate(image="web:1")
 TASK = Task(
@@ -28,7 +31,7 @@ TASK = Task(
 LINE = LogLine(at=1.0, stream="stdout", text="hello")
 
 
-LogStreamer = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
+LogStreamer = Callable[[Task, bool], AsyncGenerator[LogLine, None]]
 
 
 async def with_task(agent: AgentContext, logs: LogStreamer) -> AbstractAsyncContextManager[TestClient]:  # type: ignore[type-arg]
@@ -37,7 +40,7 @@ async def with_task(agent: AgentContext, logs: LogStreamer) -> AbstractAsyncCont
 
 
 def failing(error: Exception, *lines: LogLine) -> LogStreamer:
-    async def logs(_task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
+    async def logs(_task: Task, _follow: bool) -> AsyncGenerator[LogLine, None]:
         for line in lines:
             yield line
         raise error
@@ -49,7 +52,7 @@ def failing(error: Exception, *lines: LogLine) -> LogStreamer:
 async def test_interrupted_log_aborts_the_response(tmp_path: Path, failure: Exception) -> None:
     async with a_single_node_agent(tmp_path) as agent, await with_task(agent, failing(failure, LINE, LINE)) as api:
         with capture_logs() as logged:
-            async with api.get("/v1/tasks/t1/logs") as response:
+            async with api.get("/v1/tasks/t1/output") as response:
                 with pytest.raises(ClientPayloadError):
                     await response.read()
 
@@ -62,7 +65,7 @@ async def test_error_before_the_first_line_is_a_problem_document(tmp_path: Path)
         a_single_node_agent(tmp_path) as agent,
         await with_task(agent, failing(NoContainerYet(TASK.id, "it is being pulled"))) as api,
     ):
-        response = await api.get("/v1/tasks/t1/logs")
+        response = await api.get("/v1/tasks/t1/output")
 
         assert (response.status, response.content_type) == (404, "application/problem+json")
 
@@ -77,19 +80,26 @@ async def test_error_before_the_first_line_is_a_problem_document(tmp_path: Path)
         ("?follow=true", (None, True)),
     ],
 )
-async def test_follow_and_tail_parameters_are_passed_on(
+async def test_a_tasks_log_is_a_part_of_its_stacks_stream(
     tmp_path: Path, query: str, asked: tuple[int | None, bool]
 ) -> None:
-    seen: list[tuple[int | None, bool]] = []
+    seen: list[tuple[str, str, int | None, bool]] = []
 
-    async def logs(_task: Task, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
-        seen.append((tail, follow))
-        yield LINE
+    async def chunks() -> AsyncGenerator[LogChunk, None]:
+        yield a_chunk("${secret}")
 
-    async with a_single_node_agent(tmp_path) as agent, await with_task(agent, logs) as api:
-        assert (await api.get(f"/v1/tasks/t1/logs{query}")).status == 200
+    async def stream(stack: str, query: LogStreamQuery) -> AsyncGenerator[LogChunk, None]:
+        seen.append((stack, query.only, query.tail, query.follow))
+        return chunks()
 
-    assert seen == [asked]
+    async with a_single_node_agent(tmp_path) as agent:
+        with_logs = with_service(agent, LogsComponent, stream=stream)
+        async with await with_task(with_logs, failing(ValueError("not to be asked"))) as api:
+            response = await api.get(f"/v1/tasks/t1/logs{query}")
+
+            assert (await response.json(content_type=None))["text"] == "${secret}"
+
+    assert seen == [("shop", "t1", *asked)]
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,13 @@ import os
 import re
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable
+from typing import TextIO
 
 from swarmlet.api.schema.services import GAP, LogLineView
 from swarmlet.cli.output import is_machine_readable, print_record
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.stacks.commands.log_streams.reading import LogLineHandler
+from swarmlet.features.logs.endpoints import LogChunk, LogSource
 from swarmlet.model.evidence import strip_terminal_escapes
 
 COLOURS = (36, 32, 33, 35, 34, 96, 92, 93, 95, 94)
@@ -21,39 +22,92 @@ STYLE = re.compile(r"(\x1b\[[0-9;]*m)")
 RESET_STYLE = "\x1b[0m"
 
 
-def make_log_printer(timestamps: bool, names: Mapping[str, str], color: bool | None = None) -> LogLineHandler:
-    """Return a function that prints one log line.
+def name_replica(source: LogSource) -> str:
+    """Return the usual prefix of a line, such as `shop.web.1@node2`."""
+    return f"{source.service}.{source.slot}@{source.node}"
 
-    `names` maps task IDs to line prefixes. Lines of other tasks get no prefix.
-    """
-    colours: dict[str, int] = {}
 
-    def print_line(line: LogLineView) -> None:
-        prefix = escape_unprintable(f"{names.get(line.task, line.task)}@{line.node}")
+class LogPrinter:
+    """Prints both streams of tasks to standard output, as Compose does, and gaps to standard error."""
+
+    def __init__(
+        self, name_task: Callable[[LogSource], str] | None, has_timestamps: bool = False, color: bool | None = None
+    ) -> None:
+        """`name_task` returns the prefix of a task's lines. Without it, they have none."""
+        self._name_task = name_task
+        self._has_timestamps = has_timestamps
+        self._uses_colour = _wants_colour(sys.stdout) if color is None else color
+        self._clean = _choose_cleaner(sys.stdout, self._uses_colour)
+        self._colours: dict[str, int] = {}
+        self.seen_names = set[str]()
+        """The services, replicas and tasks that had a line or a gap."""
+
+    def print_chunk(self, chunk: LogChunk) -> None:
+        """Print the lines of a chunk. Each write has many, because a write per line would take most of the time."""
+        for source in chunk.sources:
+            stack = source.service.partition(".")[0]
+            self.seen_names |= {stack, source.service, f"{source.service}.{source.slot}", source.task}
         if is_machine_readable():
-            print_record(line)
-            return
-        if line.stream == GAP:
-            subject = f"{prefix}: " if line.task else ""
-            print(f"swarmlet: {subject}{escape_unprintable(line.text)}", file=sys.stderr, flush=True)
+            for line in chunk.iterate_lines():
+                print_record(line)
             return
 
+        prefixes = [self._format_prefix(source) for source in chunk.sources]
+        clean = self._clean
+        output: list[str] = []
+        for index, at, stream, text in zip(chunk.source_indexes, chunk.times, chunk.streams, chunk.texts, strict=True):
+            if stream == GAP:
+                _write(output)
+                source = chunk.sources[index]
+                self.print_notice(f"{name_replica(source)}: {text}" if source.task else text)
+                continue
+            timestamp = f"{_format_iso_timestamp(at)}  " if self._has_timestamps else ""
+            output.append(f"{timestamp}{prefixes[index]}{clean(text)}\n")
+        _write(output)
+
+    def print_notice(self, text: str) -> None:
+        """Print a statement about missing lines."""
+        print_output_line(LogLineView(task="", node="", at=time.time(), stream=GAP, text=text))
+
+    def _format_prefix(self, source: LogSource) -> str:
+        if self._name_task is None or not source.task:
+            return ""
+        name = escape_unprintable(self._name_task(source))
+        if not self._uses_colour:
+            return f"{name}  "
+        next_colour = COLOURS[len(self._colours) % len(COLOURS)]
+        colour = self._colours.setdefault(source.task, next_colour)
+        return f"\x1b[{colour}m{name}{RESET_STYLE}  "
+
+
+def print_output_line(line: LogLineView) -> None:
+    """Print a line of a one-off command to the stream to which the command has written it."""
+    if is_machine_readable():
+        print_record(line)
+    elif line.stream == GAP:
+        print(f"swarmlet: {escape_unprintable(line.text)}", file=sys.stderr, flush=True)
+    else:
         file = sys.stderr if line.stream == "stderr" else sys.stdout
-        uses_colour = color or (color is None and file.isatty() and not os.environ.get("NO_COLOR"))
-        if uses_colour:
-            next_colour = COLOURS[len(colours) % len(COLOURS)]
-            colour = colours.setdefault(line.task, next_colour)
-            prefix = f"\x1b[{colour}m{prefix}{RESET_STYLE}"
-            text = _strip_non_style_escapes(line.text)
-        else:
-            text = strip_terminal_escapes(line.text) if file.isatty() else line.text
+        clean = _choose_cleaner(file, _wants_colour(file))
+        print(clean(line.text), file=file, flush=True)
 
-        if line.task in names:
-            text = f"{prefix}  {text}"
-        timestamp = f"{_format_iso_timestamp(line.at)}  " if timestamps else ""
-        print(timestamp + text, file=file, flush=True)
 
-    return print_line
+def _write(output: list[str]) -> None:
+    """Write lines to standard output, and empty the list."""
+    sys.stdout.write("".join(output))
+    sys.stdout.flush()
+    output.clear()
+
+
+def _wants_colour(file: TextIO) -> bool:
+    return file.isatty() and not os.environ.get("NO_COLOR")
+
+
+def _choose_cleaner(file: TextIO, uses_colour: bool) -> Callable[[str], str]:
+    """Return the function that removes the escape sequences which must not reach a file."""
+    if uses_colour:
+        return _strip_non_style_escapes
+    return strip_terminal_escapes if file.isatty() else str
 
 
 def _strip_non_style_escapes(text: str) -> str:
