@@ -241,7 +241,7 @@ class NodeReconciler:
         """Counters exported as metrics."""
         return {"networks_repaired": self._engine_monitor.networks_repaired, "engine_faults": self.damage.fault_count}
 
-    def task_logs(self, task: TaskId, follow: bool) -> AsyncGenerator[LogLine, None]:
+    def task_logs(self, task: TaskId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
         """Stream a task's logs, including a finished task that is still retained.
 
         Raises `UnknownTask`, `NoContainerYet`.
@@ -252,7 +252,7 @@ class NodeReconciler:
         if runner.task_state.container is None:
             status = self._statuses.get(task)
             raise NoContainerYet(task, status.message if status else "")
-        return self._runtime.logs(runner.task_state.container, None, follow)
+        return self._runtime.logs(runner.task_state.container, tail, follow)
 
     def redact(self, text: str, task: Task) -> str:
         """Remove a task's secrets and environment values from text that the task or the engine has written."""

@@ -1,4 +1,4 @@
-"""Agent-to-agent RPCs made for API users: the output of containers, and task retries."""
+"""Agent-to-agent RPCs made for API users: task logs and task retries."""
 
 from collections.abc import AsyncGenerator
 
@@ -13,6 +13,7 @@ from swarmlet.node.runtime.interface import LogLine
 
 class _LogsRequest(Struct, frozen=True):
     task: TaskId
+    tail: int | None
     follow: bool
 
 
@@ -25,17 +26,17 @@ RETRY = Rpc("node.retry", _RetryRequest, EMPTY, TrustLevel.VOTER, timeout_s=3.0)
 
 
 class TaskRpc:
-    """The RPC client and server for the output of containers and for retries."""
+    """The RPC client and server for task logs and retries."""
 
     def __init__(self, node_loop: NodeReconciler, network: PeerNetwork) -> None:
         self._node_loop = node_loop
         self._network = network
-        network.serve(LOGS, lambda _sender, request: node_loop.task_logs(request.task, request.follow))
+        network.serve(LOGS, lambda _sender, request: node_loop.task_logs(request.task, request.tail, request.follow))
         network.serve(RETRY, self._on_retry)
 
-    def logs(self, task: Task, follow: bool) -> AsyncGenerator[LogLine, None]:
-        """Stream a container's unredacted output from the node that runs it."""
-        return self._network.stream(task.node, LOGS, _LogsRequest(task.id, follow))
+    def logs(self, task: Task, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        """Stream the unredacted output of a task's container from the node that runs it."""
+        return self._network.stream(task.node, LOGS, _LogsRequest(task.id, tail, follow))
 
     async def retry(self, task: Task) -> None:
         """Make a task's node retry it now."""

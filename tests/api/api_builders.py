@@ -82,7 +82,7 @@ class _IdleNode:
     async def query_node(self, _node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
         return NodeEvidence(at=time.time())
 
-    async def logs(self, _task: Task, _follow: bool) -> AsyncGenerator[LogLine, None]:
+    async def logs(self, _task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
         return
         yield
 

@@ -60,6 +60,7 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "service rollout status": "shop.web",
     "task inspect": "{task}",
     "task explain": "{task}",
+    "task output": "{task}",
     "job inspect": "shop.report",
     "job logs": "shop.report",
     "volume inspect": "shop_data",

@@ -666,12 +666,12 @@ async def test_manual_retry_starts_a_parked_task_immediately() -> None:
 async def test_logs_of_running_and_stopped_tasks_are_read_until_they_are_gone() -> None:
     async with a_node() as node:
         with pytest.raises(UnknownTask):
-            node.loop.task_logs(T1, False)
+            node.loop.task_logs(T1, None, False)
         node.runtime.hold_pull("web:1")
         node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.PULLING)
         with pytest.raises(NoContainerYet):
-            node.loop.task_logs(T1, False)
+            node.loop.task_logs(T1, None, False)
         node.runtime.release_pull("web:1")
         await node.until_phase(Phase.RUNNING)
         for text in ("one", "two"):
@@ -679,11 +679,11 @@ async def test_logs_of_running_and_stopped_tasks_are_read_until_they_are_gone() 
         node.loop.set_desired_tasks([stopped(a_task())])
         await node.until_phase(Phase.STOPPED)
 
-        assert [line.text async for line in node.loop.task_logs(T1, False)] == ["one", "two"]
+        assert [line.text async for line in node.loop.task_logs(T1, 1, False)] == ["two"]
         node.loop.set_desired_tasks([])
         await node.until(lambda: T1 not in node.loop.statuses())
         with pytest.raises(UnknownTask):
-            node.loop.task_logs(T1, False)
+            node.loop.task_logs(T1, None, False)
 
 
 async def test_changed_at_advances_only_with_phase_or_health() -> None:

@@ -358,7 +358,8 @@ def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy
     files = [argument for name in ("base.yaml", "files.yaml") for argument in ("-f", str(tmp_path / name))]
 
     def printed(agent: Agent) -> list[str]:
-        return [line.partition("  ")[2] for line in agent.cli("logs", "optional.seen").stdout.splitlines()]
+        outputs = [agent.cli("task", "output", task["id"], check=False).stdout for task in hello.tasks("optional.seen")]
+        return "".join(outputs).splitlines()
 
     agent.cli("deploy", *files, "optional")
     first = set(printed(others[0]))

@@ -136,7 +136,7 @@ def _await(lab: Cluster, case: Case, sign: Sign) -> None:
 
 def _log(lab: Cluster, task: str) -> str:
     with closing(unix_connection(lab.agents[0].socket, TAKES_EFFECT_S)) as connection:
-        connection.request("GET", f"/v1/tasks/{task}/logs?tail={LOG_LINES}")
+        connection.request("GET", f"/v1/tasks/{task}/output?tail={LOG_LINES}")
         response = connection.getresponse()
         lines = response.read().splitlines() if response.status == 200 else []  # or it has no container yet
     return "\n".join(json.loads(line).get("text", "") for line in lines)

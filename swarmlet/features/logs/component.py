@@ -1,4 +1,7 @@
-"""This node's log archive and its shipping, and the reading of all nodes' archives."""
+"""This node's log archive and its shipping, and the reading of all nodes' archives.
+
+Host clock: the runtime stamps log lines with it.
+"""
 
 import asyncio
 import re

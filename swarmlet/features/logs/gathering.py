@@ -273,7 +273,8 @@ class LogStream:
             self._positions[NodeId(node_id)] = replace(position, sent_count=position.sent_count + count)
         if self._tail is not None:
             lines = self._apply_tail(lines, self._tail)
-        notices, self._notices = self._notices, []
+        notices = self._notices
+        self._notices = []
         cursor = Cursor(self._began_at, dict(self._positions))
         return Chunk(notices + lines, cursor, self._node_names, sorted(self._unreached))
 

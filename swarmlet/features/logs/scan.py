@@ -68,7 +68,8 @@ class ArchiveScan:
 
     def read_pages(self) -> Iterator[Page]:
         """Yield the selected lines. Raises `ArchiveFailed`, or `ValueError` for a bad pattern."""
-        selection, position = self._selection, self._position
+        selection = self._selection
+        position = self._position
         self._finder = LineFinder(selection.grep) if selection.grep else None
         last_id = self._archive.read_last_id() if position.last_id is None else position.last_id
         # The ids begin again if the archive was deleted.
@@ -174,8 +175,10 @@ class ArchiveScan:
             numbered_texts = list(enumerate(columns.text.decode().split("\n")))
         else:
             numbered_texts = [(number, text.decode()) for number, text in self._finder.find(columns.text)]
-        times, streams = columns.times, columns.streams
-        since, until = self._since, self._selection.until
+        times = columns.times
+        streams = columns.streams
+        since = self._since
+        until = self._selection.until
         return [
             Line(times[number], source, streams[number], text)
             for number, text in numbered_texts

@@ -45,6 +45,7 @@ class LogsQuery(Query):
 class OutputQuery(Query):
     """The query parameters that select and follow a container's output."""
 
+    tail: WholeNumber | None = None
     since: UnixTime = 0.0
     follow: Flag = False
 

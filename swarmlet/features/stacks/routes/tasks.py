@@ -17,7 +17,7 @@ from swarmlet.api.schema.services import GAP, LogLineView, TaskView
 from swarmlet.api.task_lookup import task_from_path
 from swarmlet.cluster.transport import PeerUnavailable
 from swarmlet.features.logs.component import LogsComponent
-from swarmlet.features.logs.endpoints import LogStreamQuery
+from swarmlet.features.logs.endpoints import LogChunk, LogStreamQuery
 from swarmlet.features.nodes.views import find_nodes
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.endpoints import LogsQuery, OutputQuery
@@ -166,8 +166,8 @@ async def stream_logs(call: Call[None, LogsQuery]) -> web.StreamResponse:
 async def stream_output(call: Call[None, OutputQuery]) -> web.StreamResponse:
     """Stream the output that a task's container still holds as JSON lines, without redaction.
 
-    `since=T` skips lines up to a Unix time, and `follow=1` waits for new lines until the container exits. A line with
-    the stream `gap` marks missing lines.
+    `tail=N` starts with the last N lines, `since=T` skips lines up to a Unix time, and `follow=1` waits for new lines
+    until the container exits. A line with the stream `gap` marks missing lines.
     """
     task = task_from_path(call, call.agent.consensus.replica.state)
     return await _send_lines(call.request, _read_output(call.agent, task, call.query))
@@ -191,27 +191,38 @@ async def _read_log(agent: AgentContext, task: Task, options: LogsQuery) -> Asyn
     node = agent.take_snapshot().node_name(task.node)
     # The stack's stream includes the lines at `since`, and this one does not.
     since = math.nextafter(options.since, math.inf)
-    query: LogStreamQuery | None = LogStreamQuery(only=task.id, tail=options.tail, since=since, follow=options.follow)
+    query = LogStreamQuery(only=task.id, tail=options.tail, since=since, follow=options.follow)
     last_at = options.since
-    while query is not None:
-        async with aclosing(await agent.get(LogsComponent).stream(stack_of(task.service), query)) as chunks:
-            is_following, final_query = query.follow, None
+    async with aclosing(_read_chunks(agent, task, query)) as chunks:
+        async for chunk in chunks:
+            if chunk.unreached:
+                raise PeerUnavailable(task.node, "its log cannot be read")
+            lines = []
+            for line in chunk.iterate_lines():
+                # Clients resume at the time of the last line, so a notice about the node must not advance it.
+                if line.task:
+                    last_at = line.at
+                if options.gaps or line.stream != GAP:
+                    lines.append(LogLineView(task=task.id, node=node, at=last_at, stream=line.stream, text=line.text))
+            yield lines
+
+
+async def _read_chunks(agent: AgentContext, task: Task, query: LogStreamQuery) -> AsyncGenerator[LogChunk, None]:
+    """Yield a task's part of its stack's log stream. Following ends with the task's last lines."""
+    logs = agent.get(LogsComponent)
+    stack = stack_of(task.service)
+    if query.follow:
+        async with aclosing(await logs.stream(stack, query)) as chunks:
             async for chunk in chunks:
-                if chunk.unreached:
-                    raise PeerUnavailable(task.node, "its log cannot be read")
-                lines = []
-                for line in chunk.iterate_lines():
-                    # Clients resume at the time of the last line, so a notice about the node must not advance it.
-                    last_at = line.at if line.task else last_at
-                    if options.gaps or line.stream != GAP:
-                        lines.append(
-                            LogLineView(task=task.id, node=node, at=last_at, stream=line.stream, text=line.text)
-                        )
-                yield lines
-                if is_following and not chunk.texts and _has_ended(agent.take_snapshot(), task):
-                    final_query = query.model_copy(update={"follow": False, "cursor": chunk.cursor})
+                yield chunk
+                if _has_ended(agent.take_snapshot(), task):
+                    query = query.model_copy(update={"follow": False, "cursor": chunk.cursor})
                     break
-        query = final_query
+            else:
+                return
+    async with aclosing(await logs.stream(stack, query)) as chunks:
+        async for chunk in chunks:
+            yield chunk
 
 
 def _has_ended(snapshot: ClusterSnapshot, task: Task) -> bool:
@@ -224,7 +235,7 @@ async def _read_output(
 ) -> AsyncGenerator[list[LogLineView], None]:
     node = agent.take_snapshot().node_name(task.node)
     has_begun = False
-    async with aclosing(agent.get(TaskRpc).logs(task, options.follow)) as lines:
+    async with aclosing(agent.get(TaskRpc).logs(task, options.tail, options.follow)) as lines:
         async for line in lines:
             # Once one line is newer than `since`, all later lines are sent, even if the node's clock steps back.
             has_begun |= line.at > options.since

@@ -31,7 +31,7 @@ TASK = Task(
 LINE = LogLine(at=1.0, stream="stdout", text="hello")
 
 
-LogStreamer = Callable[[Task, bool], AsyncGenerator[LogLine, None]]
+LogStreamer = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
 
 
 async def with_task(agent: AgentContext, logs: LogStreamer) -> AbstractAsyncContextManager[TestClient]:  # type: ignore[type-arg]
@@ -40,7 +40,7 @@ async def with_task(agent: AgentContext, logs: LogStreamer) -> AbstractAsyncCont
 
 
 def failing(error: Exception, *lines: LogLine) -> LogStreamer:
-    async def logs(_task: Task, _follow: bool) -> AsyncGenerator[LogLine, None]:
+    async def logs(_task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
         for line in lines:
             yield line
         raise error

@@ -82,6 +82,7 @@ function LogView({ tasks }: { tasks: TaskView[] }) {
           chosen && !candidates.length
             ? "This task no longer exists. Search the old logs, or see its crash reports under Diagnosis."
             : "",
+          search || onlyErrors ? "This filters only the latest lines. Use Search old logs to find all matches." : "",
           ...followed.map((task) => errors[task.id]),
         ]}
       />
