@@ -94,4 +94,5 @@ def test_every_line_is_kept_and_shipped_through_deploys_a_restart_rotations_and_
 
         worker.stop()
         voter.cli("node", "rm", worker.name, "--yes")
-        assert f"{worker.name} was removed" in voter.cli("logs", "count").stderr
+        nothing_left = voter.cli("logs", "count", check=False)
+        assert nothing_left.returncode and f"{worker.name} was removed" in nothing_left.stderr

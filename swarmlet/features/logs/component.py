@@ -43,7 +43,7 @@ SCANS_MAX = 2
 """How many scans take a step on this node at once."""
 _HEADER = re.compile(r"([\w-]+): *([ -~]+)", re.ASCII)
 
-SCAN = StreamRpc("logs.scan", ScanRequest, Page, TrustLevel.VOTER, stall_timeout_s=30.0)
+SCAN = StreamRpc("logs.scan", ScanRequest, Page, TrustLevel.VOTER, stall_timeout_s=15.0)
 SINK_HEADERS = Rpc("logs.sink_headers", KeyRequest[str], dict[str, str], TrustLevel.MEMBER, CALL_TIMEOUT_S)
 
 

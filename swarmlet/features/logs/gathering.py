@@ -29,9 +29,11 @@ from swarmlet.model.state import ClusterState
 ROUND_PAUSE_S = 0.25
 SUSPECT_TIMEOUT_S = 3.0
 """How long a node that seems to be down may take to send its first page."""
+NO_LINES_S_MAX = 300.0
+"""How long a node may scan without finding a line. The merge waits for it, so it holds up all other nodes."""
 NOTICE_CHARS_MAX = 500
 NOTICES_MAX = 1000
-"""How many notices a stream remembers, so that it does not repeat them."""
+"""How many notices of nodes fit in one chunk, and how many a stream remembers so as not to repeat them."""
 NO_TASK = Source("", "", "", 0)
 """The source of a notice."""
 
@@ -187,15 +189,15 @@ class LogStream:
 
     async def _read_node(self, node: NodeId, request: ScanRequest) -> AsyncGenerator[list[Line], None]:
         """Yield a node's lines. The merge asks for more only when it has sent them all, so the end is a position."""
-        timeout_s = None if self._cluster.is_alive(node) else SUSPECT_TIMEOUT_S
         try:
             async with aclosing(self._cluster.scan(node, request)) as pages:
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(None if self._cluster.is_alive(node) else SUSPECT_TIMEOUT_S):
                     page = await anext(pages, None)
                 while page is not None:
                     self._note_page(node, page)
-                    yield [Line(line.at, line.source, line.stream, line.text, node) for line in page.lines]
-                    page = await anext(pages, None)
+                    if page.lines:
+                        yield [Line(line.at, line.source, line.stream, line.text, node) for line in page.lines]
+                    page = await self._wait_for_lines(node, pages)
         except (SwarmletError, TimeoutError) as error:
             self._note_failure(node, error)
             return
@@ -206,16 +208,25 @@ class LogStream:
             self._unreached.remove(node)
             self._add_notice(f"{self._node_names[node]} responds again, and its lines continue")
 
+    async def _wait_for_lines(self, node: NodeId, pages: AsyncGenerator[Page, None]) -> Page | None:
+        """Return a node's next page with lines, or None at its end. Raises `TimeoutError`."""
+        async with asyncio.timeout(NO_LINES_S_MAX):
+            async for page in pages:
+                if page.lines:
+                    return page
+                self._note_page(node, page)
+        return None
+
     def _note_page(self, node: NodeId, page: Page) -> None:
         """Record what a page says besides its lines."""
-        if page.last_id is not None:
+        if page.last_id is not None and self._positions[node].last_id is None:
             self._positions[node] = replace(self._positions[node], last_id=page.last_id)
-        for source, count in page.tail_counts:
-            self._tail_counts[_identify_replica(source, node)] += count
+            for source, count in page.tail_counts:
+                self._tail_counts[_identify_replica(source, node)] += count
         for notice in page.notices:
             # A notice without a task is about deleted blocks, of which younger tasks had none.
             if notice.at >= self._tasks_created_at or notice.source.task:
-                self._add_notice_once(node, notice.text)
+                self._add_notice_once(node, notice.text[:NOTICE_CHARS_MAX])
 
     def _note_failure(self, node: NodeId, error: Exception | None) -> None:
         """State that a node's lines are missing, unless that is known already. `error` is None if it is down."""
@@ -259,7 +270,7 @@ class LogStream:
     def _add_notice_once(self, node: NodeId, text: str) -> None:
         if len(self._stated_notices) == NOTICES_MAX:
             self._stated_notices.clear()
-        if (node, text) not in self._stated_notices:
+        if (node, text) not in self._stated_notices and len(self._notices) < NOTICES_MAX:
             self._stated_notices.add((node, text))
             self._add_notice(f"{self._node_names.get(node, node)}: {text}")
 

@@ -4,7 +4,7 @@ Merging never reorders the lines of one input, even if its clock was set back.
 """
 
 from bisect import bisect_right
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from math import inf
 from operator import itemgetter
@@ -18,7 +18,7 @@ PAGE_LINES_MAX = 5_000
 PAGE_CHARS_MAX = 512 << 10
 """A page ends with the line that exceeds this size."""
 
-InputT = TypeVar("InputT", bound=Hashable)
+InputT = TypeVar("InputT")
 
 
 class Line(Struct, frozen=True, array_like=True, gc=False):

@@ -51,7 +51,7 @@ async def collect_reply(
                 if findings.is_truncated and query.from_start:
                     break
     except TimeoutError:
-        findings.notices.append(TOO_SLOW)
+        findings.notices.insert(0, TOO_SLOW)
 
     def build_reply() -> LogSearchReply:
         gaps = list(dict.fromkeys([*findings.notices, *(_describe(gap, names) for gap in findings.list_gaps())]))
@@ -81,6 +81,7 @@ class _Findings:
         for line in lines:
             if not line.source.task:
                 self.notices.append(line.text)
+                del self.notices[GAPS_MAX + 1 :]
             elif self.is_truncated and self._query.from_start:
                 return
             elif line.stream == GAP:

@@ -33,6 +33,7 @@ class Nodes:
         self.archives = archives
         self.pages_left: dict[NodeId, int] = {}
         """After this many more pages, a node is unreachable."""
+        self.endless_node: NodeId | None = None
         objects: list[Any] = []
         for node in archives:
             objects.append(Node(id=node, name=f"node-{node}", status=NodeStatus.UP, status_since=NOW))
@@ -58,6 +59,9 @@ class Nodes:
         return texts
 
     async def _scan(self, node: NodeId, request: ScanRequest) -> AsyncGenerator[Page, None]:
+        while node == self.endless_node:
+            yield Page()
+            await asyncio.sleep(0)
         for page in ArchiveScan(self.archives[node], request.selection, request.position).read_pages():
             if self.pages_left.get(node) == 0:
                 raise PeerUnavailable(node, "it is down")
@@ -152,6 +156,16 @@ async def test_tail_does_not_drop_lines_that_a_node_wrote_while_it_was_unreachab
         del nodes.pages_left[A]
 
         assert await read_until(chunks, "2") == ["1", "2"]
+
+
+async def test_a_node_that_never_finds_a_line_does_not_hold_up_the_others_forever(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gathering, "NO_LINES_S_MAX", 0.01)
+    nodes.write(B, a_block(["b"]))
+    nodes.endless_node = A
+
+    assert await nodes.read_texts() == ["node-a did not respond, so its lines are missing", "b"]
 
 
 def test_a_malformed_cursor_is_refused() -> None:
