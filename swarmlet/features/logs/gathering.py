@@ -129,6 +129,9 @@ class LogStream:
         self._positions = dict(cursor.positions)
         self._tail_counts = Counter[_Replica]()
         """How many lines of each replica are still to come in the first round."""
+        # Such a node was removed, or this agent has just started and does not know it yet.
+        for node in sorted(self._positions.keys() - state.nodes.keys() - self._first_nodes):
+            self._note_failure(node, None)
 
     async def read(self, backlog_wait_s: float, is_following: bool) -> AsyncGenerator[Chunk, None]:
         """Yield the lines written so far, and then, if `is_following`, new lines without end.
@@ -136,7 +139,9 @@ class LogStream:
         Each round ends with a chunk without lines of tasks.
         """
         # An interrupted scan ends at the block that was the last then, so it takes a round of its own.
-        if interrupted_nodes := {node for node, position in self._positions.items() if position.last_id is not None}:
+        interrupted_nodes = {node for node, position in self._positions.items() if position.last_id is not None}
+        interrupted_nodes -= self._unreached
+        if interrupted_nodes:
             async with aclosing(self._read_round(interrupted_nodes, 0.0, is_following=True)) as chunks:
                 async for chunk in chunks:
                     yield chunk
@@ -256,7 +261,8 @@ class LogStream:
 
     def _note_unknown_deployment(self, state: ClusterState) -> None:
         """State that the selected deployment is not in the stack's history, since its number may be a mistake."""
-        stack, revision = self._selection.stack, self._selection.revision
+        stack = self._selection.stack
+        revision = self._selection.revision
         history = state.deployments.get(StackName(stack))
         # The lines of a removed stack, and those of old deployments, outlast their history.
         if revision is not None and history and revision > max(history):

@@ -6,9 +6,9 @@ lines an exact position, which a timestamp is not: lines share timestamps, and c
 
 import time
 from collections.abc import Generator, Iterator
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from swarmlet._util.linear_regex import LineFinder
 from swarmlet.api.schema.services import GAP
@@ -19,18 +19,21 @@ from swarmlet.model.quantities import format_time
 STEP_S = 0.2
 """A scan yields a page at least this often, even an empty one, so that scans take turns and can be cancelled."""
 
+_Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+"""A number that SQLite accepts. A position may come from a client's cursor."""
+
 
 class Position(Struct, frozen=True, array_like=True, omit_defaults=True):
     """How far a reader has got in one node's archive."""
 
-    after_id: int = 0
+    after_id: _Number = 0
     """All blocks up to this id have been read."""
-    tail: int | None = None
+    tail: _Number | None = None
     """Read only this many last lines of each replica from the following blocks."""
     since: float = 0.0
-    last_id: int | None = None
+    last_id: _Number | None = None
     """The last block of the scan that is under way, or None between scans."""
-    sent_count: int = 0
+    sent_count: _Number = 0
     """How many lines of that scan the reader has got."""
 
 

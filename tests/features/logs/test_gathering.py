@@ -16,7 +16,7 @@ from swarmlet.features.logs.endpoints import LogSearchQuery
 from swarmlet.features.logs.gathering import Chunk, ClusterAccess, Cursor, LogStream, ScanRequest
 from swarmlet.features.logs.lines import Selection
 from swarmlet.features.logs.replies import REPLY_CHARS_MAX, collect_reply
-from swarmlet.features.logs.scan import ArchiveScan, Page
+from swarmlet.features.logs.scan import ArchiveScan, Page, Position
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Node, NodeStatus
 from tests.features.logs.log_builders import NOW, a_block
@@ -168,8 +168,14 @@ async def test_a_node_that_never_finds_a_line_does_not_hold_up_the_others_foreve
     assert await nodes.read_texts() == ["node-a did not respond, so its lines are missing", "b"]
 
 
+async def test_a_node_of_the_cursor_that_is_unknown_is_stated_and_not_asked(nodes: Nodes) -> None:
+    cursor = Cursor(NOW, {NodeId("gone"): Position(last_id=3)})
+
+    assert await nodes.read_texts(cursor=cursor.encode()) == ["gone did not respond, so its lines are missing"]
+
+
 def test_a_malformed_cursor_is_refused() -> None:
-    for text in ("x", "AAAA", "é"):
+    for text in ("x", "AAAA", "é", Cursor(NOW, {A: Position(last_id=2**63)}).encode()):
         with pytest.raises(InvalidQuery):
             Cursor.decode(text)
 
