@@ -60,7 +60,7 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "service rollout status": "shop.web",
     "task inspect": "{task}",
     "task explain": "{task}",
-    "task output": "{task}",
+    "task output": "{report}",
     "job inspect": "shop.report",
     "job logs": "shop.report",
     "volume inspect": "shop_data",
@@ -115,6 +115,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         lab.deploy("shop", COMPOSE)
         lab.wait_converged("shop", 60)
         names = {"task": lab.tasks("shop.web")[0]["id"], "node": agent.name}
+        names["report"] = lab.tasks("shop.report", everything=True)[0]["id"]
         shop = Shop(agent, folder, names)
         for command in (
             "secret create password --file spare.yaml --stack shop",
