@@ -35,7 +35,7 @@ class TaskRpc:
         network.serve(RETRY, self._on_retry)
 
     def logs(self, task: Task, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
-        """Stream a task's log lines from the node that runs it."""
+        """Stream the unredacted output of a task's container from the node that runs it."""
         return self._network.stream(task.node, LOGS, _LogsRequest(task.id, tail, follow))
 
     async def retry(self, task: Task) -> None:

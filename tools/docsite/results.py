@@ -16,6 +16,7 @@ BENCHMARKS_PAGE = Path(__file__).parents[2] / "docs/reference/benchmarks.md"
 MAIN_BENCHMARKS = (
     "deploy",
     "edit",
+    "logs",
     "start",
     "volumes",
     "undo",
