@@ -219,6 +219,13 @@ class RefusedConnection(_Evidence):
     count: Count = 1
 
 
+class ErrorReport(_Evidence):
+    """The failed requests in one of the data plane's periodic reports."""
+
+    age_s: WallTime
+    errors: Count
+
+
 class RequestOutcomes(_Evidence):
     """The outcome of a service's latest HTTP requests."""
 
@@ -231,6 +238,8 @@ class RequestOutcomes(_Evidence):
     """The number of requests after the last server error."""
     certificate_problem: Text = ""
     """The reason for the last server error, if the ingress has rejected a task's certificate."""
+    error_reports: tuple[ErrorReport, ...] = _BOUNDED_LIST
+    """When the server errors occurred or, if there were none, the client errors."""
 
 
 class PortOutcomes(_Evidence):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
-from swarmlet.model.evidence import RECENT_WORK_S, RequestOutcomes
+from swarmlet.model.evidence import ITEMS_MAX, RECENT_WORK_S, ErrorReport, RequestOutcomes
 
 WINDOW_REQUESTS = 100
 """The number of latest requests to consider per service. The window is small so that old successes hide no outage."""
@@ -80,6 +80,10 @@ class RecentRequests:
         error_reports = [report for report in reports if report.server_errors]
         # Ages and counts are relative to the last server error or, if there is none, to the last request.
         reference_reports = error_reports or reports
+        timed_errors = []
+        for report in reference_reports:
+            if errors := report.server_errors or report.client_errors:
+                timed_errors.append(ErrorReport(age_s=now - report.at, errors=errors))
         return RequestOutcomes(
             requests=sum(report.requests for report in reports),
             client_errors=sum(report.client_errors for report in reports),
@@ -87,4 +91,5 @@ class RecentRequests:
             requests_since=sum(report.requests for report in reports if report.at > reference_reports[-1].at),
             last_error_age_s=now - reference_reports[-1].at if reports else RECENT_WORK_S,
             certificate_problem=reference_reports[-1].certificate_problem if reports else "",
+            error_reports=tuple(timed_errors[-ITEMS_MAX:]),
         )

@@ -43,9 +43,9 @@ class TaskOutputFilter:
         self._redactor = Redactor(labels, placeholder="${secret}", values_max=VALUES_MAX)
         self.is_complete = secrets is not None and self._redactor.is_complete
 
-    def __call__(self, text: str, *, is_lower_case: bool = False) -> str:
-        """Return the redacted start of a text, short enough for a status or a crash record."""
-        return self._redactor.redact_start(text, TEXT_CHARS_MAX, is_lower_case=is_lower_case)
+    def __call__(self, text: str, *, is_lower_case: bool = False, chars_max: int = TEXT_CHARS_MAX) -> str:
+        """Return the redacted start of a text, by default short enough for a status or a crash record."""
+        return self._redactor.redact_start(text, chars_max, is_lower_case=is_lower_case)
 
     def redact_lines(self, text: str) -> str:
         """Redact text of any length, and keep its number of lines."""

@@ -17,7 +17,7 @@ from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, GET_DIAGNOSIS_BUNDLE, TIMEOUT_S, TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisView, FailureCauseView
-from swarmlet.features.projects.commands.names import resolve_observed_target
+from swarmlet.features.projects.commands.names import AllStacksOption, find_default_stack, resolve_observed_target
 
 NO_CAUSE = "not named, since no measurement supports one"
 app = typer.Typer()
@@ -26,7 +26,7 @@ TargetArgument = Annotated[
     typer.Argument(
         metavar="[STACK[.SERVICE]|TASK|NODE]",
         callback=resolve_observed_target,
-        help="The stack, service, task or node to examine. Default: all.",
+        help="The stack, service, task or node to examine. Default: this directory's project, or else all.",
         autocompletion=complete_names(LIST_STACKS, LIST_SERVICES, LIST_TASKS, LIST_NODES),
     ),
 ]
@@ -37,12 +37,19 @@ TimeoutOption = Annotated[float, declare_timeout("How long each node has to resp
 
 
 @app.command()
-def diagnose(target: TargetArgument = None, bundle: BundleOption = None, timeout: TimeoutOption = TIMEOUT_S) -> None:
+def diagnose(
+    target: TargetArgument = None,
+    bundle: BundleOption = None,
+    timeout: TimeoutOption = TIMEOUT_S,
+    all_stacks: AllStacksOption = False,
+) -> None:
     """Show the evidence of a failure, and its cause if a measurement supports one."""
+    if not target and not all_stacks:
+        target = find_default_stack(connect())
     with translate_validation_errors():
         query = TargetQuery(target=target or "", timeout=math.ceil(timeout))
     diagnosis = connect().call(DIAGNOSE, query=query) if bundle is None else _write_support_bundle(query, bundle)
-    print_result(diagnosis, _format_diagnosis(diagnosis, target))
+    print_result(diagnosis, _format_diagnosis(diagnosis))
 
 
 def _write_support_bundle(query: TargetQuery, file: Path) -> DiagnosisView:
@@ -60,16 +67,13 @@ def _write_support_bundle(query: TargetQuery, file: Path) -> DiagnosisView:
     return DiagnosisView.from_sources(bundle)
 
 
-def _format_diagnosis(diagnosis: DiagnosisView, target: str | None) -> Iterator[str]:
+def _format_diagnosis(diagnosis: DiagnosisView) -> Iterator[str]:
     """Yield the findings, or else the observations, and then the remarks and the sources that were unavailable."""
     if diagnosis.findings:
         paragraphs = ["\n".join(_format_finding(finding)) for finding in diagnosis.findings]
         yield "\n\n".join(paragraphs)
     else:
-        where = target or "any service or node"
-        if diagnosis.missing:  # with incomplete evidence, the whole target cannot be declared free of findings
-            where = "what could be examined"
-        yield f"no finding for {where}, but requests can fail unobserved; a health check that sends one would show it"
+        yield diagnosis.summary
         for observation in diagnosis.observations:
             yield f"observed: {observation}"
 

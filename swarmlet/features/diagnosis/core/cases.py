@@ -4,9 +4,9 @@
   database is up, and are healthy afterwards.
 - A *clue* is a line that claims a known cause. It is only a reason for a rule to look for a measurement.
 - Lines closer to the end of the output weigh more. A line after which the program kept working does not count.
-- Healthy programs print errors too. In a ready task, only a still repeating error or a recent resource shortage is a
-  clue: a server may log a shortage once and then refuse all clients. If the task *malfunctions* (its requests fail, or
-  it repeats an unknown error or a stack trace), its other recent errors count too.
+- Healthy programs print errors too. While a ready task's requests fail, only the messages that lead the `ranking` are
+  clues. While it is seen to work, none is. Otherwise an error must still be repeating.
+- A recent resource shortage is always a clue: a server may log it once and then refuse all clients.
 - Ages are differences between one node's timestamps, so clock skew does not affect them.
 """
 
@@ -18,19 +18,20 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmlet.features.diagnosis.core import requests
+from swarmlet.features.diagnosis.core import traffic
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, RootCause
 from swarmlet.features.diagnosis.core.output import (
+    CLIENT_DISCONNECT,
     EXIT_ANNOUNCEMENT,
     SEVERITY_ERROR,
     LineGroup,
-    count_logged_requests,
     group_lines,
     normalize_line,
     quote,
 )
 from swarmlet.features.diagnosis.core.phrases import classify_log_lines
+from swarmlet.features.diagnosis.core.ranking import Failure, FailureRecord, RankedMessage, rank_messages
 from swarmlet.model.evidence import (
     LINES_MAX,
     RECENT_WORK_S,
@@ -57,6 +58,12 @@ FINAL_OUTPUT_LINES = 3
 REPEATS_MIN = 3
 """How often an error must occur to count as repeated."""
 RECENT_ERROR_WINDOW_S = 60.0
+PROGRESS_LINES_MIN = 2
+LAST_WORDS_S = 3.0
+"""A run's failure is taken to begin this long before its exit."""
+LEADING_MARGIN = 2.0
+"""Messages whose relevance is within this margin of the best message's are equally good evidence."""
+LEADING_MESSAGES_MAX = 3
 LEVEL_PREFIX_CHARS = 60
 """A line's log level is searched for in this many leading characters."""
 PROBE_LINES_MAX = 10
@@ -65,8 +72,8 @@ DAY_S = 86_400
 DISTANCE_PENALTY_MAX = 10
 """A failing task's line loses one point for each line that follows it, up to this limit."""
 MINOR_LEVEL_PENALTY = 10
-READY_TASK_PENALTY = 10
 PROBE_OUTPUT_PENALTY = 15
+READY_TASK_WEIGHT = EvidenceStrength.LOGGED - 10
 MESSAGES_AFTER_ERROR_MAX = 6
 """The number of other messages that may follow the error with which a program exits."""
 RESOURCE_SHORTAGES = (
@@ -76,15 +83,20 @@ RESOURCE_SHORTAGES = (
     RootCause.READ_ONLY_PATH,
 )
 PROBE_SOURCE = "its probe returned"
-"""This and `NODE_SOURCE` are values of `DiagnosticClue.source`."""
+"""This and the next two are values of `DiagnosticClue.source`."""
+CALLER_SOURCE = "its caller got the error"
 NODE_SOURCE = "its node reports"
 
 _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
 """Matches a line in which the program says that it carries on despite an error."""
-CLIENT_DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
-"""Matches the start of a server's lines about a client that hung up, as TCP probes do."""
 _MINOR_LOG_LEVEL = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
 _SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|listening on|ready to accept)\b")
+_PROGRESS = re.compile(
+    r"(?i)(?<!\b0 )\b(ok|done|success\w*|succeeded|completed?|finished|processed|handled|served|sent|delivered|saved"
+    r"|stored|written|wrote|synced|recovered)\b(?!\W{1,3}(0|false)\b)"
+)
+"""Matches a program's report that it has completed a piece of work."""
+_NEGATION = re.compile(r"(?i)\b(not|cannot|can't|unable|failed)\b(?!\W{1,3}0\b)")
 
 
 class TaskSymptom(IntEnum):
@@ -113,6 +125,14 @@ class DiagnosticClue(Struct, frozen=True):
         return f"{self.source}: {quote(self.text)}"
 
 
+class CallerReport(NamedTuple):
+    """The failures of a caller, in whose light a dependency is examined."""
+
+    failure_record: FailureRecord
+    error: str = ""
+    """An error that the caller has received from the dependency, if any."""
+
+
 class _ClassifiedLine(NamedTuple):
     """A log line with the root cause that it suggests."""
 
@@ -135,6 +155,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     symptom: TaskSymptom
     run: TaskSnapshot
     """The examined run of the task's container: a crash record, or a snapshot of the running container."""
+    caller_report: CallerReport | None = None
 
     @property
     def host(self) -> HostFacts:
@@ -195,19 +216,74 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
 
     @cached_property
     def failed_requests(self) -> str:
-        """A description of a ready task's failing requests, or an empty string."""
-        if self.symptom is not TaskSymptom.NONE:
-            return ""
-        logged_outcomes = count_logged_requests(self.recent_lines, self.run.at)
-        logged_failures = (
-            requests.describe_outcomes(logged_outcomes, "in its log") if requests.is_failing(logged_outcomes) else ""
-        )
-        return requests.describe_traffic_failures(self.facts, self.service) or logged_failures
+        """A description of the failing requests of a ready task's service, or an empty string."""
+        return "" if self.is_failing else traffic.describe_failures(self.facts, self.service)
+
+    @cached_property
+    def serves_requests(self) -> bool:
+        """Whether the task is ready, and requests to its service are known to succeed."""
+        return not self.is_failing and bool(traffic.describe_successes(self.facts, self.service))
+
+    @cached_property
+    def is_working(self) -> bool:
+        """Whether a ready task is seen to do its work, so that its errors are noise."""
+        if self.is_failing or self.failed_requests:
+            return False
+        if self.serves_requests or traffic.has_only_working_callers(self.facts, self.service):
+            return True
+        # Without requests, the evidence is that the program keeps completing work after its errors began.
+        error_start = min((error.times[0] for error in self.errors), default=0)
+        since = max(error_start, self.run.at - RECENT_ERROR_WINDOW_S)
+        progress_count = 0
+        for group in group_lines(self.recent_lines):
+            if not group.is_error and not group.is_request and _reports_progress(group.text):
+                progress_count += sum(at >= since for at in group.times)
+        return progress_count >= PROGRESS_LINES_MIN
+
+    @cached_property
+    def ranked_lines(self) -> Sequence[OutputLine]:
+        """The lines to rank: those of a failing task's run, or those of a ready task's whole service."""
+        return self.run.lines if self.is_failing else traffic.collect_lines(self.service, self.run.started_at or 0)
+
+    @cached_property
+    def failure_record(self) -> FailureRecord:
+        """The times of exits, failed probes, failed requests or a repeated error. For a dependency, its caller's."""
+        if self.caller_report:
+            return self.caller_report.failure_record
+        clock_ahead_s = self.host.clock_ahead_s
+        if self.is_failing:
+            failures = _list_task_failures(self)
+        else:
+            record = traffic.record_failed_requests(self.facts, self.service, self.ranked_lines, clock_ahead_s)
+            if self.failed_requests or not self.repeated_error:
+                return record
+            failures = [Failure(at, at) for at in self.repeated_error.times[-traffic.FAILURES_MAX :]]
+        failures = [Failure(start - clock_ahead_s, end - clock_ahead_s, total) for start, end, total in failures]
+        return FailureRecord(tuple(sorted(failures)))
+
+    @cached_property
+    def ranked_messages(self) -> list[RankedMessage]:
+        """The notable messages, the most relevant to the failures first."""
+        return rank_messages(self.ranked_lines, self.failure_record, self.healthy_output, self.host.clock_ahead_s)
+
+    @cached_property
+    def leading_messages(self) -> list[RankedMessage]:
+        """The few best messages that are recent, and neither background nor mere records of requests."""
+        messages = []
+        for message in self.ranked_messages:
+            is_recent = self.is_failing or self.run.at - max(message.group.times) <= RECENT_WORK_S
+            is_access_line = message.group.is_request and not message.group.is_error
+            if is_recent and not message.is_background and not is_access_line:
+                messages.append(message)
+        close_messages = [
+            message for message in messages if message.relevance >= messages[0].relevance - LEADING_MARGIN
+        ]
+        return close_messages[:LEADING_MESSAGES_MAX]
 
     @cached_property
     def repeated_error(self) -> LineGroup | None:
         """The error that a ready task keeps logging: a repeated stack trace, or a frequent unrecognized error."""
-        if self.symptom is not TaskSymptom.NONE or not self.errors:
+        if self.symptom is not TaskSymptom.NONE or not self.errors or self.is_working:
             return None
         lines = self.recent_lines
         cause_by_text = {line.text: cause for line, cause in self._lines_since_last_success}
@@ -219,7 +295,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         for error in self.errors:
             # Ignore an error that was followed by a successful connection, or that the program calls harmless.
             was_followed_by_success = error.text not in cause_by_text
-            if was_followed_by_success or _HARMLESS.search(error.text):
+            if was_followed_by_success or _HARMLESS.search(error.text) or self._is_routine(error):
                 continue
             if error.has_trace and (len(error.times) >= REPEATS_MIN or is_full_of_traces):
                 return error
@@ -228,6 +304,19 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             if fills_output and cause_by_text[error.text] is None:
                 return error
         return None
+
+    def _is_routine(self, error: LineGroup) -> bool:
+        """Return whether a server has printed an error from its start, which suggests a timer and not its clients."""
+        if not self.run.listening_ports or len(error.times) < REPEATS_MIN:
+            return False
+        # The start of a long log is not known. Stack traces make any log long, so they get no benefit of that doubt.
+        is_start_unknown = len(self.run.lines) == LINES_MAX or self.run_duration_s > RECENT_WORK_S
+        if is_start_unknown and error.has_trace:
+            return False
+        mean_pause_s = (error.times[-1] - error.times[0]) / (len(error.times) - 1)
+        ready_at = self.task.status.changed_at if self.task.status else 0
+        output_start = self.recent_lines[0].at if is_start_unknown else max(self.run.started_at or 0, ready_at)
+        return error.times[0] - output_start <= mean_pause_s
 
     @cached_property
     def _lines_since_last_success(self) -> list[_ClassifiedLine]:
@@ -278,8 +367,12 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         """For each possible root cause, the log line or status message that points to it most strongly."""
         if self.is_failing:
             candidates = [*self._final_output_clues(), *self._probe_and_node_clues()]
+        elif self.failed_requests or self.caller_report:
+            candidates = [*self._shortage_clues(), *self._leading_message_clues()]
+        elif self.is_working:
+            candidates = list(self._shortage_clues())
         else:
-            candidates = list(self._ready_task_clues())
+            candidates = [*self._shortage_clues(), *self._repeating_clues()]
         # The strongest clue for a cause comes last, and so replaces the others.
         candidates.sort(key=lambda clue: clue.weight)
         return {clue.cause: clue for clue in candidates}
@@ -326,8 +419,24 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             if cause:
                 yield DiagnosticClue(cause, self.reason, NODE_SOURCE, EvidenceStrength.CONFIRMED)
 
-    def _ready_task_clues(self) -> Iterator[DiagnosticClue]:
-        """Yield the recognized errors in a ready task's output that indicate an ongoing problem."""
+    def _shortage_clues(self) -> Iterator[DiagnosticClue]:
+        """Yield a ready task's recent reports of a resource shortage."""
+        for line, cause in self._lines_since_last_success:
+            if cause in RESOURCE_SHORTAGES and self.run.at - line.at <= RECENT_ERROR_WINDOW_S:
+                yield DiagnosticClue(cause, line.text, "it printed", READY_TASK_WEIGHT, is_dominant=False, at=line.at)
+
+    def _leading_message_clues(self) -> Iterator[DiagnosticClue]:
+        """Yield the recognized errors that best explain failing requests, and the error that a caller has received."""
+        if self.caller_report and (cause := classify_log_lines([self.caller_report.error])[0]):
+            yield DiagnosticClue(cause, self.caller_report.error, CALLER_SOURCE, READY_TASK_WEIGHT)
+        for message in reversed(self.leading_messages):
+            text = message.group.text
+            (cause,) = classify_log_lines([text])
+            if cause and message.matched_failures and not _HARMLESS.search(text):
+                yield DiagnosticClue(cause, text, "it printed", READY_TASK_WEIGHT, at=message.group.times[-1])
+
+    def _repeating_clues(self) -> Iterator[DiagnosticClue]:
+        """Yield the recognized errors that a ready task keeps printing, when nothing is known about its requests."""
         classified_lines = self._lines_since_last_success
         main_error = self.repeated_error
         lines_by_cause: dict[RootCause, list[OutputLine]] = {}
@@ -351,18 +460,36 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             # that the task keeps repeating.
             is_frequent_enough = main_error is None or 2 * len(lines) >= len(main_error.times)
             is_minor = _MINOR_LOG_LEVEL.search(last.text[:LEVEL_PREFIX_CHARS]) is not None
-            explains_malfunction = self.malfunctions and not is_minor and is_frequent_enough
+            explains_malfunction = main_error is not None and not is_minor and is_frequent_enough
 
-            # A server may log a shortage once and then refuse all clients.
-            is_recent_shortage = cause in RESOURCE_SHORTAGES and age_s <= RECENT_ERROR_WINDOW_S
-
-            if still_repeats or explains_malfunction or is_recent_shortage:
+            if still_repeats or explains_malfunction:
                 # The error fills the output if it makes up about half of the lines since its first occurrence.
                 count_since_first = sum(entry.line.at >= first.at for entry in classified_lines)
                 fills_output = 2 * len(lines) + 1 >= count_since_first
                 is_dominant = explains_malfunction or (still_repeats and fills_output and not is_minor)
-                weight = EvidenceStrength.LOGGED - READY_TASK_PENALTY
-                yield DiagnosticClue(cause, last.text, "it printed", weight, is_dominant=is_dominant, at=last.at)
+                yield DiagnosticClue(
+                    cause, last.text, "it printed", READY_TASK_WEIGHT, is_dominant=is_dominant, at=last.at
+                )
+
+
+def _reports_progress(text: str) -> bool:
+    """Return whether a line that is no error reports completed work."""
+    return _PROGRESS.search(text) is not None and not _NEGATION.search(text)
+
+
+def _list_task_failures(case: TaskUnderDiagnosis) -> list[Failure]:
+    """Return the periods in which a task's probe failed, or else those before its exits, on its node's clock."""
+    if case.failed_probe is None:
+        exit_times = {run.at for run in (*failed_runs(case.task), case.run) if run.end}
+        return [Failure(at - LAST_WORDS_S, at) for at in exit_times]
+    # Equal results are merged, so each entry covers the time since the entry before it.
+    failures = []
+    start = case.run.started_at or 0
+    for probe in case.run.probes:
+        if probe.verdict == "failed":
+            failures.append(Failure(start, probe.at, probe.count))
+        start = probe.at
+    return failures
 
 
 def _is_last_error(cause: RootCause, following_lines: Sequence[_ClassifiedLine]) -> bool:

@@ -5,7 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmlet.features.diagnosis.core.cases import TaskSymptom, TaskUnderDiagnosis, failed_runs
 from swarmlet.features.diagnosis.core.facts import RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.features.diagnosis.core.hypotheses import RootCause
-from swarmlet.features.diagnosis.core.output import quote
+from swarmlet.features.diagnosis.core.output import group_lines, normalize_line, quote
+from swarmlet.model.evidence import TaskSnapshot
 from swarmlet.model.quantities import format_duration
 
 COINCIDENCE_WINDOW_S = 120.0
@@ -92,11 +93,37 @@ def first_failure_time(cases: Iterable[TaskUnderDiagnosis]) -> float | None:
 
 
 def suggest_rollback_command(case: TaskUnderDiagnosis) -> str:
-    """Return the rollback command if the current revision was never healthy but an earlier one was, or ""."""
+    """Return the rollback command if only the current revision fails, and an earlier one was healthy, or ""."""
     revision = case.revision
     if revision is None or revision.was_healthy or revision.healthy_before is None:
         return ""
+    # If the failure is not peculiar to this revision, it lies in the data or the surroundings, which a rollback keeps.
+    is_healthy_spec = any(other.was_healthy and other.revision == revision.revision for other in case.service.revisions)
+    if is_healthy_spec or len(_find_revisions_failing_alike(case)) > 1:
+        return ""
     return f"swarmlet rollback {case.service.id}" if revision.revision == case.service.revision else ""
+
+
+def _find_revisions_failing_alike(case: TaskUnderDiagnosis) -> set[str]:
+    """Return the revisions whose tasks, current or replaced, last failed as the examined run did."""
+    revisions = {case.task.revision}
+    end = case.run.end
+    for task in case.service.tasks:
+        last_failure = next(iter(failed_runs(task)), None)
+        if end is None or last_failure is None or last_failure.end is None or task.is_ready:
+            continue
+        # A task that ran well after its crash, until it was replaced, had recovered.
+        has_recovered = task.crashes[0] is not last_failure and task.crashes[0].was_ready
+        is_same_end = last_failure.end.by == end.by and last_failure.end.exit_code == end.exit_code
+        if is_same_end and not has_recovered and _find_last_error(last_failure) == _find_last_error(case.run):
+            revisions.add(task.revision)
+    return revisions
+
+
+def _find_last_error(run: TaskSnapshot) -> str:
+    """Return the normalized text of the latest among a run's most severe messages."""
+    worst_message = max(group_lines(run.lines), key=lambda group: group.severity, default=None)
+    return normalize_line(worst_message.text) if worst_message else ""
 
 
 def _is_healthy(task: TaskFacts) -> bool:
@@ -112,8 +139,9 @@ def _describe_spread(cases: Sequence[TaskUnderDiagnosis]) -> Iterator[str]:
     # Compare revisions. `healthy_peers` are the healthy tasks that run the same revision as a failing task.
     revisions = {case.task.revision for case in cases}
     healthy_peers = [task for task in healthy_tasks if task.revision in revisions]
-    if len(revisions) > 1:
-        yield f"tasks of {len(revisions)} revisions fail in the same way, so the last deploy is not the cause"
+    failing_revisions = revisions | _find_revisions_failing_alike(main_case)
+    if len(failing_revisions) > 1:
+        yield f"tasks of {len(failing_revisions)} revisions fail in the same way, so the last deploy is not the cause"
     elif healthy_tasks and not healthy_peers:
         yield "only this revision fails: tasks of another one are healthy"
 

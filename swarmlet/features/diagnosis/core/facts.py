@@ -181,6 +181,15 @@ class ServiceFacts(FrozenModel):
     """The service's latest lines in the log archive, including the lines of replaced tasks."""
 
     @property
+    def known_callees(self) -> set[str]:
+        """The services that it depends on, or whose names its tasks have looked up."""
+        callees = set(self.depends_on)
+        for task in self.tasks:
+            if live_snapshot := task.now:
+                callees.update(lookup.service for lookup in live_snapshot.lookups)
+        return callees
+
+    @property
     def stack(self) -> str:
         """The name of the service's stack."""
         return self.id.partition(".")[0]

@@ -5,6 +5,7 @@ A *problem* is one cause in one service or node. It is attributed to a callee's 
 - it is a bare symptom (a crash, a failing probe), or
 - it only repeats the callee's message, since clients print their servers' errors.
 
+A bare symptom may also be followed to a callee that shows no problem by itself (see `sources`).
 A task with a cause of its own keeps it, whatever the state of its callees. A rolled back revision explains nothing
 else, and ranks below all that is failing now. A service whose requests fail always has a problem.
 """
@@ -14,18 +15,24 @@ from collections.abc import Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.features.diagnosis.core import calls, circumstances, timeline
+from swarmlet.features.diagnosis.core import calls, circumstances, sources, timeline
 from swarmlet.features.diagnosis.core.cases import TaskSymptom, TaskUnderDiagnosis, build_task_case
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope, ServiceFacts
-from swarmlet.features.diagnosis.core.hypotheses import UNEXPLAINED_ERRORS, EvidenceStrength, Hypothesis, RootCause
-from swarmlet.features.diagnosis.core.output import SEVERITY_WARNING, group_lines, quote
+from swarmlet.features.diagnosis.core.hypotheses import (
+    SYMPTOMS,
+    UNEXPLAINED_ERRORS,
+    EvidenceStrength,
+    Hypothesis,
+    RootCause,
+)
+from swarmlet.features.diagnosis.core.output import QUOTE_CHARS_MAX, SEVERITY_WARNING, group_lines, quote
 from swarmlet.features.diagnosis.core.requests import describe_traffic_failures
-from swarmlet.features.diagnosis.core.rules import diagnose_host, diagnose_service, diagnose_task
+from swarmlet.features.diagnosis.core.rules import diagnose_host, diagnose_limits, diagnose_service, diagnose_task
 from swarmlet.features.diagnosis.core.rules.network import describe_lookup, describe_refusal
 from swarmlet.features.diagnosis.core.rules.resources import describe_cpu_throttling, describe_unconfirmed_claims
-from swarmlet.features.diagnosis.core.rules.serving import FailingRequestsRule
+from swarmlet.features.diagnosis.core.rules.serving import ApplicationErrorRule, FailingRequestsRule
 from swarmlet.features.diagnosis.core.rules.volumes import BLOCKING_CAUSES
-from swarmlet.model.evidence import strip_terminal_escapes
+from swarmlet.model.evidence import TEXT_CHARS_MAX, strip_terminal_escapes
 
 CHAIN_STEPS_MAX = 8
 AFFECTED_SERVICE_LINES_MAX = 2
@@ -74,11 +81,12 @@ class _Problem(Struct, frozen=True, eq=False):
         return bool(self.cases) and not any(case.task.is_desired or case.service.is_job for case in self.cases)
 
     @property
-    def rank(self) -> tuple[bool, bool, bool, int]:
+    def rank(self) -> tuple[bool, bool, bool, int, int]:
         """A sort key that is higher for a problem that better explains what is failing now."""
         # A problem without examined tasks concerns a whole service or node, and always counts as failing now.
         is_failing_now = not self.cases or self.cases[0].is_failing or bool(self.cases[0].failed_requests)
-        return not self.hypothesis.is_latent, not self.is_past, is_failing_now, self.hypothesis.score
+        symptom = self.cases[0].symptom if self.cases else TaskSymptom.NONE
+        return not self.hypothesis.is_latent, not self.is_past, is_failing_now, self.hypothesis.score, symptom
 
 
 def find_root_causes(facts: DiagnosisFacts) -> list[RootCauseFinding]:
@@ -244,6 +252,13 @@ def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list
     chain = [effect]
     while len(chain) < CHAIN_STEPS_MAX:
         cause = max(_find_explaining_problems(chain[0], problems), key=lambda problem: problem.rank, default=None)
+        # A callee that merely logs errors is a weaker explanation than the evidence of the caller's own failure.
+        links = _follow_evidence(chain) if cause is None or _merely_logs_errors(cause) else []
+        if len(links) == 1:  # the caller itself is to blame
+            return [*links, *chain[1:]]
+        if links:
+            chain[:1] = links
+            continue
         if cause is None:
             break
         # Services may blame each other in a cycle. Take the cycle's best-ranked problem as the root, so that every
@@ -254,6 +269,35 @@ def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list
             return chain[chain.index(root) :]
         chain.insert(0, cause)
     return chain
+
+
+def _merely_logs_errors(problem: _Problem) -> bool:
+    return problem.hypothesis.cause in UNEXPLAINED_ERRORS and not any(case.failed_requests for case in problem.cases)
+
+
+def _follow_evidence(chain: list[_Problem]) -> list[_Problem]:
+    """Follow the first problem of a chain to the dependency that produced its evidence, and return what replaces it.
+
+    That is the dependency's problem and then the caller's, or only the caller's if it is to blame, or nothing.
+    """
+    problem = chain[0]
+    is_unexplained = problem.hypothesis.cause in SYMPTOMS or problem.hypothesis.score == EvidenceStrength.SYMPTOM
+    if not problem.cases or problem.is_past or not is_unexplained:
+        return []
+    source = sources.find_source(problem.cases[0])
+    if source is None or any(link.owner == source.case.service.id for link in chain):
+        return []
+    source_id = source.case.service.id
+    headline = quote(source.line) if source.line else ""
+    if source.blames_caller:
+        summary = f"{problem.hypothesis.summary} when it calls {source_id}"
+        return [replace(problem, hypothesis=replace(problem.hypothesis, summary=summary, quote=headline))]
+
+    # An error about a limit is compared with the counters of the service that produced it.
+    rule = ApplicationErrorRule()
+    symptom = rule.build_hypothesis(source.case, EvidenceStrength.SYMPTOM, source.summary)
+    hypothesis = diagnose_limits(source.case) or replace(symptom, quote=headline)
+    return [_Problem(source_id, hypothesis, (source.case,), (source.case.task.id,)), problem]
 
 
 def _find_explaining_problems(problem: _Problem, problems: dict[str, list[_Problem]]) -> Iterator[_Problem]:
@@ -391,9 +435,9 @@ def _describe_affected_service(facts: DiagnosisFacts, affected: _Problem) -> lis
     """Return a few evidence lines that show how the root cause affects another service."""
     lines = list(affected.hypothesis.evidence[:AFFECTED_SERVICE_LINES_MAX])
     if not lines and affected.cases:
-        ranked_lines = timeline.rank_own_lines(affected.cases[0])
-        if ranked_lines:
-            lines.append(ranked_lines[0].text)
+        case = affected.cases[0]
+        for position, message in enumerate(case.leading_messages[:AFFECTED_SERVICE_LINES_MAX]):
+            lines.append(timeline.describe_message(case, message, TEXT_CHARS_MAX if position == 0 else QUOTE_CHARS_MAX))
     lines.append(_describe_failed_requests(facts, affected))
     return [f"{affected.owner}: {line}" for line in lines if line]
 
@@ -420,24 +464,21 @@ def _quote_headline(problem: _Problem) -> str:
     if not problem.cases or is_self_explanatory:
         return ""
     case = problem.cases[0]
-    # A group is one message with all its repeats. Collect the warnings and errors, the most relevant first. Those of a
-    # ready task count only if they were printed around a failure.
-    notable_groups = []
-    for line in timeline.rank_own_lines(case):
-        is_warning_or_error = line.group.severity >= SEVERITY_WARNING
-        if is_warning_or_error and (line.is_near_failure or case.is_failing):
-            notable_groups.append(line.group)
-    latest_groups = group_lines(case.run.lines) if case.is_failing else []  # the latest message first
+    if not case.is_failing:
+        best_message = next(iter(case.leading_messages or case.ranked_messages), None)
+        is_relevant = best_message and not best_message.is_background
+        return quote(best_message.group.text) if best_message and is_relevant else ""
 
-    has_exited = case.is_failing and case.run.end is not None
-    for group in notable_groups:
-        # For a task that has exited, a mere warning is quoted only if it is among the last lines.
-        is_error = group.severity > SEVERITY_WARNING
-        is_early_warning = not is_error and group not in latest_groups[: timeline.LAST_LINES_MAX]
-        if has_exited and is_early_warning:
-            continue
-        return quote(group.text)
-    return quote(latest_groups[0].text) if latest_groups else ""
+    # A failing task's last line is quoted unless there is a better one. If the task has exited, a mere warning is
+    # better only if it is among the last lines.
+    latest_groups = group_lines(case.run.lines)[: timeline.LAST_LINES_MAX]  # the latest message first
+    latest_texts = [group.text for group in latest_groups]
+    for message in case.ranked_messages:
+        group = message.group
+        is_early_warning = group.severity == SEVERITY_WARNING and case.run.end and group.text not in latest_texts
+        if group.severity and not is_early_warning and not message.is_background:
+            return quote(group.text)
+    return quote(latest_texts[0]) if latest_texts else ""
 
 
 def _drop_repeated_quotes(evidence: list[str]) -> list[str]:
@@ -459,7 +500,8 @@ def _describe_failed_requests(facts: DiagnosisFacts, problem: _Problem) -> str:
 def _is_own_fault(root: _Problem) -> bool:
     """Return whether a service's tasks fail because of the service itself, so that a rollback may help."""
     is_waiting = root.hypothesis.cause is RootCause.SLOW_START
-    return bool(root.cases) and root.cases[0].is_failing and root.owner == root.subject and not is_waiting
+    fails_in_one_revision = len({case.task.revision for case in root.cases}) == 1
+    return fails_in_one_revision and root.cases[0].is_failing and root.owner == root.subject and not is_waiting
 
 
 def _describe_effect(problem: _Problem) -> str:

@@ -6,14 +6,18 @@ headers in an access log, so only its status is interpreted.
 
 import re
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from msgspec import Struct
 
+from swarmlet.features.diagnosis.core.excerpts import PROBLEM_WORDING, shorten
 from swarmlet.features.diagnosis.core.phrases import STACK_FRAME, classify_log_lines
 from swarmlet.model.evidence import OutputLine, RequestOutcomes
 from swarmlet.model.redaction import Redactor
 
-QUOTE_CHARS_MAX = 240
+QUOTE_CHARS_MAX = 300
+LOGGED_REQUESTS_MAX = 100
+"""Only this many latest requests are counted, as at the ingress, so that old successes hide no outage."""
 SEVERITY_NONE = 0
 SEVERITY_WARNING = 1
 """The severity of a warning, and of a line that accompanies an error, such as an indented detail or an exit notice."""
@@ -32,6 +36,8 @@ _ERROR_WORD = re.compile(
 Fields that deny an error (`error=null`, `failed: 0`) do not match.
 """
 _LOG_LEVEL = re.compile(r"(?i)\b(?:(?P<warning>warn|warning)|(?P<info>info|notice|debug)|error|fatal|panic)\b")
+_LEVEL_FIELD = re.compile(r'(?i)\b(?:level|levelname|lvl|severity)"?[=:] ?"?[a-z]')
+"""Matches the level's field in a structured log, which may come anywhere in the line."""
 _FAILURE_PHRASE = re.compile(
     r"(?i)\b(can'?t|cannot|(could|does) not|unable|invalid|no such|not found|denied|too (many|l))"
 )
@@ -40,6 +46,8 @@ EXIT_ANNOUNCEMENT = re.compile(
     r"(?i)\b(exit(ing|ed)|aborting|giving up|shut(ting)? down|failed to (boot|start)|haltserver)\b"
 )
 """Matches a program's announcement that it exits, which usually follows the reason."""
+CLIENT_DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
+"""Matches the start of a server's lines about a client that hung up, as TCP probes do."""
 _REDACTOR = Redactor(placeholder="${secret}")
 _TRACEBACK_HEADER = re.compile(r"The above exception|During handling of|Traceback \(")
 """Matches the lines with which Python introduces a traceback or chains two tracebacks."""
@@ -53,7 +61,7 @@ _VARYING_PARTS = re.compile(
 )
 """Matches words with digits, quoted values, and the names of weekdays and months."""
 _HTTP_STATUS = re.compile(
-    r"""\b(?:GET|HEAD|POST|PUT|PATCH|DELETE) /\S*(?: HTTP/[\d.]+)?"? ([1-5]\d\d)\b"""  # GET /a HTTP/1.1" 200
+    r"""\b(?:GET|HEAD|POST|PUT|PATCH|DELETE) /\S*(?: HTTP/[\d.]+)?\W{1,9}([1-5]\d\d)\b"""  # GET /a HTTP/1.1" 200
     r"""|\bstatus(?:_?[cC]ode)?"?[=:] ?"?([1-5]\d\d)\b"""  # status=200, or "statusCode": 200
     r"""|\| ([1-5]\d\d) \|"""  # | 200 |
     r"""|\bCompleted ([1-5]\d\d) """  # Completed 200 OK
@@ -61,6 +69,15 @@ _HTTP_STATUS = re.compile(
 )
 """Matches the response status in common request log formats. Each format has its own capture group."""
 _ACCESS_LINE = re.compile(r'HTTP/[\d.]+" (?P<status>\d{3}) ')
+_PROBE_PATH = re.compile(r"(?i)/_?(health|ready|readi|live|ping|status|metrics)\w*\b")
+"""Matches the usual paths of health checks and monitoring."""
+
+
+class LoggedRequest(NamedTuple):
+    """A request in an access log."""
+
+    at: float
+    status: int
 
 
 class LineGroup(Struct, frozen=True):
@@ -77,9 +94,11 @@ class LineGroup(Struct, frozen=True):
     """Whether the message is an error that comes with a stack trace."""
     is_new: bool
     """True if the service's last healthy revision did not print this message. False if its output is unknown."""
+    is_request: bool
+    """Whether the message is the record of a request, with its status."""
 
 
-def quote(text: str) -> str:
+def quote(text: str, chars_max: int = QUOTE_CHARS_MAX) -> str:
     """Return untrusted program output as one short line between « and », for display in a diagnosis.
 
     The task's node has already redacted the secret values that it knows. This function also hides text that has the
@@ -87,10 +106,7 @@ def quote(text: str) -> str:
     """
     text = _REDACTOR.redact(" ".join(text.split()))
     text = text.replace("«", "<").replace("»", ">")
-    if len(text) <= QUOTE_CHARS_MAX:
-        return f"«{text}»"
-    half = QUOTE_CHARS_MAX // 2
-    return f"«{text[:half]} … {text[-half:]}»"
+    return f"«{shorten(text, chars_max)}»"
 
 
 def normalize_line(text: str) -> str:
@@ -126,7 +142,9 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
         # - `is_minor`: it is an indented detail, a failed request, or logged as warning, info or debug.
         # - `is_error`: it ends a stack trace, or has a word such as "error" and is not minor.
         # - `reports_failure`: it has any wording of a failure, even if it is minor.
-        level = _LOG_LEVEL.search(text[:LOG_PREFIX_CHARS])
+        level_field = _LEVEL_FIELD.search(text)
+        level_start = level_field.start() if level_field else 0
+        level = _LOG_LEVEL.search(text[level_start : level_start + LOG_PREFIX_CHARS])
         has_minor_level = level and (level["warning"] or level["info"])
         is_minor = bool(is_indented_detail or access_log_match or has_minor_level)
         is_warning = bool(access_log_match or (level and level["warning"]))
@@ -136,7 +154,7 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
         is_serious_failure = reports_failure and (is_error or not is_minor)
         if is_serious_failure and not EXIT_ANNOUNCEMENT.search(text):
             severity = SEVERITY_ERROR
-        elif reports_failure or is_warning:
+        elif reports_failure or is_warning or PROBLEM_WORDING.search(text):
             severity = SEVERITY_WARNING
         else:
             severity = SEVERITY_NONE
@@ -149,7 +167,13 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
         times = (*earlier_times, lines[index].at)
         is_new = healthy_output is not None and normalized_text not in healthy_output
         groups[normalized_text] = LineGroup(
-            text, times, is_error=is_error, severity=severity, has_trace=has_trace and is_error, is_new=is_new
+            text,
+            times,
+            is_error=is_error,
+            severity=severity,
+            has_trace=has_trace and is_error,
+            is_new=is_new,
+            is_request=_HTTP_STATUS.search(text) is not None,
         )
     return list(reversed(groups.values()))
 
@@ -163,24 +187,26 @@ def _follows_python_frame(line_texts: Sequence[str], index: int) -> bool:
     return previous_line[0].isspace()
 
 
-def list_logged_requests(lines: Sequence[OutputLine]) -> list[tuple[float, bool]]:
-    """Return the time of each request in an access log, and whether it got a 5xx status."""
+def list_logged_requests(lines: Sequence[OutputLine]) -> list[LoggedRequest]:
+    """Return the requests in an access log, oldest first, without the health checks that passed."""
     requests = []
     for line in lines:
         if match := _HTTP_STATUS.search(line.text):
-            status = match[match.lastindex or 0]  # only the capture group of the matching log format is set
-            requests.append((line.at, status.startswith("5")))
-    return requests
+            status = int(match[match.lastindex or 0])  # only the capture group of the matching log format is set
+            if status >= 500 or not _PROBE_PATH.search(line.text):
+                requests.append(LoggedRequest(line.at, status))
+    return sorted(requests)
 
 
 def count_logged_requests(lines: Sequence[OutputLine], now: float) -> RequestOutcomes:
-    """Count the requests and 5xx responses in an access log. 4xx responses are counted only at the ingress."""
-    requests = list_logged_requests(lines)
-    failure_times = [at for at, has_failed in requests if has_failed]
+    """Count the latest requests in an access log, and their errors."""
+    requests = list_logged_requests(lines)[-LOGGED_REQUESTS_MAX:]
+    failure_times = [request.at for request in requests if request.status >= 500]
     last_failure_at = max(failure_times, default=now)
     return RequestOutcomes(
         requests=len(requests),
+        client_errors=sum(400 <= request.status < 500 for request in requests),
         server_errors=len(failure_times),
-        requests_since=sum(at > last_failure_at for at, _ in requests),
+        requests_since=sum(request.at > last_failure_at for request in requests),
         last_error_age_s=max(now - last_failure_at, 0),
     )

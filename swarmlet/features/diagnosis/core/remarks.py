@@ -1,18 +1,25 @@
 """Remarks: conditions that may explain slowness, errors too rare or old for a finding, and unobserved traffic."""
 
 from collections.abc import Iterator
+from functools import partial
 
-from swarmlet.features.diagnosis.core import requests, timeline
+from swarmlet.features.diagnosis.core import requests, timeline, traffic
+from swarmlet.features.diagnosis.core.cases import TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
+from swarmlet.features.diagnosis.core.output import QUOTE_CHARS_MAX, quote
+from swarmlet.features.diagnosis.core.ranking import RankedMessage
 from swarmlet.features.diagnosis.core.rules.network import describe_refusal
 from swarmlet.features.diagnosis.core.rules.resources import describe_cpu_throttling, is_near_limit
-from swarmlet.model.evidence import RECENT_WORK_S, TaskSnapshot
+from swarmlet.model.evidence import RECENT_WORK_S, TEXT_CHARS_MAX, TaskSnapshot
 from swarmlet.model.quantities import format_duration, format_size
 
 PRESSURE_PERCENT = 50.0
 REMARKS_MAX = 20
 QUOTED_SERVICES_MAX = 20
 QUOTES_MAX = 10
+SUCCESSES_SHOWN_MAX = 3
+REPEATS_COUNTED_MAX = 3
+CURRENT_S = 30.0
 QUOTES_OF_A_SERVICE_MAX = 4
 
 
@@ -50,28 +57,61 @@ def describe_observations(facts: DiagnosisFacts) -> list[str]:
     return observations
 
 
+def summarize_without_finding(facts: DiagnosisFacts) -> str:
+    """Return the headline of a diagnosis that has no finding. It says "no finding" only if requests succeed."""
+    services = [facts.services[id_] for id_ in facts.scope.services]
+    qualifier = " in what could be examined" if facts.missing else ""
+    successes = [text for service in services if (text := traffic.describe_successes(facts, service))]
+    if successes:
+        return f"no finding{qualifier}: {' and '.join(successes[:SUCCESSES_SHOWN_MAX])} succeeded"
+    if not services:
+        return f"no finding{qualifier}, and no service to examine"
+
+    summary = f"no verdict{qualifier}, since no request was seen to succeed"
+    for case, message in _rank_notable_messages(_pick_quoted_cases(facts)):
+        if case.run.at - max(message.group.times) <= RECENT_WORK_S:
+            return f"{summary}; the best lead is from {case.service.id}: {quote(message.group.text)}"
+    return f"{summary}; a route or an access log would show requests"
+
+
 def describe_notable_output(facts: DiagnosisFacts) -> list[str]:
     """Quote the errors and new lines of the services in scope and their peers, for a diagnosis without a finding."""
-    # A case is the task that is examined for a service.
+    cases = _pick_quoted_cases(facts)
+    quotes = []
+    for position, (case, message) in enumerate(_rank_notable_messages(cases)[:QUOTES_MAX]):
+        chars_max = TEXT_CHARS_MAX if position == 0 else QUOTE_CHARS_MAX
+        quotes.append(f"{case.service.id}: {timeline.describe_message(case, message, chars_max)}")
+    history = []
+    for case in cases:
+        history += [f"{case.service.id}: {event}" for event in timeline.describe_history(case)]
+    return quotes + history[:QUOTES_MAX]
+
+
+def _pick_quoted_cases(facts: DiagnosisFacts) -> list[TaskUnderDiagnosis]:
+    """Return a task of each service in scope. If that is a single service, add its dependencies and callers."""
     cases = []
     for service_id in facts.scope.services[:QUOTED_SERVICES_MAX]:
         if case := timeline.pick_case(facts, facts.services[service_id]):
             cases.append(case)
-    # If the user asked about a single service, also quote its dependencies and callers.
     if len(facts.scope.services) == len(cases) == 1:
         cases += timeline.find_peers(cases[0])
+    return cases
 
-    ranked_lines = []
-    history = []
+
+def _rank_notable_messages(cases: list[TaskUnderDiagnosis]) -> list[tuple[TaskUnderDiagnosis, RankedMessage]]:
+    """Return the best messages of each task, the best first."""
+    ranked = []
     for case in cases:
-        for line in timeline.rank_own_lines(case)[:QUOTES_OF_A_SERVICE_MAX]:
-            ranked_lines.append(line._replace(text=f"{case.service.id}: {line.text}"))
-        for event in timeline.describe_history(case):
-            history.append(f"{case.service.id}: {event}")
+        messages = sorted(case.ranked_messages, key=partial(_rate_lead, case), reverse=True)
+        ranked += [(case, message) for message in messages[:QUOTES_OF_A_SERVICE_MAX]]
+    return sorted(ranked, key=lambda entry: _rate_lead(*entry), reverse=True)
 
-    ranked_lines.sort(key=lambda line: -line.relevance)
-    quotes = [line.text for line in ranked_lines[:QUOTES_MAX]]
-    return quotes + history[:QUOTES_MAX]
+
+def _rate_lead(case: TaskUnderDiagnosis, message: RankedMessage) -> float:
+    """Rate a message when no failures are known. A message that is still repeating beats one at startup."""
+    times = message.group.times
+    is_current = case.run.at - max(times) <= CURRENT_S
+    return message.relevance + is_current * min(len(times), REPEATS_COUNTED_MAX)
 
 
 def _describe_observed(service: ServiceFacts) -> str:

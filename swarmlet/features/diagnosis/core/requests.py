@@ -1,14 +1,16 @@
 """Decides whether a service's requests are failing, from the counts of the ingress, the proxy or an access log."""
 
 from collections.abc import Sequence
+from itertools import chain
 
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
-from swarmlet.model.evidence import PortOutcomes, RequestOutcomes
+from swarmlet.model.evidence import ITEMS_MAX, PortOutcomes, RequestOutcomes
 from swarmlet.model.quantities import format_duration
 
 SERVER_ERRORS_MIN = 3
 SERVER_ERROR_SHARE_MIN = 0.01
 CLIENT_ERRORS_MIN = 5
+SUCCESSES_PER_ERROR_MIN = 3
 MISSED_ERRORS_MIN = 10
 """A failure is over once this many errors would have occurred at the earlier rate, and none did."""
 # Healthy servers also reset a few connections, and one connection may carry many requests.
@@ -23,6 +25,8 @@ def sum_outcomes(nodes: Sequence[RequestOutcomes]) -> RequestOutcomes:
     """Add up the request outcomes of several nodes."""
     # The fields about the last error are taken from the nodes that saw a server error, or from all if none did.
     nodes_with_errors = [node for node in nodes if node.server_errors] or nodes
+    error_reports = list(chain.from_iterable(node.error_reports for node in nodes_with_errors))
+    error_reports.sort(key=lambda report: report.age_s)
     # Skip validation, so that a node that reports absurd counts cannot make the sum fail its range checks.
     return RequestOutcomes.model_construct(
         requests=sum(node.requests for node in nodes),
@@ -32,6 +36,7 @@ def sum_outcomes(nodes: Sequence[RequestOutcomes]) -> RequestOutcomes:
         last_error_age_s=min((node.last_error_age_s for node in nodes_with_errors), default=0),
         # `max` picks any message that is not empty.
         certificate_problem=max((node.certificate_problem for node in nodes_with_errors), default=""),
+        error_reports=tuple(error_reports[:ITEMS_MAX]),
     )
 
 
@@ -61,6 +66,18 @@ def is_failing(outcomes: RequestOutcomes) -> bool:
     return errors >= max(SERVER_ERRORS_MIN, SERVER_ERROR_SHARE_MIN * outcomes.requests) and not has_recovered
 
 
+def is_succeeding(outcomes: RequestOutcomes) -> bool:
+    """Return whether requests succeed. With only a few requests, neither this nor `is_failing` may hold."""
+    return count_successes(outcomes) > SUCCESSES_PER_ERROR_MIN * outcomes.server_errors or (
+        outcomes.server_errors >= SERVER_ERRORS_MIN and not is_failing(outcomes)  # the errors have stopped
+    )
+
+
+def count_successes(outcomes: RequestOutcomes) -> int:
+    """Return the number of requests that got neither a 4xx nor a 5xx status."""
+    return outcomes.requests - outcomes.client_errors - outcomes.server_errors
+
+
 def describe_outcomes(outcomes: RequestOutcomes, source: str) -> str:
     """Describe the errors among the requests that `source` counted."""
     errors = outcomes.server_errors or outcomes.client_errors
@@ -79,25 +96,37 @@ def describe_port_failures(port: PortOutcomes) -> str:
 
 def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> str:
     """Describe a service's failing requests or connections. Return "" if they failed only before it became ready."""
-    # Find when each task became ready, corrected for the clock skew of its node.
+    last_error_at = facts.at - service.requests.last_error_age_s
+    if is_failing(service.requests) and find_ready_time(facts, service) <= last_error_at:
+        return describe_outcomes(service.requests, "through the ingress")
+
+    # Restarting any task resets its connections, so only failures after the last task became ready count.
+    last_ready_at = max(_list_ready_times(facts, service), default=0)
+    for port in service.ports:
+        if last_ready_at <= facts.at - port.last_failure_age_s and _is_port_failing(port):
+            return describe_port_failures(port)
+    return ""
+
+
+def find_ready_time(facts: DiagnosisFacts, service: ServiceFacts) -> float:
+    """Return since when a service and each declared dependency have had a ready task."""
+    ready_at = min(_list_ready_times(facts, service), default=0)
+    if not ready_at:
+        return 0
+    for dependency_id in service.depends_on:
+        if dependency := facts.services.get(dependency_id):
+            ready_at = max(ready_at, min(_list_ready_times(facts, dependency), default=0))
+    return ready_at
+
+
+def _list_ready_times(facts: DiagnosisFacts, service: ServiceFacts) -> list[float]:
+    """Return when each task became ready, corrected for the clock skew of its node."""
     ready_times = []
     for task in service.tasks:
         if task.is_desired and task.status and task.status.ready:
             clock_ahead_s = facts.hosts[task.node].clock_ahead_s if task.node in facts.hosts else 0
             ready_times.append(task.status.changed_at - clock_ahead_s)
-
-    # Failed requests count only if the last one came after the first task became ready.
-    last_error_at = facts.at - service.requests.last_error_age_s
-    first_ready_at = min(ready_times, default=0)
-    if is_failing(service.requests) and first_ready_at <= last_error_at:
-        return describe_outcomes(service.requests, "through the ingress")
-
-    # Restarting any task resets its connections, so only failures after the last task became ready count.
-    last_ready_at = max(ready_times, default=0)
-    for port in service.ports:
-        if last_ready_at <= facts.at - port.last_failure_age_s and _is_port_failing(port):
-            return describe_port_failures(port)
-    return ""
+    return ready_times
 
 
 def _is_port_failing(port: PortOutcomes) -> bool:

@@ -18,11 +18,13 @@ from msgspec import Struct, field
 from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet.dataplane.proxy.call_log import CallRecords
 from swarmlet.errors import SwarmletError
+from swarmlet.features.diagnosis.core.excerpts import LINE_CHARS_MAX, shorten
 from swarmlet.features.diagnosis.crashes.host import DiskMeter, read_node_pressure
 from swarmlet.features.diagnosis.crashes.journal import TaskRunHistory
 from swarmlet.model.evidence import (
     ITEMS_MAX,
     LINES_MAX,
+    TEXT_CHARS_MAX,
     DependencyState,
     DnsLookup,
     OutputLine,
@@ -223,7 +225,8 @@ class TaskSnapshotCollector:
             if line.stream == "gap":
                 gaps.append(line.text)
             else:
-                redacted.append(OutputLine(at=line.at, stream=line.stream, text=redact(line.text)))
+                text = shorten(redact(line.text, chars_max=LINE_CHARS_MAX), TEXT_CHARS_MAX)
+                redacted.append(OutputLine(at=line.at, stream=line.stream, text=text))
         if gaps:
             self._missing.append(gaps[0])
         return tuple(redacted)

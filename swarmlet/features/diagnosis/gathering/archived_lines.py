@@ -3,10 +3,12 @@
 import asyncio
 from collections.abc import Iterable
 
+from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
+from swarmlet.features.diagnosis.core.excerpts import LINE_CHARS_MAX, shorten
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.features.logs.component import LogsComponent
-from swarmlet.features.logs.endpoints import LogSearchQuery
-from swarmlet.model.evidence import ITEMS_MAX, RECENT_WORK_S, TEXT_CHARS_MAX, OutputLine
+from swarmlet.features.logs.endpoints import ArchivedLine, LogSearchQuery
+from swarmlet.model.evidence import ITEMS_MAX, RECENT_WORK_S, TEXT_CHARS_MAX, OutputLine, strip_terminal_escapes
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 
@@ -48,10 +50,10 @@ async def add_archived_lines(
             gaps.update(reply.gaps)
 
         latest_reply, *healthy_replies = replies
-        latest_lines = tuple(OutputLine(at=line.at, stream="stdout", text=line.text) for line in latest_reply.lines)
+        latest_lines = await run_in_diagnostic_thread(_shorten_lines, latest_reply.lines)
         healthy_lines = []
         for reply in healthy_replies:
-            healthy_lines += [line.text[:TEXT_CHARS_MAX] for line in reply.lines]
+            healthy_lines += [line.text for line in await run_in_diagnostic_thread(_shorten_lines, reply.lines)]
         # A task that was started before the healthy revision printed its startup lines under an earlier revision. Add
         # those lines, so that they are not mistaken for new messages.
         if healthy_lines and last_healthy:
@@ -73,3 +75,12 @@ async def add_archived_lines(
     for gap in sorted(gaps)[:ITEMS_MAX]:
         missing.append(f"log archive: {' '.join(gap.split())}")
     return facts.model_copy(update={"services": services, "missing": tuple(missing)})
+
+
+def _shorten_lines(lines: Iterable[ArchivedLine]) -> tuple[OutputLine, ...]:
+    """Shorten archived lines as nodes do for their snapshots, so that the copies of a line are equal."""
+    shortened = []
+    for line in lines:
+        text = strip_terminal_escapes(line.text[:LINE_CHARS_MAX])
+        shortened.append(OutputLine(at=line.at, stream="stdout", text=shorten(text, TEXT_CHARS_MAX)))
+    return tuple(shortened)

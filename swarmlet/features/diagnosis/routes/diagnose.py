@@ -83,7 +83,10 @@ def _build_view(facts: "DiagnosisFacts") -> DiagnosisView:
     # Drop each remark that ends with any line of a finding's evidence, because it would repeat that line.
     evidence = tuple(chain.from_iterable(finding.evidence for finding in findings))
     notes = [remark for remark in remarks.find_performance_remarks(facts) if not remark.endswith(evidence)]
-    return DiagnosisView(findings=findings, observations=observed, remarks=notes, missing=list(facts.missing))
+    summary = findings[0].verdict if findings else remarks.summarize_without_finding(facts)
+    return DiagnosisView(
+        summary=summary, findings=findings, observations=observed, remarks=notes, missing=list(facts.missing)
+    )
 
 
 def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "DiagnosisScope":

@@ -28,6 +28,8 @@ class FailureCauseView(ApiModel):
 class DiagnosisView(ApiModel):
     """The result of a diagnosis."""
 
+    summary: str
+    """The first finding's verdict. Without a finding: that requests succeed, or else the most notable log line."""
     findings: list[FailureCauseView]
     """The failures, present ones first. If there is none, requests may still fail unobserved."""
     observations: list[str]

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
+from swarmlet.api.common_endpoints import LIST_SERVICES
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
@@ -15,7 +15,7 @@ from swarmlet.cli.output import format_age, is_machine_readable
 from swarmlet.cli.targets import list_target_tasks
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError, escape_unprintable
-from swarmlet.features.projects.commands.names import find_project
+from swarmlet.features.projects.commands.names import AllStacksOption, find_default_stack
 from swarmlet.features.stacks.commands.task_tables import (
     TASK_COLUMNS,
     NodeOption,
@@ -35,20 +35,15 @@ def ps(
     target: TargetArgument = None,
     node: NodeOption = None,
     all_tasks: Annotated[bool, typer.Option("--all", "-a", help="Include stopped tasks.")] = False,
-    all_stacks: Annotated[bool, typer.Option("--all-stacks", "-A", help="Ignore this directory's project.")] = False,
+    all_stacks: AllStacksOption = False,
 ) -> None:
     """List tasks with their node, state and health.
 
     In the directory of a deployed project, the default is that project's tasks.
     """
     client = connect()
-    project = None if target or node or all_stacks else find_project()
-    if project is not None:
-        stacks = [stack.name for stack in client.call(LIST_STACKS)]
-        if project in stacks:
-            target = project
-            if len(stacks) > 1 and not is_machine_readable():
-                print(f"note: showing the stack {project}; add --all-stacks for the others", file=sys.stderr)
+    if not (target or node or all_stacks):
+        target = find_default_stack(client)
 
     show_table(
         list_target_tasks(client, target, node=node, everything=all_tasks),

@@ -17,7 +17,7 @@ TASK_RULES = (
     setup.RawSocketsRule(), *setup.MESSAGE_RULES,
     network.ForbiddenCallRule(), network.ConnectionLimitRule(), network.DependencyAbsentRule(),
     network.UnresolvedNameRule(), network.HostFirewallRule(), network.UpstreamTimeoutRule(), setup.ClockSkewRule(),
-    lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.SlowStartRule(),
+    lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.BetweenCrashesRule(), lifecycle.SlowStartRule(),
     lifecycle.FailingProbeRule(), lifecycle.UnexplainedFailureRule(),
     serving.ApplicationErrorRule(), serving.FailingRequestsRule(),
 )  # fmt: skip
@@ -43,6 +43,11 @@ def diagnose_task(case: TaskUnderDiagnosis) -> Hypothesis | None:
             hypothesis = replace(hypothesis, is_latent=False)
         hypotheses.append(hypothesis)
     return _select_best_hypothesis(hypotheses)
+
+
+def diagnose_limits(case: TaskUnderDiagnosis) -> Hypothesis | None:
+    """Return the limit that a task has reached according to both an error and the task's counter, if any."""
+    return _select_best_hypothesis(rule.examine(case) for rule in resources.LIMIT_RULES if rule.cause in case.clues)
 
 
 def diagnose_service(service: ServiceFacts) -> Hypothesis | None:

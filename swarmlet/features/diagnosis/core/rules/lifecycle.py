@@ -5,11 +5,17 @@ import re
 from msgspec.structs import replace
 
 from swarmlet.features.diagnosis.core.calls import LOOPBACK_PREFIXES, is_port_reachable
-from swarmlet.features.diagnosis.core.cases import PROBE_SOURCE, RESOURCE_SHORTAGES, TaskSymptom, TaskUnderDiagnosis
+from swarmlet.features.diagnosis.core.cases import (
+    PROBE_SOURCE,
+    RESOURCE_SHORTAGES,
+    TaskSymptom,
+    TaskUnderDiagnosis,
+    failed_runs,
+)
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.features.diagnosis.core.output import SEVERITY_ERROR, group_lines, quote
 from swarmlet.features.diagnosis.core.rules.rule import TaskDiagnosisRule
-from swarmlet.model.evidence import TerminationCause
+from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.observed import Phase
 from swarmlet.model.quantities import format_duration
 
@@ -22,6 +28,8 @@ FAULT_SIGNALS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
 """Signals that the kernel sends for program faults. SIGABRT is excluded: an aborting program usually logs why."""
 FATAL_CAUSES = (*RESOURCE_SHORTAGES, RootCause.PIDS_LIMIT, RootCause.WRONG_ARCHITECTURE)
 """Logged causes that explain a fault signal. PID 1 is immune to its own SIGABRT, so `abort()` ends in SIGSEGV."""
+CRASH_CAUSES = (TerminationCause.EXIT, TerminationCause.SIGNAL, TerminationCause.OUT_OF_MEMORY)
+"""The ends of a run that swarmlet did not bring about, as it does when a start outlasts the health check."""
 _HTTP_NOT_FOUND = re.compile(r"HTTP/\S+ 404")
 UNRUNNABLE_EXIT_CODES = (126, 127)
 """A shell's exit codes for a command that is not executable or not found."""
@@ -116,6 +124,27 @@ class FailingProbeRule(TaskDiagnosisRule):
         return replace(hypothesis, quote=message, advice=advice)
 
 
+class BetweenCrashesRule(TaskDiagnosisRule):
+    """Diagnosis rule for a task that is starting, although runs of its revision have crashed."""
+
+    cause = RootCause.CRASH_AT_START
+    advice = "read the evidence, and check what changed"
+    command = "swarmlet task crashes {service}"
+
+    def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
+        """Return the symptom, with the last crash's output. That crash names no cause, since it may be outdated."""
+        if not _is_between_crashes(case) or case.run.listening_ports:
+            return None
+        crash = max(_list_crashes_of_revision(case), key=lambda run: run.at, default=None)
+        last_messages = group_lines(crash.lines)[:LAST_LINES_CHECKED] if crash else []
+        evidence = [f"before its last crash it printed: {quote(group.text)}" for group in reversed(last_messages)]
+        hypothesis = self.build_hypothesis(
+            case, EvidenceStrength.SYMPTOM, "has crashed, and is starting again", *evidence
+        )
+        worst_message = max(last_messages, key=lambda group: group.severity, default=None)
+        return replace(hypothesis, quote=quote(worst_message.text) if worst_message else "")
+
+
 class SlowStartRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that is taking long to start, perhaps longer than its health check allows."""
 
@@ -130,7 +159,7 @@ class SlowStartRule(TaskDiagnosisRule):
         last_messages = group_lines(run.lines[-LAST_LINES_CHECKED:])
         ends_with_error = any(group.severity == SEVERITY_ERROR for group in last_messages)
         is_overdue = is_unhealthy or case.symptom is TaskSymptom.UNREADY
-        if run.was_ready or ends_with_error or not is_overdue:
+        if run.was_ready or ends_with_error or not is_overdue or _is_between_crashes(case):
             return None
 
         # A program that is still starting refuses the probe's connections, and listens on no port at all.
@@ -186,6 +215,25 @@ class UnexplainedFailureRule(TaskDiagnosisRule):
 def _has_crashed(case: TaskUnderDiagnosis) -> bool:
     """Return whether the program itself ended the run with a non-zero exit status."""
     return case.run.end is not None and case.run.end.by is TerminationCause.EXIT and case.run.end.exit_code != 0
+
+
+def _is_between_crashes(case: TaskUnderDiagnosis) -> bool:
+    """Return whether a task has yet to become ready after a crash of itself, or of a task that is just like it."""
+    if case.symptom is not TaskSymptom.UNREADY or case.run.was_ready or case.run.end is not None:
+        return False
+    # The status tells of a crash even if its record could not be read.
+    last_crash = case.task.status.last_crash if case.task.status else None
+    has_reported_crash = last_crash is not None and last_crash.by in CRASH_CAUSES
+    return has_reported_crash or bool(_list_crashes_of_revision(case))
+
+
+def _list_crashes_of_revision(case: TaskUnderDiagnosis) -> list[TaskSnapshot]:
+    """Return the crashes of the tasks that run the examined task's revision, and are not ready now."""
+    crashes = []
+    for task in case.service.tasks:
+        if task.revision == case.task.revision and not task.is_ready:
+            crashes += [run for run in failed_runs(task) if run.end and run.end.by in CRASH_CAUSES]
+    return crashes
 
 
 def _is_declared_unhealthy(case: TaskUnderDiagnosis) -> bool:

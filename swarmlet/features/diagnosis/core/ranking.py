@@ -1,0 +1,121 @@
+"""Ranks a program's messages by how well they explain failures. Timing counts most, so wording need not be known.
+
+A message *coincides* with failures to the degree that each of its lines has a failure nearby (precision), and each
+failure has such a line nearby (recall). A message that is also printed while nothing fails is *background*.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from swarmlet.features.diagnosis.core.output import LineGroup, group_lines
+from swarmlet.model.evidence import OutputLine
+
+NEAR_S = 3.0
+"""A line that is further from every failure has nothing to do with them."""
+HALF_CLOSENESS_S = 0.25
+"""A line at this distance from a failure counts half. Programs log a request's error within milliseconds."""
+BACKGROUND_LINES_MIN = 2
+BACKGROUND_SHARE_MIN = 0.1
+# The points that make up a message's relevance. A message that accompanies every failure outranks any other error.
+COINCIDENCE_POINTS = 6
+SEVERITY_POINTS = 2
+"""For each level of severity."""
+NOVELTY_POINTS = 2
+TRACE_POINTS = 1
+BACKGROUND_POINTS = -4
+REQUEST_POINTS = -3
+"""A request's own log line coincides with its failure by definition, and rarely says why it failed."""
+
+
+class Failure(NamedTuple):
+    """Failures that occurred at unknown times within a period. Times are Unix times on the cluster's clock."""
+
+    start: float
+    end: float
+    total: int = 1
+
+
+class FailureRecord(NamedTuple):
+    """The failures from one source, oldest first, and the period in which that source would have seen any."""
+
+    failures: tuple[Failure, ...] = ()
+    known_since: float = 0.0
+    known_until: float = float("inf")
+
+    @property
+    def total(self) -> int:
+        """The number of failures."""
+        return sum(failure.total for failure in self.failures)
+
+
+class RankedMessage(NamedTuple):
+    """A log message, rated by its relevance to failures."""
+
+    group: LineGroup
+    relevance: float
+    coincidence: float
+    """From 0 to 1: the product of precision and recall."""
+    matched_failures: int
+    """The number of failures that have a line of this message nearby."""
+    is_background: bool
+
+
+def rank_messages(
+    lines: Sequence[OutputLine], record: FailureRecord, healthy_output: Collection[str] | None, clock_ahead_s: float
+) -> list[RankedMessage]:
+    """Return the notable messages among `lines`, the most relevant first, and of equal ones the latest first.
+
+    Args:
+        healthy_output: The normalized lines of the last healthy revision, if they are known.
+        clock_ahead_s: How far the clock that stamped the lines is ahead of the cluster's.
+    """
+    # Only a log's end is read, so the failures before its first line cannot have any line nearby.
+    log_start = min((line.at for line in lines), default=0) - clock_ahead_s
+    covered_failures = [failure for failure in record.failures if failure.end >= log_start]
+    ranked = []
+    for group in group_lines(lines, healthy_output):
+        times = [at - clock_ahead_s for at in group.times]
+        message = _rate_message(group, times, record, covered_failures)
+        recurs_with_failures = len(times) > 1 and message.matched_failures >= min(2, max(record.total, 1))
+        if group.severity or group.is_new or (recurs_with_failures and not message.is_background):
+            ranked.append(message)
+    return sorted(ranked, key=lambda message: -message.relevance)
+
+
+def _rate_message(
+    group: LineGroup, times: Sequence[float], record: FailureRecord, covered_failures: Sequence[Failure]
+) -> RankedMessage:
+    """Rate a message that was printed at `times`."""
+    # Precision: how close each line is to a failure. A line says nothing if a failure beside it would have gone unseen.
+    closenesses = []
+    for at in times:
+        closeness = max((_measure_closeness(at, failure) for failure in record.failures), default=0.0)
+        if closeness or record.known_since <= at <= record.known_until:
+            closenesses.append(closeness)
+    precision = sum(closenesses) / max(len(closenesses), 1)
+
+    # Recall: the share of failures with a line nearby. One line cannot account for several failures.
+    matched_failures = 0
+    for failure in covered_failures:
+        nearby_count = sum(_measure_distance_s(at, failure) <= NEAR_S for at in times)
+        matched_failures += min(nearby_count, failure.total)
+    matched_failures = min(matched_failures, len(times))
+    recall = matched_failures / max(sum(failure.total for failure in covered_failures), 1)
+
+    unrelated_count = closenesses.count(0.0) if record.failures else 0
+    is_background = unrelated_count >= max(BACKGROUND_LINES_MIN, BACKGROUND_SHARE_MIN * len(closenesses))
+    coincidence = precision * recall
+    relevance = COINCIDENCE_POINTS * coincidence + SEVERITY_POINTS * group.severity
+    relevance += NOVELTY_POINTS * group.is_new + TRACE_POINTS * group.has_trace
+    relevance += BACKGROUND_POINTS * is_background + REQUEST_POINTS * group.is_request
+    return RankedMessage(group, round(relevance, 1), coincidence, matched_failures, is_background)
+
+
+def _measure_distance_s(at: float, failure: Failure) -> float:
+    return max(failure.start - at, at - failure.end, 0)
+
+
+def _measure_closeness(at: float, failure: Failure) -> float:
+    """Return 1 for a line during a failure, less for a line near it, and 0 for any other."""
+    distance_s = _measure_distance_s(at, failure)
+    return HALF_CLOSENESS_S / (HALF_CLOSENESS_S + distance_s) if distance_s <= NEAR_S else 0.0
