@@ -126,4 +126,4 @@ def test_lines_are_compared_with_the_archived_output_of_the_last_healthy_revisio
 
     eventually("the new line is shown", lambda: "did not: «sending to the sandbox»" in diagnose(), 30)
     output = diagnose()
-    assert output.startswith("no finding") and "command changed" in output and "«worker started»" not in output
+    assert output.startswith("no verdict") and "command changed" in output and "«worker started»" not in output

@@ -76,6 +76,9 @@ def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> 
     assert agent.get("/v1/stacks/shop")["state"] == "stopped"
     assert [problem for problem in agent.get("/v1/status")["problems"] if "shop" in problem] == []
     assert "shop.web is stopped" in agent.cli("diagnose", "web").stdout
+    bundle = Path("bundle.json")
+    agent.cli("diagnose", "--bundle", str(bundle))
+    assert json.loads(bundle.read_text())["facts"]["scope"] == {"services": ["shop.db", "shop.web"]}, "and no node"
     assert "shop.web is stopped" in agent.cli("service", "explain", "web").stdout
     assert "swarmlet stack start shop.web" in error_of(agent, "service", "scale", "web=2")
     assert "shop.web is stopped" in error_of(agent, "exec", "web", "true")

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema import RaftRole
@@ -18,8 +19,8 @@ from swarmlet.features.stacks.routes.tasks import task_view
 from swarmlet.model.access import AccessGrant, Principal, withhold_no_stack
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.frozen import StoredModel, encode
-from swarmlet.model.ids import Address, NodeId
-from swarmlet.model.objects import Node, Service, Task
+from swarmlet.model.ids import Address, NodeId, TaskId
+from swarmlet.model.objects import DesiredTaskState, Node, Service, Task
 from swarmlet.model.observed import Liveness, NodeProblems, ObservedNode, ObservedState, TaskStatus
 from swarmlet.model.policy import CLUSTER_SCOPE, SecurityPolicy
 from swarmlet.model.revisions import Revision
@@ -168,3 +169,18 @@ def test_a_task_shows_the_verdict_that_it_gossips() -> None:
 
 async def test_a_service_shows_the_verdict_that_its_tasks_gossip() -> None:
     assert [view.verdict for view in await service_views(a_moment("one"))] == ["", "it leaks"]
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+async def test_a_removed_node_is_not_called_down(server: AgentContext, has_successor: bool) -> None:
+    moment = a_moment("one", "old")
+    replaced = moment.state.tasks[TaskId("old")].value.model_copy(update={"desired": DesiredTaskState.STOP})
+    moment.state.put(replaced.key, encode(replaced), 2)
+    moment.state.delete(moment.state.nodes[NodeId("old")].value.key, 3)
+    lost = ObservedNode(NodeId("old"), "one" if has_successor else "old", Address("::1", 1), Liveness.DEAD)
+    moment = replace(moment, observed=ObservedState({**moment.observed.nodes, NodeId("old"): lost}))
+
+    facts = await node_evidence.gather_diagnosis_facts(server, moment, WEB, VIEWER)
+
+    assert facts.missing == ()
+    assert [finding.cause for finding in find_root_causes(facts)] == ["out-of-memory"]

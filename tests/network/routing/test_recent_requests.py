@@ -48,3 +48,13 @@ def test_certificate_problem_is_kept_only_while_it_explains_the_latest_error() -
 
     recent.record([rejected, a_route(0, 1)], 2)
     assert recent.summarize("shop.web", 3).certificate_problem == ""
+
+
+def test_the_times_of_errors_are_kept() -> None:
+    recent = RecentRequests()
+    for second, routes in enumerate(([], [a_route(0, 3)], [a_route(5, 3)], [a_route(5, 4)])):
+        recent.record(routes, second)
+
+    reports = recent.summarize("shop.web", 10).error_reports
+
+    assert [(report.age_s, report.errors) for report in reports] == [(9, 3), (7, 1)]

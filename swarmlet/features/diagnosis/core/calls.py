@@ -23,7 +23,11 @@ _PORT = re.compile(r"(?:[a-z)]:|\.\d{1,3}:|port[ =])(\d{2,5})\b")
 def find_called_services(case: TaskUnderDiagnosis) -> tuple[str, ...]:
     """Return the ids of the services that a task calls, observed calls before declared dependencies."""
     candidates = [refused.to for refused in case.run.refused]
-    candidates += [lookup.service for lookup in case.run.lookups]
+    for lookup in case.run.lookups:
+        # Servers also look up the names of their clients.
+        service = case.facts.services.get(lookup.service)
+        if service and case.service.id not in service.depends_on:
+            candidates.append(service.id)
     for clue in find_call_errors(case):
         for service in find_mentioned_services(case, clue.text):
             candidates.append(service.id)

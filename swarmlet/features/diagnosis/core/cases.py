@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmlet.features.diagnosis.core import traffic
+from swarmlet.features.diagnosis.core import requests, traffic
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, RootCause
 from swarmlet.features.diagnosis.core.output import (
@@ -29,6 +29,7 @@ from swarmlet.features.diagnosis.core.output import (
     group_lines,
     normalize_line,
     quote,
+    shows_progress,
 )
 from swarmlet.features.diagnosis.core.phrases import classify_log_lines
 from swarmlet.features.diagnosis.core.ranking import Failure, FailureRecord, RankedMessage, rank_messages
@@ -58,7 +59,9 @@ FINAL_OUTPUT_LINES = 3
 REPEATS_MIN = 3
 """How often an error must occur to count as repeated."""
 RECENT_ERROR_WINDOW_S = 60.0
-PROGRESS_LINES_MIN = 2
+ORDINARY_LINES_MIN = 2
+ROUTINE_PAUSES = 1.5
+"""An error has been there from the start if it first came within this many of its usual pauses."""
 LAST_WORDS_S = 3.0
 """A run's failure is taken to begin this long before its exit."""
 LEADING_MARGIN = 2.0
@@ -91,12 +94,6 @@ _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|u
 """Matches a line in which the program says that it carries on despite an error."""
 _MINOR_LOG_LEVEL = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
 _SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|listening on|ready to accept)\b")
-_PROGRESS = re.compile(
-    r"(?i)(?<!\b0 )\b(ok|done|success\w*|succeeded|completed?|finished|processed|handled|served|sent|delivered|saved"
-    r"|stored|written|wrote|synced|recovered)\b(?!\W{1,3}(0|false)\b)"
-)
-"""Matches a program's report that it has completed a piece of work."""
-_NEGATION = re.compile(r"(?i)\b(not|cannot|can't|unable|failed)\b(?!\W{1,3}0\b)")
 
 
 class TaskSymptom(IntEnum):
@@ -233,12 +230,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             return True
         # Without requests, the evidence is that the program keeps completing work after its errors began.
         error_start = min((error.times[0] for error in self.errors), default=0)
-        since = max(error_start, self.run.at - RECENT_ERROR_WINDOW_S)
-        progress_count = 0
-        for group in group_lines(self.recent_lines):
-            if not group.is_error and not group.is_request and _reports_progress(group.text):
-                progress_count += sum(at >= since for at in group.times)
-        return progress_count >= PROGRESS_LINES_MIN
+        return shows_progress(self.recent_lines, since=max(error_start, self.run.at - RECENT_ERROR_WINDOW_S))
 
     @cached_property
     def ranked_lines(self) -> Sequence[OutputLine]:
@@ -252,19 +244,27 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             return self.caller_report.failure_record
         clock_ahead_s = self.host.clock_ahead_s
         if self.is_failing:
-            failures = _list_task_failures(self)
-        else:
-            record = traffic.record_failed_requests(self.facts, self.service, self.ranked_lines, clock_ahead_s)
-            if self.failed_requests or not self.repeated_error:
-                return record
-            failures = [Failure(at, at) for at in self.repeated_error.times[-traffic.FAILURES_MAX :]]
-        failures = [Failure(start - clock_ahead_s, end - clock_ahead_s, total) for start, end, total in failures]
-        return FailureRecord(tuple(sorted(failures)))
+            failures = []
+            for start, end, total in _list_task_failures(self):
+                failures.append(Failure(start - clock_ahead_s, end - clock_ahead_s, total))
+            return FailureRecord(tuple(sorted(failures)))
+        if self.failed_requests or not self.repeated_error:
+            return traffic.record_failed_requests(self.facts, self.service, self.ranked_lines, clock_ahead_s)
+        # The error may have begun before the lines that the task's snapshot has.
+        times = [at - clock_ahead_s for at in self.repeated_error.times[-traffic.FAILURES_MAX :]]
+        return FailureRecord(tuple(Failure(at, at) for at in times), known_since=times[0])
 
     @cached_property
     def ranked_messages(self) -> list[RankedMessage]:
         """The notable messages, the most relevant to the failures first."""
-        return rank_messages(self.ranked_lines, self.failure_record, self.healthy_output, self.host.clock_ahead_s)
+        # A status that changed long after the start may have been ready before.
+        ready_at = 0.0
+        if (self.failed_requests or self.caller_report) and not self.is_failing:
+            ready_at = requests.find_first_ready_time(self.facts, self.service) + self.host.clock_ahead_s
+            ready_at = min(ready_at, (self.run.started_at or 0) + USUAL_START_S)
+        return rank_messages(
+            self.ranked_lines, self.failure_record, self.healthy_output, self.host.clock_ahead_s, ready_at
+        )
 
     @cached_property
     def leading_messages(self) -> list[RankedMessage]:
@@ -295,7 +295,11 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         for error in self.errors:
             # Ignore an error that was followed by a successful connection, or that the program calls harmless.
             was_followed_by_success = error.text not in cause_by_text
-            if was_followed_by_success or _HARMLESS.search(error.text) or self._is_routine(error):
+            if (
+                was_followed_by_success
+                or _HARMLESS.search(error.text)
+                or self._is_routine(error.times, has_trace=error.has_trace)
+            ):
                 continue
             if error.has_trace and (len(error.times) >= REPEATS_MIN or is_full_of_traces):
                 return error
@@ -305,18 +309,28 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 return error
         return None
 
-    def _is_routine(self, error: LineGroup) -> bool:
-        """Return whether a server has printed an error from its start, which suggests a timer and not its clients."""
-        if not self.run.listening_ports or len(error.times) < REPEATS_MIN:
+    def _is_routine(self, times: Sequence[float], *, has_trace: bool = False) -> bool:
+        """Return whether an error that is printed at `times` seems to be part of the program's normal operation."""
+        if len(times) < REPEATS_MIN:
             return False
-        # The start of a long log is not known. Stack traces make any log long, so they get no benefit of that doubt.
+        # A stack trace is always suspicious in a worker. Any other error is not, if the worker also keeps printing
+        # ordinary lines and its stack serves requests.
+        if not self.run.listening_ports:
+            ordinary_count = 0
+            for group in group_lines([line for line in self.recent_lines if line.at > times[0]]):
+                ordinary_count += 0 if group.severity else len(group.times)
+            is_active = ordinary_count >= ORDINARY_LINES_MIN
+            return is_active and not has_trace and traffic.is_stack_serving(self.facts, self.service.stack)
+
+        # In a server, an error that has been there from the start suggests a timer and not its clients. The start of a
+        # long log is not known. Stack traces make any log long, so they get no benefit of that doubt.
         is_start_unknown = len(self.run.lines) == LINES_MAX or self.run_duration_s > RECENT_WORK_S
-        if is_start_unknown and error.has_trace:
+        if is_start_unknown and has_trace:
             return False
-        mean_pause_s = (error.times[-1] - error.times[0]) / (len(error.times) - 1)
+        mean_pause_s = (times[-1] - times[0]) / (len(times) - 1)
         ready_at = self.task.status.changed_at if self.task.status else 0
         output_start = self.recent_lines[0].at if is_start_unknown else max(self.run.started_at or 0, ready_at)
-        return error.times[0] - output_start <= mean_pause_s
+        return times[0] - output_start <= ROUTINE_PAUSES * mean_pause_s
 
     @cached_property
     def _lines_since_last_success(self) -> list[_ClassifiedLine]:
@@ -390,6 +404,9 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 return
             if not cause or cause in reported_causes:
                 continue
+            # A task that is merely unready goes on printing its usual errors, which explain nothing.
+            if self.failed_probe and normalize_line(line.text) in self._background_texts:
+                continue
 
             # Skip a line that is well before the end of the output. Also skip a warning that the program survived, as
             # later lines show, unless there is a failed probe that the warning could explain.
@@ -406,6 +423,12 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             if is_minor:
                 weight -= MINOR_LEVEL_PENALTY
             yield DiagnosticClue(cause, line.text, "it printed", weight, is_dominant=is_last_error, at=line.at)
+
+    @cached_property
+    def _background_texts(self) -> set[str]:
+        """The normalized messages that were also printed while nothing failed, by this or the last healthy revision."""
+        texts = {normalize_line(message.group.text) for message in self.ranked_messages if message.is_background}
+        return texts.union(self.healthy_output or ())
 
     def _probe_and_node_clues(self) -> Iterator[DiagnosticClue]:
         """Yield the clues in a failed probe's output, or else in the node's reason for the end of the run."""
@@ -462,7 +485,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             is_minor = _MINOR_LOG_LEVEL.search(last.text[:LEVEL_PREFIX_CHARS]) is not None
             explains_malfunction = main_error is not None and not is_minor and is_frequent_enough
 
-            if still_repeats or explains_malfunction:
+            if explains_malfunction or (still_repeats and not self._is_routine([line.at for line in lines])):
                 # The error fills the output if it makes up about half of the lines since its first occurrence.
                 count_since_first = sum(entry.line.at >= first.at for entry in classified_lines)
                 fills_output = 2 * len(lines) + 1 >= count_since_first
@@ -470,11 +493,6 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 yield DiagnosticClue(
                     cause, last.text, "it printed", READY_TASK_WEIGHT, is_dominant=is_dominant, at=last.at
                 )
-
-
-def _reports_progress(text: str) -> bool:
-    """Return whether a line that is no error reports completed work."""
-    return _PROGRESS.search(text) is not None and not _NEGATION.search(text)
 
 
 def _list_task_failures(case: TaskUnderDiagnosis) -> list[Failure]:

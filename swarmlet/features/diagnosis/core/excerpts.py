@@ -21,6 +21,7 @@ PROBLEM_WORDING = re.compile(
 """Matches words with which programs describe a problem. Ordinary output has them too, so they only order text."""
 _BOUNDARY = re.compile(r'(?<=[.;!?] )|(?<=\\n)|(?<=,)(?= ?"[\w.@-]{1,40}":)|(?<= )(?=[\w.]{1,40}=)')
 """Matches between two sentences, two escaped lines, two JSON fields, or two `key=value` fields."""
+_CLAUSE_BOUNDARY = re.compile(r"(?<=[,:] )")
 _MESSAGE_FIELD = re.compile(r'(?i)\b(msg|message|err|error|exception|reason|cause|detail)"?(=|: ?")')
 _ERROR_NAME = re.compile(r"(?i)(error|exception|fatal|panic|caused by)\b")
 _RATING_FIELD = re.compile(r'(?i)\b(level|severity|status(_?code)?)"?[=:]')
@@ -42,8 +43,7 @@ def shorten(text: str, chars_max: int) -> str:
     for index in sorted(range(len(parts)), key=lambda index: -values[index]):
         is_beside_chosen = index - 1 in chosen or index + 1 in chosen
         cost = len(parts[index]) + (0 if is_beside_chosen else len(GAP))
-        # A part without any value would only distract, unless it continues a sentence.
-        if cost <= room and (values[index] > 0 or is_beside_chosen):
+        if values[index] and cost <= room:
             chosen.add(index)
             room -= cost
 
@@ -57,19 +57,19 @@ def shorten(text: str, chars_max: int) -> str:
 
 
 def _split_into_parts(text: str, chars_max: int) -> list[str]:
-    """Split a text into sentences and fields, and wrap those that are longer than `chars_max`."""
+    """Split a text into sentences and fields. Split those that exceed `chars_max` into clauses, and then anywhere."""
     parts = []
     for sentence in _BOUNDARY.split(text):
-        if len(sentence) <= chars_max:
-            parts.append(sentence)
-        else:
-            # Halves, so that a statement that is cut in two can be kept whole.
-            parts += textwrap.wrap(sentence, chars_max // 2, drop_whitespace=False, break_on_hyphens=False)
-    return [part for part in parts if part]
+        clauses = [sentence] if len(sentence) <= chars_max else _CLAUSE_BOUNDARY.split(sentence)
+        for clause in clauses:
+            parts += textwrap.wrap(
+                clause, chars_max, expand_tabs=False, replace_whitespace=False, drop_whitespace=False
+            )
+    return parts
 
 
 def _rate_parts(parts: list[str]) -> list[int]:
-    """Rate how likely each part is to say what happened."""
+    """Rate how likely each part is to say what happened. A part with the value 0 would only distract."""
     values = []
     seen_shapes = set()
     for part in parts:
@@ -82,6 +82,7 @@ def _rate_parts(parts: list[str]) -> list[int]:
         value = 4 * bool(_MESSAGE_FIELD.search(part)) + 4 * bool(PROBLEM_WORDING.search(part))
         value += 3 * bool(_ERROR_NAME.search(part)) + 3 * bool(_RATING_FIELD.search(part))
         value += 2 * (len(set(_WORD.findall(part))) >= PROSE_WORDS_MIN)
+        value += not _NUMBER.search(part)  # unlike ids, addresses and measurements
         values.append(value)
     # A line begins with its context, and a chain of wrapped errors ends with the innermost one.
     values[0] += 1

@@ -25,7 +25,14 @@ from swarmlet.features.diagnosis.core.hypotheses import (
     Hypothesis,
     RootCause,
 )
-from swarmlet.features.diagnosis.core.output import QUOTE_CHARS_MAX, SEVERITY_WARNING, group_lines, quote
+from swarmlet.features.diagnosis.core.output import (
+    EXIT_ANNOUNCEMENT,
+    QUOTE_CHARS_MAX,
+    SEVERITY_ERROR,
+    SEVERITY_WARNING,
+    group_lines,
+    quote,
+)
 from swarmlet.features.diagnosis.core.requests import describe_traffic_failures
 from swarmlet.features.diagnosis.core.rules import diagnose_host, diagnose_limits, diagnose_service, diagnose_task
 from swarmlet.features.diagnosis.core.rules.network import describe_lookup, describe_refusal
@@ -251,7 +258,10 @@ def _causal_chain(effect: _Problem, problems: dict[str, list[_Problem]]) -> list
     """Follow a problem to its root cause and return the chain, root first."""
     chain = [effect]
     while len(chain) < CHAIN_STEPS_MAX:
-        cause = max(_find_explaining_problems(chain[0], problems), key=lambda problem: problem.rank, default=None)
+        candidates = list(_find_explaining_problems(chain[0], problems))
+        if chain[0].cases and chain[0].cases[0].caller_report:  # the evidence has led here, and does not lead back
+            candidates = [candidate for candidate in candidates if candidate not in chain]
+        cause = max(candidates, key=lambda problem: problem.rank, default=None)
         # A callee that merely logs errors is a weaker explanation than the evidence of the caller's own failure.
         links = _follow_evidence(chain) if cause is None or _merely_logs_errors(cause) else []
         if len(links) == 1:  # the caller itself is to blame
@@ -395,7 +405,7 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], *, with_
         evidence += _describe_affected_service(facts, affected_problem)
     # `root.cases` are the examined tasks that show the root cause, the clearest first. There may be none.
     if root.cases and with_peers:
-        evidence += timeline.describe_peers(root.cases[0])
+        evidence += timeline.describe_peers(root.cases[0], quoted_services=problem_by_owner)
 
     rollback = circumstances.suggest_rollback_command(root.cases[0]) if _is_own_fault(root) else ""
     headline = hypothesis.quote or _quote_headline(root)
@@ -465,18 +475,20 @@ def _quote_headline(problem: _Problem) -> str:
         return ""
     case = problem.cases[0]
     if not case.is_failing:
-        best_message = next(iter(case.leading_messages or case.ranked_messages), None)
-        is_relevant = best_message and not best_message.is_background
-        return quote(best_message.group.text) if best_message and is_relevant else ""
+        # A line that accompanies the failures comes first. Otherwise even a background error may be the reason.
+        coinciding_messages = [message for message in case.leading_messages if message.matched_failures]
+        errors = [message for message in case.ranked_messages if message.group.is_error or message.group.is_new]
+        best_messages = coinciding_messages or errors or case.ranked_messages
+        return quote(best_messages[0].group.text) if best_messages else ""
 
-    # A failing task's last line is quoted unless there is a better one. If the task has exited, a mere warning is
-    # better only if it is among the last lines.
-    latest_groups = group_lines(case.run.lines)[: timeline.LAST_LINES_MAX]  # the latest message first
-    latest_texts = [group.text for group in latest_groups]
+    # A failing task's last message is quoted unless there is a better one. If the task has exited, a mere warning is
+    # better only if it is among the last lines. An announcement such as "giving up" only follows the reason.
+    texts = [group.text for group in group_lines(case.run.lines)]  # the latest message first
+    latest_texts = [text for text in texts if not EXIT_ANNOUNCEMENT.search(text)][: timeline.LAST_LINES_MAX] or texts
     for message in case.ranked_messages:
         group = message.group
-        is_early_warning = group.severity == SEVERITY_WARNING and case.run.end and group.text not in latest_texts
-        if group.severity and not is_early_warning and not message.is_background:
+        is_late_warning = group.severity == SEVERITY_WARNING and (not case.run.end or group.text in latest_texts)
+        if (group.severity == SEVERITY_ERROR or is_late_warning) and not message.is_background:
             return quote(group.text)
     return quote(latest_texts[0]) if latest_texts else ""
 

@@ -18,6 +18,7 @@ from swarmlet.model.redaction import Redactor
 QUOTE_CHARS_MAX = 300
 LOGGED_REQUESTS_MAX = 100
 """Only this many latest requests are counted, as at the ingress, so that old successes hide no outage."""
+PROGRESS_LINES_MIN = 2
 SEVERITY_NONE = 0
 SEVERITY_WARNING = 1
 """The severity of a warning, and of a line that accompanies an error, such as an indented detail or an exit notice."""
@@ -25,7 +26,7 @@ SEVERITY_ERROR = 2
 """The severity of an error, and of any other line that reports a failure ("cannot open ...")."""
 LOG_PREFIX_CHARS = 80
 """A line's log level is searched for in this many leading characters."""
-FRAME_LOOKBACK_LINES = 4
+FRAME_LOOKBACK_LINES = 10
 """How many lines above a line are searched for the `File "..."` line of a Python stack frame."""
 _ERROR_WORD = re.compile(
     r"(?i)(error|exception)\b(?![-_/]|\"?[=:] ?(null|nil|<nil>|false|0|\"\"))|\b(fatal|panic|crit(ical)?|emerg|severe"
@@ -71,6 +72,12 @@ _HTTP_STATUS = re.compile(
 _ACCESS_LINE = re.compile(r'HTTP/[\d.]+" (?P<status>\d{3}) ')
 _PROBE_PATH = re.compile(r"(?i)/_?(health|ready|readi|live|ping|status|metrics)\w*\b")
 """Matches the usual paths of health checks and monitoring."""
+_PROGRESS = re.compile(
+    r"(?i)(?<!\b0 )\b(ok|done|success\w*|succeeded|completed?|finished|processed|handled|served|sent|delivered|saved"
+    r"|stored|written|wrote|synced|recovered)\b(?!\W{1,3}(0|false)\b)|\b(?!received|started|picked)[a-z]{3,20}ed [1-9]"
+)
+"""Matches a program's report that it has completed a piece of work, such as `job done` or `indexed 40 pages`."""
+_NEGATION = re.compile(r"(?i)\b(not|cannot|can't|unable|failed)\b(?!\W{1,3}0\b)")
 
 
 class LoggedRequest(NamedTuple):
@@ -180,11 +187,22 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
 
 def _follows_python_frame(line_texts: Sequence[str], index: int) -> bool:
     """Return whether the line at `index` comes right after the indented lines of a Python stack frame."""
-    lines_above = line_texts[max(index - FRAME_LOOKBACK_LINES, 0) : index]
-    if not any('File "' in line for line in lines_above):
-        return False
-    previous_line = lines_above[-1]
-    return previous_line[0].isspace()
+    for line in reversed(line_texts[max(index - FRAME_LOOKBACK_LINES, 0) : index]):
+        if not line[0].isspace():
+            return False
+        if 'File "' in line:
+            return True
+    return False
+
+
+def shows_progress(lines: Sequence[OutputLine], since: float) -> bool:
+    """Return whether a program has repeatedly reported completed work since a Unix time."""
+    report_count = 0
+    for group in group_lines(lines):
+        is_report = _PROGRESS.search(group.text) and not _NEGATION.search(group.text)
+        if is_report and not group.is_error and not group.is_request:
+            report_count += sum(at >= since for at in group.times)
+    return report_count >= PROGRESS_LINES_MIN
 
 
 def list_logged_requests(lines: Sequence[OutputLine]) -> list[LoggedRequest]:

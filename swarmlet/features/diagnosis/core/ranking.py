@@ -1,7 +1,8 @@
 """Ranks a program's messages by how well they explain failures. Timing counts most, so wording need not be known.
 
 A message *coincides* with failures to the degree that each of its lines has a failure nearby (precision), and each
-failure has such a line nearby (recall). A message that is also printed while nothing fails is *background*.
+failure has such a line nearby (recall). A message is *background* if it is also printed while nothing fails, or has
+recurred since before its task got requests.
 """
 
 from collections.abc import Collection, Sequence
@@ -61,13 +62,18 @@ class RankedMessage(NamedTuple):
 
 
 def rank_messages(
-    lines: Sequence[OutputLine], record: FailureRecord, healthy_output: Collection[str] | None, clock_ahead_s: float
+    lines: Sequence[OutputLine],
+    record: FailureRecord,
+    healthy_output: Collection[str] | None,
+    clock_ahead_s: float,
+    ready_at: float,
 ) -> list[RankedMessage]:
     """Return the notable messages among `lines`, the most relevant first, and of equal ones the latest first.
 
     Args:
         healthy_output: The normalized lines of the last healthy revision, if they are known.
         clock_ahead_s: How far the clock that stamped the lines is ahead of the cluster's.
+        ready_at: When the program began to get requests, by that clock. 0 if the failures are not those of requests.
     """
     # Only a log's end is read, so the failures before its first line cannot have any line nearby.
     log_start = min((line.at for line in lines), default=0) - clock_ahead_s
@@ -75,7 +81,7 @@ def rank_messages(
     ranked = []
     for group in group_lines(lines, healthy_output):
         times = [at - clock_ahead_s for at in group.times]
-        message = _rate_message(group, times, record, covered_failures)
+        message = _rate_message(group, times, record, covered_failures, ready_at - clock_ahead_s)
         recurs_with_failures = len(times) > 1 and message.matched_failures >= min(2, max(record.total, 1))
         if group.severity or group.is_new or (recurs_with_failures and not message.is_background):
             ranked.append(message)
@@ -83,9 +89,16 @@ def rank_messages(
 
 
 def _rate_message(
-    group: LineGroup, times: Sequence[float], record: FailureRecord, covered_failures: Sequence[Failure]
+    group: LineGroup,
+    times: Sequence[float],
+    record: FailureRecord,
+    covered_failures: Sequence[Failure],
+    ready_at: float,
 ) -> RankedMessage:
     """Rate a message that was printed at `times`."""
+    is_timer = len(times) > BACKGROUND_LINES_MIN and min(times) < ready_at
+    times = [at for at in times if at >= ready_at]
+
     # Precision: how close each line is to a failure. A line says nothing if a failure beside it would have gone unseen.
     closenesses = []
     for at in times:
@@ -102,8 +115,8 @@ def _rate_message(
     matched_failures = min(matched_failures, len(times))
     recall = matched_failures / max(sum(failure.total for failure in covered_failures), 1)
 
-    unrelated_count = closenesses.count(0.0) if record.failures else 0
-    is_background = unrelated_count >= max(BACKGROUND_LINES_MIN, BACKGROUND_SHARE_MIN * len(closenesses))
+    is_often_unrelated = closenesses.count(0.0) >= max(BACKGROUND_LINES_MIN, BACKGROUND_SHARE_MIN * len(closenesses))
+    is_background = bool(record.failures) and (is_often_unrelated or is_timer)
     coincidence = precision * recall
     relevance = COINCIDENCE_POINTS * coincidence + SEVERITY_POINTS * group.severity
     relevance += NOVELTY_POINTS * group.is_new + TRACE_POINTS * group.has_trace

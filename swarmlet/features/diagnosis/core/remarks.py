@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from swarmlet.features.diagnosis.core import requests, timeline, traffic
-from swarmlet.features.diagnosis.core.cases import TaskUnderDiagnosis
+from swarmlet.features.diagnosis.core.cases import REPEATS_MIN, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.features.diagnosis.core.output import QUOTE_CHARS_MAX, quote
 from swarmlet.features.diagnosis.core.ranking import RankedMessage
@@ -18,7 +18,6 @@ REMARKS_MAX = 20
 QUOTED_SERVICES_MAX = 20
 QUOTES_MAX = 10
 SUCCESSES_SHOWN_MAX = 3
-REPEATS_COUNTED_MAX = 3
 CURRENT_S = 30.0
 QUOTES_OF_A_SERVICE_MAX = 4
 
@@ -62,13 +61,21 @@ def summarize_without_finding(facts: DiagnosisFacts) -> str:
     services = [facts.services[id_] for id_ in facts.scope.services]
     qualifier = " in what could be examined" if facts.missing else ""
     successes = [text for service in services if (text := traffic.describe_successes(facts, service))]
-    if successes:
-        return f"no finding{qualifier}: {' and '.join(successes[:SUCCESSES_SHOWN_MAX])} succeeded"
     if not services:
         return f"no finding{qualifier}, and no service to examine"
 
+    leads = _rank_notable_messages(_pick_quoted_cases(facts))
+    if successes:
+        summary = f"no finding{qualifier}: {' and '.join(successes[:SUCCESSES_SHOWN_MAX])} succeeded"
+        # Those requests say nothing about a service that takes no part in them.
+        for case, message in leads:
+            keeps_logging_error = message.group.is_error and _count_current_repeats(case, message) == REPEATS_MIN
+            if keeps_logging_error and not case.is_working:
+                return f"{summary}, but {case.service.id} keeps printing {quote(message.group.text)}"
+        return summary
+
     summary = f"no verdict{qualifier}, since no request was seen to succeed"
-    for case, message in _rank_notable_messages(_pick_quoted_cases(facts)):
+    for case, message in leads:
         if case.run.at - max(message.group.times) <= RECENT_WORK_S:
             return f"{summary}; the best lead is from {case.service.id}: {quote(message.group.text)}"
     return f"{summary}; a route or an access log would show requests"
@@ -109,9 +116,13 @@ def _rank_notable_messages(cases: list[TaskUnderDiagnosis]) -> list[tuple[TaskUn
 
 def _rate_lead(case: TaskUnderDiagnosis, message: RankedMessage) -> float:
     """Rate a message when no failures are known. A message that is still repeating beats one at startup."""
+    return message.relevance + _count_current_repeats(case, message)
+
+
+def _count_current_repeats(case: TaskUnderDiagnosis, message: RankedMessage) -> int:
+    """Return how often a message was printed, up to `REPEATS_MIN`, or 0 if it has stopped."""
     times = message.group.times
-    is_current = case.run.at - max(times) <= CURRENT_S
-    return message.relevance + is_current * min(len(times), REPEATS_COUNTED_MAX)
+    return min(len(times), REPEATS_MIN) if case.run.at - max(times) <= CURRENT_S else 0
 
 
 def _describe_observed(service: ServiceFacts) -> str:

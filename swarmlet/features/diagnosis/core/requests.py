@@ -110,13 +110,18 @@ def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> s
 
 def find_ready_time(facts: DiagnosisFacts, service: ServiceFacts) -> float:
     """Return since when a service and each declared dependency have had a ready task."""
-    ready_at = min(_list_ready_times(facts, service), default=0)
+    ready_at = find_first_ready_time(facts, service)
     if not ready_at:
         return 0
     for dependency_id in service.depends_on:
         if dependency := facts.services.get(dependency_id):
-            ready_at = max(ready_at, min(_list_ready_times(facts, dependency), default=0))
+            ready_at = max(ready_at, find_first_ready_time(facts, dependency))
     return ready_at
+
+
+def find_first_ready_time(facts: DiagnosisFacts, service: ServiceFacts) -> float:
+    """Return when the first of a service's ready tasks became ready, or 0 if none is."""
+    return min(_list_ready_times(facts, service), default=0)
 
 
 def _list_ready_times(facts: DiagnosisFacts, service: ServiceFacts) -> list[float]:

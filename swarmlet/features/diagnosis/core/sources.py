@@ -4,7 +4,7 @@ Such a dependency is ready, and has no problem of its own: a database that refus
 with errors. These signs lead to it, the strongest first:
 
 1. The caller's error repeats a message of the dependency.
-2. The caller's error names the dependency, or its kind of database.
+2. The caller's error names the dependency or its kind of database, or can only come from that dependency.
 3. The dependency logs a message whenever the caller fails.
 4. The dependency has just been changed, and the caller has not.
 
@@ -41,6 +41,11 @@ _CLIENT_MISTAKE = re.compile(
     r"|\b(http|status|error|code|returned)\W{1,3}4\d\d\b"
 )
 """Matches a server's refusal that is about the request, and not about the server."""
+_DATABASE_STATE = re.compile(
+    r"(?i)\b(used memory|replica|read.?only (transaction|mode)|deadlock|lock wait|in recovery|unable to persist"
+    r"|(too many|number of) (clients|connections))\b"
+)
+"""Matches a refusal that is about the state of a database."""
 _LOST_CLIENT = re.compile(
     r"(?i)(from|to|on) client|client (closed|disconnect|prematurely)|aborted connection|broken pipe"
 )
@@ -114,20 +119,31 @@ def _find_named_dependencies(
     caller: TaskUnderDiagnosis, errors: tuple[str, ...], dependencies: list[TaskUnderDiagnosis]
 ) -> Iterator[Source]:
     """Yield the dependencies that one of the caller's `errors` refers to."""
+    databases = [dependency for dependency in dependencies if identify_image(dependency.task.template.image)]
+    backends = [dependency for dependency in dependencies if not identify_image(dependency.task.template.image)]
     for error in errors:
         text = _NOT_A_HOST.sub(" ", error)
         named_ids = {service.id for service in calls.find_mentioned_services(caller, text)}
-        # A client library reports a failed connection under its own name even if the address is wrong.
-        has_connected = classify_log_lines([error]) != [RootCause.DEPENDENCY_MISSING]
-        for dependency in dependencies:
-            kind = identify_image(dependency.task.template.image)
-            names_kind = kind is not None and has_connected and kind in text.lower()
-            is_only_backend = kind is None and len(dependencies) == 1 and _SERVER_ERROR_STATUS.search(error)
-            if dependency.service.id in named_ids or names_kind or is_only_backend:
-                # The dependency's own account is better than the caller's.
-                own_message = _find_coinciding_message(dependency)
-                line = own_message.group.text if own_message and kind is None else error
-                yield Source(_relay_error(dependency, error), f"fails the calls of {caller.service.id}", line)
+        suspects = [dependency for dependency in dependencies if dependency.service.id in named_ids]
+        # A client library reports a failed connection under its own name, even if the address is wrong.
+        if classify_log_lines([error]) != [RootCause.DEPENDENCY_MISSING]:
+            suspects += [database for database in databases if _names_kind(text, database)]
+        if len(databases) == 1 and _DATABASE_STATE.search(error):
+            suspects += databases
+        if len(backends) == 1 and _SERVER_ERROR_STATUS.search(error):
+            suspects += backends
+
+        for suspect in suspects:
+            # A backend's own account is better than the status that its caller got. A database sends its reason along.
+            own_message = None if identify_image(suspect.task.template.image) else _find_coinciding_message(suspect)
+            line = own_message.group.text if own_message else error
+            yield Source(_relay_error(suspect, error), f"fails the calls of {caller.service.id}", line)
+
+
+def _names_kind(text: str, database: TaskUnderDiagnosis) -> bool:
+    """Return whether a text has the name of a database's kind, as the names of client libraries and their errors do."""
+    kind = identify_image(database.task.template.image)
+    return kind is not None and kind.removesuffix("db") in text.lower()
 
 
 def _find_coinciding_messages(caller: TaskUnderDiagnosis, dependencies: list[TaskUnderDiagnosis]) -> Iterator[Source]:

@@ -3,7 +3,7 @@
 `ranking` orders the lines. They are only quoted here, so a poor choice cannot name a wrong cause.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
@@ -83,12 +83,14 @@ def describe_first_exit(case: TaskUnderDiagnosis) -> Iterator[str]:
         yield f"its first exit was {age} ago: {quote(first_crash.end.reason or first_crash.end.by)}{output}"
 
 
-def describe_peers(case: TaskUnderDiagnosis) -> Iterator[str]:
-    """Yield evidence from a failing task's peers: the services that it calls, and the services that call it."""
+def describe_peers(case: TaskUnderDiagnosis, quoted_services: Collection[str]) -> Iterator[str]:
+    """Yield evidence from the services that a failing task calls or is called by. Some are quoted already."""
     peer_tasks = find_peers(case)
     # Quote the peers' log lines that are most relevant to this task's failures, with a limit for each peer.
     relevance_by_line = {}
     for peer in peer_tasks:
+        if peer.service.id in quoted_services:
+            continue
         related_peer = replace(peer, caller_report=CallerReport(case.failure_record))
         for message in related_peer.ranked_messages[:LINES_PER_PEER_MAX]:
             relevance_by_line[f"{peer.service.id}: {describe_message(related_peer, message)}"] = message.relevance

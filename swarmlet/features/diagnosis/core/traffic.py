@@ -3,11 +3,17 @@
 Unknown is not success. A passing health check is no evidence either, since many check only that the program runs.
 """
 
+import re
 from collections.abc import Sequence
 
 from swarmlet.features.diagnosis.core import requests
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
-from swarmlet.features.diagnosis.core.output import CLIENT_DISCONNECT, count_logged_requests, list_logged_requests
+from swarmlet.features.diagnosis.core.output import (
+    CLIENT_DISCONNECT,
+    count_logged_requests,
+    list_logged_requests,
+    shows_progress,
+)
 from swarmlet.features.diagnosis.core.ranking import Failure, FailureRecord
 from swarmlet.model.evidence import LINES_MAX, RECENT_WORK_S, OutputLine, RequestOutcomes
 
@@ -16,6 +22,9 @@ INGRESS_REPORT_S = 5.5
 FAILURES_MAX = 50
 FULL_WINDOW_REQUESTS = 100
 """With this many requests, the ingress may have forgotten earlier ones."""
+RECENT_RETRIES_S = 60.0
+_RETRY = re.compile(r"(?i)\b(retr(y|ying|ied)|trying again)\b")
+_SURRENDER = re.compile(r"(?i)\b(g(iving|ave) up|exhausted|exceeded)\b")
 
 
 def collect_lines(service: ServiceFacts, since: float) -> list[OutputLine]:
@@ -57,16 +66,26 @@ def describe_successes(facts: DiagnosisFacts, service: ServiceFacts) -> str:
     logged = _count_logged(facts, service)
     if requests.describe_traffic_failures(facts, service) or (logged.server_errors and requests.is_failing(logged)):
         return ""
+    candidates = []
     last_request_at = facts.at - service.requests.last_error_age_s
-    is_ingress_current = service.requests.requests_since or last_request_at >= requests.find_ready_time(facts, service)
-    for outcomes in (service.requests, logged) if is_ingress_current else (logged,):
+    if service.requests.requests_since or last_request_at >= requests.find_ready_time(facts, service):
+        candidates.append(service.requests)
+    # Without any client, the requests in the log are those of its health check.
+    if service.requests.requests or any(port.proxied for port in service.ports):
+        candidates.append(logged)
+    for outcomes in candidates:
         if requests.is_succeeding(outcomes):
             return f"{requests.count_successes(outcomes)} of the last {outcomes.requests} requests to {service.id}"
     return ""
 
 
+def is_stack_serving(facts: DiagnosisFacts, stack: str) -> bool:
+    """Return whether the requests to any service of a stack succeed."""
+    return any(describe_successes(facts, service) for service in facts.services.values() if service.stack == stack)
+
+
 def has_only_working_callers(facts: DiagnosisFacts, service: ServiceFacts) -> bool:
-    """Return whether the requests of a direct or indirect caller succeed, and those of no such caller fail."""
+    """Return whether a direct or indirect caller is seen to succeed, and the requests of no such caller fail."""
     callers = [service]
     for callee in callers:  # the list grows, and holds each service at most once
         for candidate in facts.services.values():
@@ -75,7 +94,7 @@ def has_only_working_callers(facts: DiagnosisFacts, service: ServiceFacts) -> bo
     del callers[0]
     if any(requests.describe_traffic_failures(facts, caller) for caller in callers):
         return False
-    return any(describe_successes(facts, caller) for caller in callers)
+    return any(describe_successes(facts, caller) or _retries_successfully(facts, caller) for caller in callers)
 
 
 def record_failed_requests(
@@ -109,6 +128,14 @@ def record_failed_requests(
     # The proxy keeps only the time of a port's last failure, so nothing is known about any other time.
     last_times = [facts.at - port.last_failure_age_s for port in service.ports if port.unserved + port.reset]
     return FailureRecord(tuple(Failure(at, at) for at in sorted(last_times)), known_since=facts.at)
+
+
+def _retries_successfully(facts: DiagnosisFacts, caller: ServiceFacts) -> bool:
+    """Return whether a caller's log shows that it retries its calls, never gives up, and completes its work."""
+    lines = collect_lines(caller, facts.at - RECENT_RETRIES_S)
+    retry_times = [line.at for line in lines if _RETRY.search(line.text)]
+    has_given_up = any(_SURRENDER.search(line.text) for line in lines)
+    return bool(retry_times) and not has_given_up and shows_progress(lines, since=min(retry_times))
 
 
 def _count_logged(facts: DiagnosisFacts, service: ServiceFacts) -> RequestOutcomes:

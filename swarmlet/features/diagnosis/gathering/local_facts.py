@@ -84,8 +84,7 @@ def collect_local_facts(
     chosen = [service for service in readable_services if not networks.isdisjoint(service.networks)]
     chosen.sort(key=lambda service: (service.id not in in_scope, _seems_healthy(snapshot, service)))
     services = {service.id: service_facts(snapshot, vault, service, scope) for service in chosen[:SERVICES_MAX]}
-    hosts = [_host_facts(snapshot, node, principal) for node in snapshot.state.nodes]
-    hosts.sort(key=lambda host: host.is_alive)  # a live node comes later, so it wins below if two share a name
+    hosts = [_host_facts(snapshot, node, principal) for node in snapshot.state.nodes if is_member(snapshot, node)]
     omitted_count = len(chosen) - len(services)
     return DiagnosisFacts(
         at=snapshot.now,
@@ -95,6 +94,12 @@ def collect_local_facts(
         published_ports=(*published_ports, *snapshot.http_ports),
         missing=(f"{omitted_count} services were not examined: specify a stack or a service",) if omitted_count else (),
     )
+
+
+def is_member(snapshot: ClusterSnapshot, node: NodeId) -> bool:
+    """Return whether a node still belongs to the cluster. A node that was removed or replaced is gone, and not down."""
+    identity = snapshot.state.identities.get(node)
+    return node in snapshot.state.nodes and not (identity and identity.value.is_removed)
 
 
 def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, scope: DiagnosisScope) -> ServiceFacts:

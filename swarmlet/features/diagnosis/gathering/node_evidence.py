@@ -21,7 +21,12 @@ from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScop
 from swarmlet.features.diagnosis.core.requests import sum_outcomes, sum_ports
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.diagnosis.endpoints import TIMEOUT_S
-from swarmlet.features.diagnosis.gathering.local_facts import collect_local_facts, examination_priority, service_facts
+from swarmlet.features.diagnosis.gathering.local_facts import (
+    collect_local_facts,
+    examination_priority,
+    is_member,
+    service_facts,
+)
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.evidence import (
     ITEMS_MAX,
@@ -110,7 +115,8 @@ def _plan_queries(snapshot: ClusterSnapshot, facts: DiagnosisFacts) -> tuple[dic
     examined = set()
     for _, _, task_id in sorted(candidates)[:EXAMINED_MAX]:
         node = snapshot.state.tasks[task_id].value.node
-        tasks_by_node.setdefault(node, []).append(task_id)
+        if is_member(snapshot, node):  # a removed node has taken its records with it
+            tasks_by_node.setdefault(node, []).append(task_id)
         examined.add(task_id)
 
     # Tell the user if a task was left out. This applies only if the scope is whole services, not named tasks.

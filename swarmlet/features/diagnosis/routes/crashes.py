@@ -46,7 +46,8 @@ async def list_crashes(snapshot: ClusterSnapshot, call: Call[None, CrashesQuery]
         """Add one node's crash records to `view`, or note in `view.missing` why they are unavailable."""
         name = snapshot.node_name(node)
         if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
-            view.missing.append(f"the records of {name}, which is down")
+            fate = "is down" if node in snapshot.state.nodes else "was removed"
+            view.missing.append(f"the records of {name}, which {fate}")
             return
         try:
             async with concurrency:

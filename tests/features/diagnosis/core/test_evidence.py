@@ -170,7 +170,7 @@ def test_what_the_last_deploy_changed_in_a_dependency_is_shown() -> None:
     second = {
         "number": 2,
         "revision": "r1",
-        "started_at": NOW - 600,
+        "started_at": NOW - 6000,
         "healthy_before": 1,
         "changes": ["command changed"],
     }
@@ -184,7 +184,7 @@ def test_what_the_last_deploy_changed_in_a_dependency_is_shown() -> None:
 
     assert found.evidence[-2:] == (
         "shop.db: it printed 30 s ago, which the last healthy revision did not: «read-only mode»",
-        "shop.db: revision 2 (10 min old) differs from healthy revision 1: command changed",
+        "shop.db: revision 2 (100 min old) differs from healthy revision 1: command changed",
     )
 
 

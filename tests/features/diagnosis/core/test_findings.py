@@ -7,6 +7,7 @@ from swarmlet.features.diagnosis.core.remarks import find_performance_remarks
 from tests.features.diagnosis.core.diagnosis_builders import (
     FULL,
     NOW,
+    a_crash,
     a_crashing_task,
     a_run,
     a_service,
@@ -206,3 +207,47 @@ def test_a_new_task_that_lost_readiness_is_not_treated_as_starting() -> None:
         return causes(a_service("web", a_task("running", {"health": "healthy", "unready": True}, now=now)))
 
     assert (young(was_ready=False), young(was_ready=True)) == ([], ["shop.web failing-probe"])
+
+
+DAMAGED = "PANIC: could not locate a valid checkpoint record"
+HEALTHY_FIRST = {"number": 1, "revision": "r1", "started_at": 0, "was_healthy": True}
+
+
+@pytest.mark.parametrize(
+    ("earlier_error", "is_replaced", "is_suggested"),
+    [(DAMAGED, True, False), (DAMAGED, False, False), ("FATAL: the licence has expired", True, True)],
+)
+def test_no_rollback_is_suggested_if_another_revision_fails_alike(
+    earlier_error: str, is_replaced: bool, is_suggested: bool
+) -> None:
+    second = {"number": 2, "revision": "r2", "started_at": NOW - 30, "healthy_before": 1}
+    new = a_crashing_task(DAMAGED, task={"id": "t2", "revision": "r2"})
+    old = a_crashing_task(earlier_error, task={"is_desired": not is_replaced})
+
+    (found,) = findings_for(a_service("db", new, old, revision="r2", revisions=[second, HEALTHY_FIRST]))
+
+    assert (found.command == "swarmlet rollback shop.db") == is_suggested
+    assert ("2 revisions fail in the same way" in str(found.evidence)) != is_suggested
+
+
+def test_no_rollback_is_suggested_to_the_spec_that_is_failing() -> None:
+    third = {"number": 3, "revision": "r1", "started_at": NOW - 30, "healthy_before": 1}
+
+    (found,) = findings_for(a_service("db", a_crashing_task(DAMAGED), revision="r1", revisions=[third, HEALTHY_FIRST]))
+
+    assert "rollback" not in found.command
+
+
+@pytest.mark.parametrize("where", ["own record", "replaced task", "sibling", "status"])
+def test_a_crash_loop_sampled_between_crashes_is_not_a_slow_start(where: str) -> None:
+    crash = a_crash("loading the index", "segment 4 has a bad checksum", ran_s=2)
+    status = {"restarts": 1, "last_crash": {"at": NOW - 20, "by": "exit"}} if where == "status" else {}
+    now = a_run("loading the index", ran_s=20, probes=failed_probe("port 80: Connection refused"))
+    tasks = [a_task("running", status, now=now, crashes=[crash] if where == "own record" else [])]
+    if where in ("replaced task", "sibling"):
+        tasks.append(a_task("backoff", id="t2", crashes=[crash], is_desired=where == "sibling"))
+
+    (found,) = findings_for(a_service("web", *tasks))
+
+    assert (found.cause, found.confidence) == ("crash-at-start", "none")
+    assert found.verdict.endswith("«segment 4 has a bad checksum»") or where == "status"

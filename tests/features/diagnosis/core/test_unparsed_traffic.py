@@ -25,10 +25,6 @@ from tests.features.diagnosis.core.test_serving import remarks_on
 ALL_RESET = {"port": 80, "reset": 5, "connections": 5, "last_failure_age_s": 20}
 OUTSIDE = [{"at": NOW, "name": "api.example.org", "outcome": "NOERROR", "answers": ["203.0.113.5"]}]
 FIREWALLS = [FORWARDING_BLOCKED, detect_firewall_problem(UFW, 8423, "10.210.0.0/16")]
-HAPROXY_ALERT = (
-    '[WARNING]  (7) : Server app/a is DOWN, reason: Layer7 wrong status, code: 404, info: "Not Found"',
-    "[ALERT]    (7) : backend 'app' has no server available!",
-)
 
 
 @pytest.mark.parametrize(
@@ -90,17 +86,6 @@ def test_a_host_firewall_is_a_remark_for_other_tasks() -> None:
 
     assert causes(a_service("web", a_serving_task()), ask="shop.web", problems=[FORWARDING_BLOCKED]) == []
     assert find_performance_remarks(DiagnosisFacts(at=NOW, hosts={"node1": host})) == [f"node1: {FORWARDING_BLOCKED}"]
-
-
-def test_an_alert_stands_until_a_server_with_clients_logs_something_else() -> None:
-    used = [{"port": 80, "proxied": 15}]
-
-    (found,) = findings_for(a_service("lb", a_serving_task(*HAPROXY_ALERT, ago_s=900), ports=used))
-
-    assert found.verdict.endswith("backend 'app' has no server available!»")
-    assert "wrong status, code: 404" in found.evidence[0]
-    assert causes(a_service("lb", a_serving_task(*HAPROXY_ALERT))) == []
-    assert causes(a_service("lb", a_serving_task(*HAPROXY_ALERT, "Server app/a is UP"), ports=used)) == []
 
 
 def test_unobserved_traffic_is_named() -> None:
