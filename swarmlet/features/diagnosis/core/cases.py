@@ -404,8 +404,10 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 return
             if not cause or cause in reported_causes:
                 continue
-            # A task that is merely unready goes on printing its usual errors, which explain nothing.
-            if self.failed_probe and normalize_line(line.text) in self._background_texts:
+            # A program goes on printing its usual errors. They explain only an exit that no other message precedes.
+            later_texts = [later.text for later in lines[len(lines) - distance_from_end :]]
+            has_later_news = any(not self.is_usual(text) and not EXIT_ANNOUNCEMENT.search(text) for text in later_texts)
+            if self.is_usual(line.text) and (self.failed_probe or has_later_news):
                 continue
 
             # Skip a line that is well before the end of the output. Also skip a warning that the program survived, as
@@ -423,6 +425,10 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             if is_minor:
                 weight -= MINOR_LEVEL_PENALTY
             yield DiagnosticClue(cause, line.text, "it printed", weight, is_dominant=is_last_error, at=line.at)
+
+    def is_usual(self, text: str) -> bool:
+        """Return whether the program also printed a message while nothing failed."""
+        return normalize_line(text) in self._background_texts
 
     @cached_property
     def _background_texts(self) -> set[str]:
@@ -585,7 +591,7 @@ def _examine_desired_task(task: TaskFacts, diagnosed_at: float) -> tuple[TaskSym
     if status.ready:
         return (TaskSymptom.NONE, current_run) if live_snapshot else None
     waited_s = _run_duration_s(current_run) if live_snapshot else diagnosed_at - status.changed_at
-    is_late = waited_s >= USUAL_START_S or current_run.was_ready or status.health is Health.UNHEALTHY
+    is_late = waited_s >= USUAL_START_S or current_run.was_ready or status.health is Health.UNHEALTHY or failures
     return (TaskSymptom.UNREADY, current_run) if status.phase is Phase.RUNNING and is_late else None
 
 

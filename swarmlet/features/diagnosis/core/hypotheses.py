@@ -58,8 +58,15 @@ class RootCause(StrEnum):
 
 UNEXPLAINED_ERRORS = (RootCause.APPLICATION_ERROR, RootCause.FAILING_REQUESTS)
 """The results for a ready task that logs errors or fails requests for no known reason."""
-SYMPTOMS = (*UNEXPLAINED_ERRORS, RootCause.CRASH_AT_START, RootCause.CRASH_AFTER_RUNNING, RootCause.UNKNOWN)
-"""The results that only say how a task fails, and not why."""
+SYMPTOMS = (
+    *UNEXPLAINED_ERRORS,
+    RootCause.CRASH_AT_START,
+    RootCause.CRASH_AFTER_RUNNING,
+    RootCause.SLOW_START,
+    RootCause.PROBE_TOO_EARLY,
+    RootCause.UNKNOWN,
+)
+"""The results that only say how a task fails, and not why. No measurement tells a slow start from one that is stuck."""
 
 
 class EvidenceStrength(IntEnum):

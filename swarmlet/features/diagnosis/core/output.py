@@ -49,6 +49,7 @@ EXIT_ANNOUNCEMENT = re.compile(
 """Matches a program's announcement that it exits, which usually follows the reason."""
 CLIENT_DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
 """Matches the start of a server's lines about a client that hung up, as TCP probes do."""
+RETRY = re.compile(r"(?i)\b(retr(y|ying|ied)|trying again)\b(?![-_]|\"?[=:] ?(0|false))")
 _REDACTOR = Redactor(placeholder="${secret}")
 _TRACEBACK_HEADER = re.compile(r"The above exception|During handling of|Traceback \(")
 """Matches the lines with which Python introduces a traceback or chains two tracebacks."""
@@ -209,7 +210,8 @@ def list_logged_requests(lines: Sequence[OutputLine]) -> list[LoggedRequest]:
     """Return the requests in an access log, oldest first, without the health checks that passed."""
     requests = []
     for line in lines:
-        if match := _HTTP_STATUS.search(line.text):
+        # A status that the program retries is that of an outgoing call.
+        if (match := _HTTP_STATUS.search(line.text)) and not RETRY.search(line.text):
             status = int(match[match.lastindex or 0])  # only the capture group of the matching log format is set
             if status >= 500 or not _PROBE_PATH.search(line.text):
                 requests.append(LoggedRequest(line.at, status))

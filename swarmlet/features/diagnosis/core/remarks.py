@@ -60,7 +60,8 @@ def summarize_without_finding(facts: DiagnosisFacts) -> str:
     """Return the headline of a diagnosis that has no finding. It says "no finding" only if requests succeed."""
     services = [facts.services[id_] for id_ in facts.scope.services]
     qualifier = " in what could be examined" if facts.missing else ""
-    successes = [text for service in services if (text := traffic.describe_successes(facts, service))]
+    descriptions = [traffic.describe_successes(facts, service) for service in services]
+    successes = list(filter(None, descriptions))
     if not services:
         return f"no finding{qualifier}, and no service to examine"
 

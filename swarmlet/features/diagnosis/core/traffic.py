@@ -10,6 +10,7 @@ from swarmlet.features.diagnosis.core import requests
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.features.diagnosis.core.output import (
     CLIENT_DISCONNECT,
+    RETRY,
     count_logged_requests,
     list_logged_requests,
     shows_progress,
@@ -23,7 +24,6 @@ FAILURES_MAX = 50
 FULL_WINDOW_REQUESTS = 100
 """With this many requests, the ingress may have forgotten earlier ones."""
 RECENT_RETRIES_S = 60.0
-_RETRY = re.compile(r"(?i)\b(retr(y|ying|ied)|trying again)\b")
 _SURRENDER = re.compile(r"(?i)\b(g(iving|ave) up|exhausted|exceeded)\b")
 
 
@@ -53,7 +53,7 @@ def describe_failures(facts: DiagnosisFacts, service: ServiceFacts) -> str:
     if measured := requests.describe_traffic_failures(facts, service):
         return measured
     logged = _count_logged(facts, service)
-    if not (logged.server_errors and requests.is_failing(logged)):
+    if not _is_log_failing(service, logged):
         return ""
     # A caller that retries hides occasional errors from its users.
     if requests.count_successes(logged) and has_only_working_callers(facts, service):
@@ -64,7 +64,7 @@ def describe_failures(facts: DiagnosisFacts, service: ServiceFacts) -> str:
 def describe_successes(facts: DiagnosisFacts, service: ServiceFacts) -> str:
     """Describe a service's successful requests. Return "" if its requests fail, or if none is known to succeed."""
     logged = _count_logged(facts, service)
-    if requests.describe_traffic_failures(facts, service) or (logged.server_errors and requests.is_failing(logged)):
+    if requests.describe_traffic_failures(facts, service) or _is_log_failing(service, logged):
         return ""
     candidates = []
     last_request_at = facts.at - service.requests.last_error_age_s
@@ -130,10 +130,19 @@ def record_failed_requests(
     return FailureRecord(tuple(Failure(at, at) for at in sorted(last_times)), known_since=facts.at)
 
 
+def _is_log_failing(service: ServiceFacts, logged: RequestOutcomes) -> bool:
+    """Return whether the statuses in a service's log show that its requests fail. Only 5xx statuses count."""
+    # If the ingress is its only client and saw no such status, the log is about the service's own outgoing calls.
+    has_only_ingress = service.requests.requests and not any(port.proxied for port in service.ports)
+    if has_only_ingress and not service.requests.server_errors and requests.is_succeeding(service.requests):
+        return False
+    return bool(logged.server_errors) and requests.is_failing(logged)
+
+
 def _retries_successfully(facts: DiagnosisFacts, caller: ServiceFacts) -> bool:
     """Return whether a caller's log shows that it retries its calls, never gives up, and completes its work."""
     lines = collect_lines(caller, facts.at - RECENT_RETRIES_S)
-    retry_times = [line.at for line in lines if _RETRY.search(line.text)]
+    retry_times = [line.at for line in lines if RETRY.search(line.text)]
     has_given_up = any(_SURRENDER.search(line.text) for line in lines)
     return bool(retry_times) and not has_given_up and shows_progress(lines, since=min(retry_times))
 

@@ -15,6 +15,7 @@ from tests.features.diagnosis.core.diagnosis_builders import (
     a_service,
     a_task,
     causes,
+    failed_probe,
     findings_for,
 )
 from tests.features.diagnosis.core.test_serving import FRAME, access_line
@@ -252,3 +253,32 @@ def test_successful_requests_do_not_hide_the_errors_of_a_worker() -> None:
     summary = headline(running("api", [], requests=SUCCEEDING), worker)
 
     assert summary.endswith("succeeded, but shop.worker keeps printing «ERROR 550 mailbox unavailable»")
+
+
+@pytest.mark.parametrize(
+    ("line", "ports"),
+    [('{"msg":"the call failed","status":503}', []), ("status=503, retrying", [{"port": 80, "proxied": 9}])],
+)
+def test_the_status_of_an_outgoing_call_is_no_failed_request(line: str, ports: list[Any]) -> None:
+    assert causes(running("api", always(line), requests=SUCCEEDING, ports=ports)) == []
+
+
+@pytest.mark.parametrize(
+    ("last_words", "cause"), [("segment 4 ends early", "crash-at-start"), ("exiting", "unknown-hostname")]
+)
+def test_a_constant_error_explains_a_crash_only_if_nothing_new_follows(last_words: str, cause: str) -> None:
+    task = a_crashing_task(*[NO_STATSD] * 19, last_words, ran_s=20, lookups=STATSD_LOOKUP)
+
+    assert causes(a_service("api", task)) == [f"shop.api {cause}"]
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"), [("loading part 4", "slow-start"), ("WARN the lock is held", "failing-probe")]
+)
+def test_a_start_that_may_be_stuck_gets_no_cause(line: str, cause: str) -> None:
+    now = a_run(*[line] * 9, ran_s=40, probes=failed_probe("port 80: Connection refused"))
+
+    (found,) = findings_for(a_service("api", a_task("running", now=now)))
+
+    assert (found.cause, found.confidence) == (cause, "none")
+    assert line in found.verdict

@@ -85,6 +85,14 @@ async def test_a_crash_loop_keeps_the_first_and_latest_crashes_with_their_logs(t
     assert [[line.text for line in crashe.lines] for crashe in kept.crashes] == [["6"], ["5"], ["4"], ["3"], ["0"]]
 
 
+async def test_a_long_line_keeps_its_reason_but_not_its_secret(tmp_path: Path) -> None:
+    fields = " ".join(f"id{number}={number}" for number in range(400))
+    async with a_node(tmp_path) as node:
+        (crash,) = (await node.crash(f'{fields} error="hunter2 is not a licence" {fields}')).crashes
+
+    assert 'error="${secret} is not a licence"' in crash.lines[0].text
+
+
 async def test_an_ordinary_stop_is_recorded_and_not_gossiped(tmp_path: Path) -> None:
     async with a_node(tmp_path) as node:
         await node.running()

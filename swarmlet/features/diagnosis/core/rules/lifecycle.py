@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmlet.features.diagnosis.core.calls import LOOPBACK_PREFIXES, is_port_reachable
 from swarmlet.features.diagnosis.core.cases import (
     PROBE_SOURCE,
+    REPEATS_MIN,
     RESOURCE_SHORTAGES,
     TaskSymptom,
     TaskUnderDiagnosis,
@@ -118,7 +119,7 @@ class FailingProbeRule(TaskDiagnosisRule):
             failure = f"its probe failed: {message}"
             advice = f"read the quoted lines; if they show no fault, {advice}"
             hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, failure, output)
-            if case.errors:
+            if any(message.group.severity for message in case.leading_messages) or case.errors:
                 # Leave out the probe's message, so that the finding quotes the program's own error instead.
                 message = ""
         return replace(hypothesis, quote=message, advice=advice)
@@ -158,8 +159,9 @@ class SlowStartRule(TaskDiagnosisRule):
         is_unhealthy = _is_declared_unhealthy(case)
         last_messages = group_lines(run.lines[-LAST_LINES_CHECKED:])
         ends_with_error = any(group.severity == SEVERITY_ERROR for group in last_messages)
+        repeats_warning = any(group.severity and len(group.times) >= REPEATS_MIN for group in last_messages)
         is_overdue = is_unhealthy or case.symptom is TaskSymptom.UNREADY
-        if run.was_ready or ends_with_error or not is_overdue or _is_between_crashes(case):
+        if run.was_ready or ends_with_error or repeats_warning or not is_overdue or _is_between_crashes(case):
             return None
 
         # A program that is still starting refuses the probe's connections, and listens on no port at all.

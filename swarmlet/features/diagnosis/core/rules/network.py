@@ -84,7 +84,7 @@ class UnresolvedNameRule(TaskDiagnosisRule):
         clue = case.clues.get(self.cause)
         failed_lookups = calls.find_failed_lookups(case)
         last_lines = case.run.lines[-LAST_LINES_CHECKED:] if case.symptom is TaskSymptom.CRASHES else ()
-        text = clue.text if clue else " ".join(line.text for line in last_lines)
+        text = clue.text if clue else " ".join(line.text for line in last_lines if not case.is_usual(line.text))
         words = set(calls.extract_hosts(text))
         mentioned_lookups = (lookup for lookup in failed_lookups if words.issuperset(calls.extract_hosts(lookup.name)))
         # A DNS error that mentions none of the failed lookups is attributed to the first of them.
