@@ -5,6 +5,8 @@ failure has such a line nearby (recall). A message is *background* if it is also
 recurred since before its task got requests.
 """
 
+import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
@@ -41,7 +43,7 @@ class FailureRecord(NamedTuple):
 
     failures: tuple[Failure, ...] = ()
     known_since: float = 0.0
-    known_until: float = float("inf")
+    known_until: float = math.inf
 
     @property
     def total(self) -> int:
@@ -97,12 +99,12 @@ def _rate_message(
 ) -> RankedMessage:
     """Rate a message that was printed at `times`."""
     is_timer = len(times) > BACKGROUND_LINES_MIN and min(times) < ready_at
-    times = [at for at in times if at >= ready_at]
+    times = sorted(at for at in times if at >= ready_at)
 
     # Precision: how close each line is to a failure. A line says nothing if a failure beside it would have gone unseen.
     closenesses = []
     for at in times:
-        closeness = max((_measure_closeness(at, failure) for failure in record.failures), default=0.0)
+        closeness = _measure_closeness(at, record.failures)
         if closeness or record.known_since <= at <= record.known_until:
             closenesses.append(closeness)
     precision = sum(closenesses) / max(len(closenesses), 1)
@@ -110,7 +112,7 @@ def _rate_message(
     # Recall: the share of failures with a line nearby. One line cannot account for several failures.
     matched_failures = 0
     for failure in covered_failures:
-        nearby_count = sum(_measure_distance_s(at, failure) <= NEAR_S for at in times)
+        nearby_count = bisect_right(times, failure.end + NEAR_S) - bisect_left(times, failure.start - NEAR_S)
         matched_failures += min(nearby_count, failure.total)
     matched_failures = min(matched_failures, len(times))
     recall = matched_failures / max(sum(failure.total for failure in covered_failures), 1)
@@ -124,11 +126,9 @@ def _rate_message(
     return RankedMessage(group, round(relevance, 1), coincidence, matched_failures, is_background)
 
 
-def _measure_distance_s(at: float, failure: Failure) -> float:
-    return max(failure.start - at, at - failure.end, 0)
-
-
-def _measure_closeness(at: float, failure: Failure) -> float:
-    """Return 1 for a line during a failure, less for a line near it, and 0 for any other."""
-    distance_s = _measure_distance_s(at, failure)
+def _measure_closeness(at: float, failures: Sequence[Failure]) -> float:
+    """Return 1 for a line during a failure, less for a line near one, and 0 for any other."""
+    next_index = bisect_right(failures, at, key=lambda failure: failure.start)
+    neighbours = failures[max(next_index - 1, 0) : next_index + 1]
+    distance_s = min((max(failure.start - at, at - failure.end, 0) for failure in neighbours), default=math.inf)
     return HALF_CLOSENESS_S / (HALF_CLOSENESS_S + distance_s) if distance_s <= NEAR_S else 0.0

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from swarmlet.features.diagnosis.core import calls, timeline
 from swarmlet.features.diagnosis.core.cases import CallerReport, TaskSymptom, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.hypotheses import RootCause
+from swarmlet.features.diagnosis.core.output import SEVERITY_ERROR
 from swarmlet.features.diagnosis.core.phrases import classify_log_lines
 from swarmlet.features.diagnosis.core.ranking import RankedMessage
 from swarmlet.features.diagnosis.core.rules.serving import SERVER_SIDE_ERRORS
@@ -107,6 +108,8 @@ def _find_repeated_messages(
 ) -> Iterator[Source]:
     """Yield the dependencies that logged a problem around the failures, which one of the caller's `errors` repeats."""
     for dependency in dependencies:
+        if dependency.serves_requests:
+            continue  # services that are built alike print the same noise
         for message in dependency.ranked_messages[:MESSAGES_COMPARED_MAX]:
             if not (message.group.severity and message.matched_failures) or message.group.is_request:
                 continue
@@ -157,12 +160,13 @@ def _find_coinciding_messages(caller: TaskUnderDiagnosis, dependencies: list[Tas
     sources = []
     for dependency in dependencies:
         message = _find_coinciding_message(dependency)
-        if message is None:
+        if message is None or dependency.serves_requests:
             continue
-        # Any server may log each call. An ordinary line counts only if nothing suggests that those calls succeed.
-        is_database = identify_image(dependency.task.template.image) is not None
-        is_backend = dependency.service.id in called_ids and not is_database and not dependency.serves_requests
-        if message.group.severity or (is_backend and not own_messages):
+        # Any server may log each call. A line that is no error counts only if the caller has none of its own, and an
+        # ordinary line only in a backend that the caller calls itself.
+        is_backend = dependency.service.id in called_ids and not identify_image(dependency.task.template.image)
+        is_only_lead = not own_messages and (message.group.severity or is_backend)
+        if message.group.severity == SEVERITY_ERROR or is_only_lead:
             summary = f"logs the same message whenever {caller.service.id} fails"
             sources.append((message.relevance, Source(dependency, summary, message.group.text)))
     sources.sort(key=lambda entry: -entry[0])

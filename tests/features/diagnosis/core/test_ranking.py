@@ -130,6 +130,7 @@ def test_the_evidence_is_followed_to_the_dependency(api_lines: tuple[str, ...], 
         ((*FRAME, "KeyError: 'price'"), with_failures("ERROR: canceling autovacuum task")),
         (("ERROR the request failed",), always("ERROR: canceling autovacuum task")),
         (("ERROR the request failed",), with_failures("LOG: could not receive data from client")),
+        (("ERROR the tenant is paused",), with_failures("WARN no such key")),
         ((access_line(500),), with_failures("LOG: connection received")),
     ],
 )
