@@ -60,6 +60,8 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True):
     """A swarmlet command, in which `STACK` stands for the stack's name."""
     clock: dict[str, int] = field(default_factory=dict)
     """Set the nodes' clocks ahead by these many seconds."""
+    visit: dict[str, int] = field(default_factory=dict)
+    """Keep requesting these paths of the case's `url`, and wait until they steadily get these statuses."""
 
 
 class Case(Struct, frozen=True, forbid_unknown_fields=True):
@@ -77,10 +79,24 @@ class Case(Struct, frozen=True, forbid_unknown_fields=True):
     """The service or node that has the cause, or a list of acceptable ones."""
     ask: str = ""
     """The service that the operator asks about; the whole stack by default."""
+    url: str = ""
+    """The ingress's host name, or a published port, for `visit` steps. No two cases share either."""
+    report: str = ""
+    """The URL of the public report that the case is modelled on. Such a case is scored by `planted/scoring.py`."""
+    decisive: str = ""
+    """A regular expression for the log sentence or fact that a person needs. White space is ignored."""
+    causes: list[str] = field(default_factory=list)
+    """The acceptable causes of a case with a `report`, if any; `*` is a wildcard."""
 
     def __post_init__(self) -> None:
-        if self.is_faulty and not (self.cause and self.blames and self.proof):
-            raise ValueError(f"{self.name}: a fault needs 'cause', 'blames' and 'proof'")
+        answer_key = "decisive" if self.report else "cause"
+        answer = self.decisive if self.report else self.cause
+        if self.is_faulty and not (answer and self.blames and self.proof):
+            raise ValueError(f"{self.name}: a fault needs '{answer_key}', 'blames' and 'proof'")
+
+    @property
+    def culprits(self) -> list[str]:
+        return [self.blames] if isinstance(self.blames, str) else self.blames
 
     @property
     def is_faulty(self) -> bool:
@@ -103,8 +119,8 @@ class Case(Struct, frozen=True, forbid_unknown_fields=True):
         """Return whether the first finding has the right cause and subject, or a healthy case has no finding."""
         if not (self.is_faulty and findings):
             return not (self.is_faulty or findings)
-        places = [self.blames] if isinstance(self.blames, str) else self.blames
-        return findings[0]["cause"] == self.cause and findings[0]["subject"].removeprefix(f"{self.stack}.") in places
+        subject = findings[0]["subject"].removeprefix(f"{self.stack}.")
+        return findings[0]["cause"] == self.cause and subject in self.culprits
 
 
 def all_cases() -> list[Case]:

@@ -1,4 +1,4 @@
-"""Inject a case's fault on lab hosts. It is confirmed from task statuses and logs, never from the diagnosis."""
+"""Inject a case's fault on lab hosts. It is confirmed from statuses, logs and responses, never from the diagnosis."""
 
 import json
 import re
@@ -14,6 +14,7 @@ from lab import image, public_images
 from lab.cluster import Cluster, NotYet, cluster, eventually, kill_container, unix_connection
 from lab.workspace import run
 from planted.case import Case, Services, Sign, Step
+from planted.traffic import Visitor
 from soaking.machines import give_clock, set_clock
 
 PROGRAMS = {"python": ("python3", "-u", "/app/main.py"), "sh": ("sh", "/app/run.sh")}
@@ -23,6 +24,8 @@ ELF_MACHINE, S390 = slice(18, 20), (22).to_bytes(2, "little")
 TAKES_EFFECT_S = 90.0
 POLL_S = 1.0
 LOG_LINES = 200
+STEADY_ROUNDS = 6
+"""Two rounds of requests to each host."""
 ONE_CHANGE = Lock()
 """The API rejects a deploy that conflicts with five others in a row."""
 
@@ -42,17 +45,21 @@ def three_hosts() -> Iterator[Cluster]:
 def planted(lab: Cluster, case: Case) -> Iterator[None]:
     """Deploy a case and inject its fault. Raises `ConditionTimeout` if it has no effect."""
     services = case.services
+    visitor = Visitor(case.url, lab.addresses)
     _deploy(lab, case, services)
     try:
         for step in case.steps:
             services = updated(services, step)
             _take(lab, case, services, step)
+            if step.visit:
+                _visit(visitor, step.visit)
         for sign in case.proof:
             _await(lab, case, sign)
         if not case.is_faulty:
             _await_convergence(lab, case)
         yield
     finally:
+        visitor.close()
         for agent in lab.agents if case.runs_alone else ():
             set_clock(agent, 0)
         _change(lab, case, "DELETE")
@@ -108,6 +115,11 @@ def _take(lab: Cluster, case: Case, services: Services, step: Step) -> None:
         lab.agents[0].cli(*(argument.replace("STACK", case.stack) for argument in step.cli))
     for node, ahead_s in step.clock.items():
         set_clock(agents[node], ahead_s)
+
+
+def _visit(visitor: Visitor, statuses: dict[str, int]) -> None:
+    visitor.visit(list(statuses))
+    eventually(f"requests get {statuses}", lambda: visitor.has_seen(statuses, STEADY_ROUNDS), TAKES_EFFECT_S, POLL_S)
 
 
 def _await_convergence(lab: Cluster, case: Case) -> None:
