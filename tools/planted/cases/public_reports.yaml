@@ -246,6 +246,8 @@ broker-blocks-its-publishers:
   services:
     broker:
       image: rabbitmq:4-alpine
+      # With schedulers that spin, it takes a minute to start on a busy machine.
+      environment: {RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"}
       files: {/etc/rabbitmq/rabbitmq.conf: "loopback_users = none\nvm_memory_high_watermark.absolute = 32MiB\n"}
     app:
       command: [gunicorn, --chdir, /app, --bind, ":8000", --threads, "8", "site_app:app"]
