@@ -101,6 +101,7 @@ def test_the_decisive_line_may_wrap_but_must_be_whole_and_on_the_first_screen(te
     [
         ({}, "right"),
         ({"cause": "unknown"}, "absent"),
+        ({"cause": "application-error", "confidence": "none"}, "absent"),
         ({"cause": "crash-at-start", "subject": "web"}, "absent"),
         ({"cause": "out-of-memory"}, "wrong"),
         ({"subject": f"{REPORTED.stack}.web"}, "wrong"),

@@ -39,7 +39,9 @@ def score_diagnosis(case: Case, text: str, findings: list[dict[str, Any]]) -> Sc
     is_right_service = service in case.culprits
     headline = next((row for row in screen if row.strip()), "")
     has_right_headline = is_right_service and service in re.findall(r"[\w-]+", headline)
-    cause = _score_cause(case, findings[0]["cause"] or "", is_right_service)
+    # Without any confidence, the terminal says that no cause is named.
+    is_named = findings[0].get("confidence") != "none"
+    cause = _score_cause(case, findings[0]["cause"] if is_named else "", is_right_service)
     return Score(True, has_right_headline, shows_decisive_line, cause)
 
 
