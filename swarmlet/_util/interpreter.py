@@ -25,18 +25,31 @@ GC_THRESHOLD = 10_000
 
 Most allocations are either freed by reference counting or long-lived, so frequent collections find nothing.
 """
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
+MALLOC_OPTIONS = {M_TRIM_THRESHOLD: 16 << 20, M_MMAP_THRESHOLD: 4 << 20, M_ARENA_MAX: 1}
+"""The parameters of mallopt(3).
+
+By default, glibc returns a freed buffer of a few hundred KiB to the kernel at once. Faulting its pages in again took
+half of the CPU time of a large response. One arena keeps that reserve from being multiplied by the number of threads,
+which rarely allocate at the same time because of the GIL.
+"""
 TRIM_INTERVAL_S = 10.0
 STANDARD_ERROR = 2
 PR_SET_DUMPABLE = 4
 
 
 def tune_interpreter() -> None:
-    """Tune the GIL and garbage collector. Call this at startup, before any threads or event loop.
+    """Tune the GIL, malloc and the garbage collector. Call this at startup, before any threads or event loop.
 
     Objects loaded so far are frozen: they live as long as the agent, and scanning them would take 0.05 s.
     """
     faulthandler.enable(STANDARD_ERROR)  # show a Python traceback if a C library crashes the process
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # other C libraries lack it
+        for option, value in MALLOC_OPTIONS.items():
+            mallopt(option, value)
     _, *older_generation_thresholds = gc.get_threshold()
     gc.set_threshold(GC_THRESHOLD, *older_generation_thresholds)
     gc.freeze()

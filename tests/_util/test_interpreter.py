@@ -23,6 +23,23 @@ assert len(gc.get_objects()) < 1_000
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
+def test_buffers_of_a_stream_are_reused_without_page_faults() -> None:
+    program = """
+import resource
+from swarmlet._util import interpreter
+interpreter.tune_interpreter()
+
+def count_faults():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    buffers = [b"x" * (256 << 10) for _ in range(16)]
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+first, *later = [count_faults() for _ in range(5)]
+assert max(later) < first / 10, (first, later)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
 def test_freeze_gc_freezes_new_objects_without_a_collection() -> None:
     program = """
 import gc

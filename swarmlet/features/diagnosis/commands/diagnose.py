@@ -17,7 +17,8 @@ from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, GET_DIAGNOSIS_BUNDLE, TIMEOUT_S, TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisView, FailureCauseView
-from swarmlet.features.projects.commands.names import AllStacksOption, find_default_stack, resolve_observed_target
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, find_default_stack
+from swarmlet.features.projects.commands.names import resolve_observed_target
 
 NO_CAUSE = "not named, since no measurement supports one"
 app = typer.Typer()

@@ -7,26 +7,20 @@ them only after a command has failed.
 
 import os
 import re
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.options import CONTEXT
-from swarmlet.cli.output import is_machine_readable
-from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError
 
 _UNRESOLVED: ContextVar[tuple[str, ...]] = ContextVar("names without a stack", default=())
 _SLOT_SUFFIX = re.compile(r"\.[0-9]+$")
 SUGGESTIONS_MAX = 3
-AllStacksOption = Annotated[bool, typer.Option("--all-stacks", "-A", help="Ignore this directory's project.")]
 
 
 def find_project() -> str | None:
@@ -92,19 +86,6 @@ def resolve_observed_target(context: typer.Context, name: str | None) -> str | N
     if not is_shell_completion and name is not None and name == find_project():
         return name
     return resolve_target(context, name)
-
-
-def find_default_stack(client: ApiClient) -> str | None:
-    """Return the directory's project if it is deployed, for a command that would otherwise cover all stacks."""
-    project = find_project()
-    if project is None:
-        return None
-    stacks = [stack.name for stack in client.call(LIST_STACKS)]
-    if project not in stacks:
-        return None
-    if len(stacks) > 1 and not is_machine_readable():
-        print(f"note: showing the stack {project}; add --all-stacks for the others", file=sys.stderr)
-    return project
 
 
 def require_project() -> str:

@@ -15,7 +15,7 @@ from swarmlet.cli.output import format_age, is_machine_readable
 from swarmlet.cli.targets import list_target_tasks
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError, escape_unprintable
-from swarmlet.features.projects.commands.names import AllStacksOption, find_default_stack
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, find_default_stack
 from swarmlet.features.stacks.commands.task_tables import (
     TASK_COLUMNS,
     NodeOption,
