@@ -18,12 +18,15 @@ MAIN_BENCHMARKS = (
     "edit",
     "logs",
     "start",
+    "fleet",
+    "syncs",
     "volumes",
     "undo",
     "rehearsal",
     "images",
     "registry",
     "ingress",
+    "diagnose-public-reports",
     "machines",
 )
 

@@ -149,9 +149,12 @@ def _snapshot_views(
 ) -> list[schema.VolumeSnapshotView]:
     views = []
     for node, report in reports.items():
-        fields = {"node": snapshot.node_name(node), "is_available": is_available(snapshot.reconcile_input, node)}
+        name = snapshot.node_name(node)
+        is_up = is_available(snapshot.reconcile_input, node)
         for info in report.snapshots:
-            views.append(schema.VolumeSnapshotView.from_sources(info, volume=volume.name, **fields))
+            views.append(
+                schema.VolumeSnapshotView.from_sources(info, volume=volume.name, node=name, is_available=is_up)
+            )
     return sorted(views, key=lambda view: view.created_at)
 
 

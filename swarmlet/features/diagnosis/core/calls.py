@@ -14,6 +14,7 @@ from swarmlet.model.evidence import RECENT_WORK_S, DnsLookup, RefusalReason, Ref
 
 REFUSAL_AGE_MAX_S = 10.0
 LOOPBACK_PREFIXES = ("127.", "[::1]")
+LOOPBACK_ADVICE = "make the program listen on 0.0.0.0: only the container itself can reach its loopback address"
 CALL_ERRORS = (RootCause.UNKNOWN_HOSTNAME, RootCause.DEPENDENCY_MISSING, RootCause.UPSTREAM_TIMEOUT)
 _HOST = re.compile(r"[a-z0-9_][a-z0-9_.-]*")
 _PORT = re.compile(r"(?:[a-z)]:|\.\d{1,3}:|port[ =])(\d{2,5})\b")

@@ -482,7 +482,9 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             # stopped once it has been absent for more than twice its usual interval plus 2 seconds.
             age_s = self.run.at - last.at
             mean_pause_s = (last.at - first.at) / max(len(lines) - 1, 1)
-            recent_count = sum(self.run.at - line.at <= RECENT_ERROR_WINDOW_S for line in lines)
+            # One failure often prints several lines about its cause, as a chain of exceptions does.
+            recent_lines = [line for line in lines if self.run.at - line.at <= RECENT_ERROR_WINDOW_S]
+            recent_count = max((len(group.times) for group in group_lines(recent_lines)), default=0)
             still_repeats = recent_count >= REPEATS_MIN and age_s <= 2 * mean_pause_s + 2
 
             # A recognized error explains the task's malfunction only if it occurs at least half as often as the error

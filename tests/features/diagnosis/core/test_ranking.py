@@ -202,6 +202,15 @@ def test_a_worker_that_completes_its_work_may_log_errors(success: str) -> None:
     assert causes(running("worker", always(*errors, "received 1 job"))) == ["shop.worker application-error"]
 
 
+def test_the_lines_of_one_error_are_not_its_repetitions() -> None:
+    chained = ("gaierror: Temporary failure in name resolution", "URLError: <Temporary failure in name resolution>")
+    worker = running(
+        "worker", printed([12.1, 2.1], "job 4 done") + printed([12, 2], *chained), run={"lookups": STATSD_LOOKUP}
+    )
+
+    assert causes(worker) == []
+
+
 @pytest.mark.parametrize(
     ("caller", "is_finding"),
     [

@@ -67,7 +67,9 @@ def test_refused_calls_of_a_silent_client_count_while_the_port_is_closed(ask: st
 
     found = causes(a_service("web", a_serving_task(refused=refused)), a_service("api", api), ask=ask)
 
-    assert found == ["shop.web dependency-missing"] * (listening != ["0.0.0.0:80"])
+    # A server that has the port, but only on its loopback address, is at fault itself.
+    cause = "shop.api bad-configuration" if listening == ["127.0.0.1:80"] else "shop.web dependency-missing"
+    assert found == [cause] * (listening != ["0.0.0.0:80"])
 
 
 @pytest.mark.parametrize("problem", FIREWALLS)

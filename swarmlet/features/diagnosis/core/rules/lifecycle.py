@@ -4,7 +4,7 @@ import re
 
 from msgspec.structs import replace
 
-from swarmlet.features.diagnosis.core.calls import LOOPBACK_PREFIXES, is_port_reachable
+from swarmlet.features.diagnosis.core.calls import LOOPBACK_ADVICE, LOOPBACK_PREFIXES, is_port_reachable
 from swarmlet.features.diagnosis.core.cases import (
     PROBE_SOURCE,
     REPEATS_MIN,
@@ -114,7 +114,7 @@ class FailingProbeRule(TaskDiagnosisRule):
                 address for address in case.run.listening_ports if address.endswith(f":{template.probed_port}")
             ]
             if probed_addresses and all(address.startswith(LOOPBACK_PREFIXES) for address in probed_addresses):
-                advice = "make the program listen on 0.0.0.0: only the container itself can reach its loopback address"
+                advice = LOOPBACK_ADVICE
         else:
             failure = f"its probe failed: {message}"
             advice = f"read the quoted lines; if they show no fault, {advice}"

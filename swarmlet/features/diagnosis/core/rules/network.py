@@ -143,13 +143,21 @@ class DependencyAbsentRule(TaskDiagnosisRule):
                 return None  # the dependency is there, so the error has another cause
             target = named_ids[0]
 
-        listening = ", ".join(calls.find_listeners(case, target))
+        addresses = calls.find_listeners(case, target)
+        listening = ", ".join(addresses)
         evidence = (describe_refusal(refused), f"{target} listens on {listening}" if listening else "")
         hypothesis = self.build_hypothesis(
             case, score_measurement(clue), f"can't connect to {target}", *evidence, clue=clue
         )
         command = f"swarmlet ps {target}" if target in case.facts.services else hypothesis.command
-        return replace(hypothesis, callees=(target,), command=command)
+        hypothesis = replace(hypothesis, callees=(target,), command=command)
+
+        port_addresses = [address for address in addresses if address.endswith(f":{port}")]
+        if port_addresses and all(address.startswith(calls.LOOPBACK_PREFIXES) for address in port_addresses):
+            summary = f"listens only on {port_addresses[0]}, so {case.service.id} can't connect to it"
+            cause = RootCause.BAD_CONFIGURATION
+            return replace(hypothesis, cause=cause, summary=summary, origin=target, advice=calls.LOOPBACK_ADVICE)
+        return hypothesis
 
     def _examine_loopback(self, case: TaskUnderDiagnosis, clue: DiagnosticClue, port: int) -> Hypothesis | None:
         """Return a hypothesis if the task connects to localhost on a port that a service in its networks serves."""
