@@ -24,6 +24,7 @@ from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, RootCa
 from swarmlet.features.diagnosis.core.output import (
     CLIENT_DISCONNECT,
     EXIT_ANNOUNCEMENT,
+    PROGRESS_LINES_MIN,
     SEVERITY_ERROR,
     LineGroup,
     group_lines,
@@ -230,7 +231,11 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             return True
         # Without requests, the evidence is that the program keeps completing work after its errors began.
         error_start = min((error.times[0] for error in self.errors), default=0)
-        return shows_progress(self.recent_lines, since=max(error_start, self.run.at - RECENT_ERROR_WINDOW_S))
+        # Long stack traces push that evidence out of the snapshot, so the archived lines count too. If an error has
+        # occurred only twice, there was time for just one report between them.
+        repeat_count = max((len(error.times) for error in self.errors), default=REPEATS_MIN)
+        reports_min = PROGRESS_LINES_MIN if repeat_count >= REPEATS_MIN else 1
+        return shows_progress(self.ranked_lines, max(error_start, self.run.at - RECENT_ERROR_WINDOW_S), reports_min)
 
     @cached_property
     def ranked_lines(self) -> Sequence[OutputLine]:

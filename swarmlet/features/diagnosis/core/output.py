@@ -196,14 +196,14 @@ def _follows_python_frame(line_texts: Sequence[str], index: int) -> bool:
     return False
 
 
-def shows_progress(lines: Sequence[OutputLine], since: float) -> bool:
-    """Return whether a program has repeatedly reported completed work since a Unix time."""
+def shows_progress(lines: Sequence[OutputLine], since: float, reports_min: int = PROGRESS_LINES_MIN) -> bool:
+    """Return whether a program has reported completed work often enough since a Unix time."""
     report_count = 0
     for group in group_lines(lines):
         is_report = _PROGRESS.search(group.text) and not _NEGATION.search(group.text)
         if is_report and not group.is_error and not group.is_request:
             report_count += sum(at >= since for at in group.times)
-    return report_count >= PROGRESS_LINES_MIN
+    return report_count >= reports_min
 
 
 def list_logged_requests(lines: Sequence[OutputLine]) -> list[LoggedRequest]:

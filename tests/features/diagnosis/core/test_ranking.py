@@ -202,6 +202,13 @@ def test_a_worker_that_completes_its_work_may_log_errors(success: str) -> None:
     assert causes(running("worker", always(*errors, "received 1 job"))) == ["shop.worker application-error"]
 
 
+def test_work_between_two_long_traces_counts_although_they_fill_the_snapshot() -> None:
+    trace = (*FRAME * 60, "TimeoutError: timed out")
+    output = printed([16], *trace[-40:]) + printed([11], "job 4 done") + printed([2], *trace[-59:])
+
+    assert causes(running("worker", output)) == []
+
+
 def test_the_lines_of_one_error_are_not_its_repetitions() -> None:
     chained = ("gaierror: Temporary failure in name resolution", "URLError: <Temporary failure in name resolution>")
     worker = running(
