@@ -309,12 +309,16 @@ async def check_an_early_copy_is_not_trusted(nodes: Nodes) -> None:
         await channel.receive()
         raise SwarmletError("failed")
 
-    for fault in (store_nothing, fail):
+    async def stall(_caller: NodeId, _request: None, channel: Channel) -> None:
+        await channel.accept()
+        await asyncio.Event().wait()
+
+    for fault in (store_nothing, fail, stall):
         for index in VOTERS:
             nodes.agents[index].cluster.network.serve(EARLY_COPY, fault)
         upload = nodes[0].start_upload(PUSHED)
         await upload.write(nodes.contents[digest := nodes.generate()])
-        blob = await nodes[0].finish_upload(upload, digest)
+        blob = await asyncio.wait_for(nodes[0].finish_upload(upload, digest), DEADLINE_S)
         assert [nodes.has_file(nodes.index_of(node), digest) for node in blob.holders] == [True, True]
 
 

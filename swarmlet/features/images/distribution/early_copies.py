@@ -16,7 +16,7 @@ from swarmlet._util.waiting import subscribe_to_signals, wait_until
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.blob_errors import TransferFailed
 from swarmlet.features.images.distribution import placement
-from swarmlet.features.images.distribution.calls import EARLY_COPY, BlobCalls, split_into_messages
+from swarmlet.features.images.distribution.calls import EARLY_COPY, STALL_S, BlobCalls, split_into_messages
 from swarmlet.features.images.store import CHUNK_BYTES, BlobStore, Upload
 from swarmlet.model.ids import NodeId
 
@@ -63,9 +63,10 @@ class EarlyCopies:
         node, *_ = placement.rank_holders(self._calls.state, upload.id, other_nodes, preferred=())
         try:
             async with self._send_slots, aclosing(self._read_messages(upload)) as messages:
-                await self._calls.network.duplex(node, EARLY_COPY, None, _SendingChannel(messages))
-        except SwarmletError as error:
-            log.info("early_copy_failed", node=self._calls.name_of(node), error=str(error))
+                async with asyncio.timeout(STALL_S) as stall_timeout:
+                    await self._calls.network.duplex(node, EARLY_COPY, None, _SendingChannel(messages, stall_timeout))
+        except (SwarmletError, TimeoutError) as error:
+            log.info("early_copy_failed", node=self._calls.name_of(node), error=str(error) or "it has stalled")
             return []
         return [node]
 
@@ -103,10 +104,14 @@ class EarlyCopies:
 
 
 class _SendingChannel:
-    """The caller's end of a stream that carries messages only to the peer (`Channel`)."""
+    """The caller's end of a stream that carries messages only to the peer (`Channel`).
 
-    def __init__(self, messages: AsyncIterator[bytes]) -> None:
+    The push waits for this stream, so `stall_timeout` expires if the peer takes too long over one message.
+    """
+
+    def __init__(self, messages: AsyncIterator[bytes], stall_timeout: asyncio.Timeout) -> None:
         self._messages = messages
+        self._stall_timeout = stall_timeout
 
     async def accept(self) -> None:
         """Do nothing, because no client waits for the peer's acceptance."""
@@ -116,11 +121,19 @@ class _SendingChannel:
 
     async def receive(self) -> bytes:
         """Return the next message for the peer. After the last one, wait until the peer's handler has returned."""
+        loop = asyncio.get_running_loop()
+        self._set_deadline(None)  # a client that pauses is no fault of the peer
         message = await anext(self._messages, None)
+        self._set_deadline(loop.time() + STALL_S)
         if message is None:
-            never: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            never: asyncio.Future[bytes] = loop.create_future()
             return await never
         return message
+
+    def _set_deadline(self, at: float | None) -> None:
+        # `receive` runs in a task of its own, which is cancelled only some time after the expiry.
+        if not self._stall_timeout.expired():
+            self._stall_timeout.reschedule(at)
 
 
 async def _receive_until_end(channel: Channel) -> AsyncIterator[bytes]:
