@@ -2,6 +2,7 @@
 
 import atexit
 import gc
+import io
 import sys
 
 STARTUP_GC_THRESHOLD = 200_000
@@ -20,4 +21,7 @@ def main() -> None:
         return
     from swarmlet.main.cli import main as run_command
 
+    # Logs can hold any character, and the locale's encoding may lack it. Standard error does the same by default.
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
     run_command()

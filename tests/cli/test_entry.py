@@ -1,5 +1,6 @@
 """Starting the command: which modules it loads, and how it exits."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -55,6 +56,15 @@ def test_the_version_loads_no_command() -> None:
 
     assert not loaded & COMMANDS
     assert not loaded & {"pydantic", "rich", "swarmlet.client"}
+
+
+def test_a_character_that_the_locale_lacks_is_printed_as_an_escape() -> None:
+    program = f"{PRINT_LOADED}    print(chr(0x20AC))"
+    environment = {**os.environ, "PYTHONIOENCODING": "latin-1"}
+
+    output = subprocess.check_output([sys.executable, "-c", program, "--version"], env=environment)
+
+    assert output.endswith(b"\\u20ac\n")
 
 
 def test_a_command_exits_without_a_final_garbage_collection() -> None:
