@@ -1,7 +1,7 @@
 """Read a task's log file while conmon or a supervisor writes and rotates it.
 
 - Both writers rotate by putting a new file at the path. A reader first finishes the old file through its descriptor.
-- Lines lost to rotation are replaced by one line on the `gap` stream.
+- Lines lost to rotation, or to logrotate's `copytruncate`, are replaced by one line on the `gap` stream.
 - Without `follow`, reading stops at the file's initial end, since a task may write faster than it can be read.
 - A reader holds one block in memory. For a tail it counts lines backwards and parses only those.
 
@@ -9,6 +9,7 @@ Formats: `TIME o|e TEXT` (`process.supervisor`); `TIME stdout|stderr F|P TEXT` (
 """
 
 import asyncio
+import codecs
 import ctypes
 import os
 import re
@@ -29,6 +30,7 @@ READ_BYTES = 128 * 1024
 FILE_TICK_S = time.clock_getres(5)  # CLOCK_REALTIME_COARSE
 """File timestamps lag the clock by up to one kernel tick."""
 ROTATED = "earlier lines are missing: the log reached its size limit and was rotated"
+TRUNCATED = "earlier lines may be missing: another program has truncated the log"
 
 _RECORD = re.compile(
     rb"\0*+(?:(?P<unix_time>\d+\.\d+) (?P<supervisor_stream>[oe])"
@@ -92,10 +94,16 @@ class _LineParser:
             text = self._partial_lines.pop(stream, b"") + fields["text"]
             self._last_timestamp = at
             is_partial = fields["completeness"] == b"P"
-            if is_partial and len(text) <= LOG_LINE_CHARS_MAX:
+            if not is_partial:
+                yield LogLine(at, stream, text.decode(errors="replace"))
+            elif len(text) <= LOG_LINE_CHARS_MAX:
                 self._partial_lines[stream] = text
             else:
-                yield LogLine(at, stream, text.decode(errors="replace"))
+                # A record may end within a character, whose first bytes then belong to the line's next piece.
+                piece, decoded_bytes = codecs.utf_8_decode(text, "replace", False)
+                if decoded_bytes < len(text):
+                    self._partial_lines[stream] = text[decoded_bytes:]
+                yield LogLine(at, stream, piece)
 
     def unfinished(self) -> list[LogLine]:
         """Return the partial lines whose last part never arrived."""
@@ -207,7 +215,13 @@ def _read_until_rotated(path: Path, file: BinaryIO, end: float, parser: _LinePar
         elif not data:
             if was_rotated:
                 return
-            yield []
+            was_truncated = os.fstat(file.fileno()).st_size < file.tell()
+            if was_truncated:
+                file.seek(0)
+                incomplete_record = b""
+                yield [LogLine(time.time(), "gap", TRUNCATED)]
+            else:
+                yield []
 
 
 def _was_rotated(path: Path, file: BinaryIO) -> bool:

@@ -1,5 +1,7 @@
 """Tests for reading log files as conmon writes and rotates them."""
 
+import asyncio
+import os
 from contextlib import aclosing
 from datetime import UTC, datetime
 from pathlib import Path
@@ -7,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.node.runtime import log_files
+from swarmlet.node.runtime.interface import LOG_LINE_CHARS_MAX
 from swarmlet.node.runtime.log_files import ROTATED, read_lines
 
 LATER = "2999-01-01T00:00:00.123456789+01:00"
@@ -105,3 +108,26 @@ async def test_parts_of_a_line_are_joined_within_their_stream(log: Path) -> None
     write(log, "stdout P 1", "stderr F 2", "stdout P 3", "stdout F 4")
 
     assert await texts(log) == ["2", "134"]
+
+
+async def test_a_line_that_is_too_long_is_split_between_characters(log: Path) -> None:
+    text = "€" * LOG_LINE_CHARS_MAX
+    content = text.encode()
+    with log.open("ab") as file:
+        for start in range(0, len(content), 1024):
+            file.write(f"{LATER} stdout P ".encode() + content[start : start + 1024] + b"\n")
+    write(log, "stdout F ")
+
+    assert "".join(await texts(log)) == text
+
+
+async def test_a_follower_continues_after_the_file_was_truncated(log: Path) -> None:
+    write(log, "stdout F a line before the truncation")
+    async with aclosing(read_lines(log, None, True, lambda: True)) as lines, asyncio.timeout(10):
+        await anext(lines)
+
+        os.truncate(log, 0)
+        write(log, "stdout F after")
+
+        assert (await anext(lines)).stream == "gap"
+        assert (await anext(lines)).text == "after"
