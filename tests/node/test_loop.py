@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 import pytest
@@ -94,7 +95,7 @@ def in_host_network(task: Task) -> Task:
 
 @asynccontextmanager
 async def a_node(
-    runtime: FakeRuntime | None = None, drain_s: float = 0.0, settings: NodeSettings = QUICK
+    runtime: FakeRuntime | None = None, drain_s: float = 0.0, settings: NodeSettings = QUICK, **hooks: Any
 ) -> AsyncIterator[Node]:
     """Run a node reconciler and cancel it at the end, like a stopping agent."""
     engine = runtime or FakeRuntime(node_id=NODE)
@@ -105,7 +106,7 @@ async def a_node(
         published.append((task, status))
         changed.set()
 
-    loop = a_reconciler(NODE, "alpha", engine, publish, settings=replace(settings, drain_s=drain_s))
+    loop = a_reconciler(NODE, "alpha", engine, publish, settings=replace(settings, drain_s=drain_s), **hooks)
     running = asyncio.create_task(loop.run())
     try:
         yield Node(engine, loop, published, changed)
@@ -154,6 +155,23 @@ async def test_an_assigned_task_runs_with_its_environment() -> None:
         assert container.spec.template.environment == written | {"ID": "3@alpha"}
         assert container.spec.name == "swarmlet-demo.web-t1"
         assert (T1, status) in node.published
+
+
+async def test_task_that_is_stopped_while_it_waits_for_its_network_never_runs() -> None:
+    runtime = FakeRuntime(node_id=NODE)
+    runtime.start_address = "10.210.7.2"
+    network_is_ready = asyncio.Event()
+    async with a_node(runtime, wait_for_network=lambda _task: network_is_ready.wait()) as node:
+        node.loop.set_desired_tasks([a_task()])
+        await node.until(lambda: T1 in node.loop.statuses() and node.status().address != "")
+        node.loop.set_desired_tasks([stopped(a_task())])
+        await node.until_phase(Phase.STOPPING)
+
+        network_is_ready.set()
+        status = await node.until_phase(Phase.STOPPED)
+
+        assert (status.exit_code, status.address) == (None, "")
+        assert not runtime.containers, "it would keep its address"
 
 
 DATA = Mount(kind=MountKind.VOLUME, source="demo_data", target="/data")

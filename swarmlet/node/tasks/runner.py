@@ -11,6 +11,7 @@ the state. Meanwhile the last status stays published, with the error as its mess
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 from typing import Protocol, assert_never
 
 import structlog
@@ -36,6 +37,7 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     EngineDamaged,
     ImageUnavailable,
+    NoSuchContainer,
     Runtime,
     StagedPath,
     log_and_suppress_errors,
@@ -408,14 +410,14 @@ class TaskRunner:
                     await self._context.hooks.provide_files(self.task)  # again, since a reboot deletes the files
                     if self._context.hooks.volumes is not None:
                         await self._context.hooks.volumes.check(self.task)
+                on_address = partial(self._announce_address, operation.container)
                 async with self._stage_host_paths(self.task) as staged_paths:
-                    running = await runtime.start(operation.container, staged_paths.keys(), self._announce_address)
+                    running = await runtime.start(operation.container, staged_paths.keys(), on_address)
                 return events.OperationSucceeded(running)
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
             case events.RemoveContainer():
-                await self._context.hooks.before_removal(operation.container)
-                await runtime.remove(operation.container)
+                await self._remove(operation.container)
             case events.InspectContainer():
                 listing = await self._context.inventory.list_containers()
                 return events.ContainerInspected(listing.containers.get(self._machine.task_id))
@@ -423,11 +425,25 @@ class TaskRunner:
                 assert_never(operation)
         return events.OperationSucceeded()
 
-    async def _announce_address(self, address: str) -> None:
-        """Publish the address of a container whose program is about to run, and wait until it can be used."""
+    async def _announce_address(self, container: ContainerId, address: str) -> None:
+        """Publish the address of a container whose program is about to run, and wait until it can be used.
+
+        Raises:
+            NoSuchContainer: If the task was stopped meanwhile. Its program must then not run.
+        """
         self.handle_event(events.AddressAssigned(address))
         if self.task is not None:
             await self._context.hooks.wait_for_network(self.task)
+
+        may_remove_containers = self.task_state.restriction is None
+        if not self.task_state.wants_to_run and may_remove_containers:
+            # An initialised container never exits, so it would keep its address and its mounts.
+            await self._remove(container)
+            raise NoSuchContainer(container)
+
+    async def _remove(self, container: ContainerId) -> None:
+        await self._context.hooks.before_removal(container)
+        await self._context.runtime.remove(container)
 
     async def _create(self, task: Task) -> events.ContainerCreated:
         """Build the task's container spec, prepare its files and volumes, and create the container."""

@@ -98,6 +98,8 @@ class FakeRuntime:
         self.image_checks: dict[str, HealthCheck] = {}
         self.create_failures: dict[TaskId, str] = {}
         self.start_failures: dict[TaskId, str] = {}
+        self.start_address = ""
+        """If not empty, every start announces this address before the container runs."""
         self.ignores_sigterm: set[TaskId] = set()
         """Tasks that only SIGKILL stops: `stop` waits for `end_grace` or `exit` before killing them."""
         self.endpoints: dict[TaskId, tuple[Endpoint, ...]] = {}
@@ -246,6 +248,8 @@ class FakeRuntime:
             raise EngineDamaged(self.damage)
         if task in self.start_failures:
             raise ContainerFailed(self.start_failures[task])
+        if on_address is not None and self.start_address:
+            await on_address(self.start_address)
         container.seen = replace(
             container.seen,
             state=ContainerState.RUNNING,
