@@ -37,7 +37,7 @@ RECENT_CHANGE_S = 900.0
 _WORD = re.compile(r"""(?<![\w./-])[A-Za-z]{2,}(?![\w/=-]|\.\w|":)""")
 """Matches a word of prose, as opposed to a part of a path, a class name or a field name."""
 _CLIENT_MISTAKE = re.compile(
-    r"(?i)authenticat|password|credentials|unauthori[sz]ed|(access|permission) denied for|syntax|duplicate|violates"
+    r"(?i)authenticat|unauthori[sz]ed|(access|permission) denied for|syntax|duplicate|violates"
     r"|does(n't| not) exist|unknown (column|command|database)|invalid input|wrong ?(type|number)|too long for"
     r"|\b(http|status|error|code|returned)\W{1,3}4\d\d\b"
 )
@@ -91,7 +91,8 @@ def find_source(caller: TaskUnderDiagnosis) -> Source | None:
         if source := next(sources, None):
             is_only_caller_changed = _was_just_changed(caller) and not _was_just_changed(source.case)
             is_only_source_changed = _was_just_changed(source.case) and not _was_just_changed(caller)
-            is_mistake = _CLIENT_MISTAKE.search(source.line) is not None
+            is_failed_login = classify_log_lines([source.line]) == [RootCause.BAD_CREDENTIALS]
+            is_mistake = is_failed_login or _CLIENT_MISTAKE.search(source.line) is not None
             return source._replace(blames_caller=is_only_caller_changed or (is_mistake and not is_only_source_changed))
     return None
 
