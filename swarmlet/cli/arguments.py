@@ -57,6 +57,8 @@ def declare_timeout(help_text: str) -> object:
 
 def parse_timestamp(argument: str, now: float) -> float:
     """Parse a duration ago or an ISO timestamp into Unix time. The default time zone is the local one."""
+    if re.fullmatch(r"[0-9]{10}(\.[0-9]+)?", argument):  # a Unix time, as Docker accepts
+        return float(argument)
     # The cluster's messages end their times with "UTC", and users copy them.
     timestamp = re.sub(r" UTC$", "+00:00", argument)
     with suppress(ValueError):

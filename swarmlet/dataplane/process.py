@@ -196,6 +196,7 @@ class DataPlaneProcess:
         elif kind == ControlKind.BARRIER:
             self._plane.call_when_applied(partial(write_message, agent, ControlKind.BARRIER_PASSED, *fields))
         elif kind == ControlKind.PORT_STATS_REQUEST:
+            self._send_ingress_metrics(agent)  # a diagnosis must see the request that its user has just made
             self._workers.collect_ports(lambda ports: write_message(agent, ControlKind.PORT_STATS, ports))
         elif kind == ControlKind.CALL_LOG_REQUEST:
             request_number, *query = fields
@@ -259,14 +260,18 @@ class DataPlaneProcess:
         report = self._workers.merge_reports(self._plane.report())
         if self._agent is not None and time.monotonic() >= self._last_heartbeat_at + HEARTBEAT_INTERVAL_S:
             self._last_heartbeat_at = time.monotonic()
-            metrics = self._workers.merge_ingress_metrics(self._plane.ingress_metrics())
-            if metrics != self._last_sent_metrics:
-                self._last_sent_metrics = metrics
-                write_message(self._agent, ControlKind.INGRESS_METRICS, metrics)
+            self._send_ingress_metrics(self._agent)
             write_message(self._agent, ControlKind.HEARTBEAT)  # last, since it confirms that the metrics are current
         if self._agent is not None and report != self._last_sent_report:
             self._last_sent_report = report
             write_message(self._agent, ControlKind.REPORT, *report)
+
+    def _send_ingress_metrics(self, agent: asyncio.StreamWriter) -> None:
+        """Send the ingress's metrics if they have changed."""
+        metrics = self._workers.merge_ingress_metrics(self._plane.ingress_metrics())
+        if metrics != self._last_sent_metrics:
+            self._last_sent_metrics = metrics
+            write_message(agent, ControlKind.INGRESS_METRICS, metrics)
 
     def _send_to_agent(self, kind: ControlKind, payload: object) -> None:
         if self._agent is not None:

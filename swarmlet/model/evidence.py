@@ -326,8 +326,8 @@ class EvidenceQuery(_Evidence):
     """Maximum number of crash snapshots per task."""
     include_live: bool = True
     only_failures: bool = False
-    requests_of: tuple[str, ...] = Field(default=(), max_length=SERVICES_MAX)
-    """The services for which to report the latest requests and connections through the node's ingress and proxy."""
+    requests_of: dict[str, float] = Field(default_factory=dict, max_length=SERVICES_MAX)
+    """The services whose latest requests and connections to report, each with the greatest age of a request in s."""
     timeout_s: float = Field(default=1.2, gt=0, le=QUERY_S_MAX)
     """The time after which the node responds with what it has."""
 

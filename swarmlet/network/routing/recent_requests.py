@@ -74,9 +74,9 @@ class RecentRequests:
             service: window for service, window in self._reports.items() if now - window[-1].at <= RECENT_WORK_S
         }
 
-    def summarize(self, service: str, now: float) -> RequestOutcomes:
-        """Return the outcome of a service's latest requests."""
-        reports = [report for report in self._reports.get(service, ()) if now - report.at <= RECENT_WORK_S]
+    def summarize(self, service: str, now: float, age_s_max: float = RECENT_WORK_S) -> RequestOutcomes:
+        """Return the outcome of a service's latest requests, without those that were reported before `age_s_max`."""
+        reports = [report for report in self._reports.get(service, ()) if now - report.at <= age_s_max]
         error_reports = [report for report in reports if report.server_errors]
         # Ages and counts are relative to the last server error or, if there is none, to the last request.
         reference_reports = error_reports or reports

@@ -31,6 +31,7 @@ FILE_TICK_S = time.clock_getres(5)  # CLOCK_REALTIME_COARSE
 """File timestamps lag the clock by up to one kernel tick."""
 ROTATED = "earlier lines are missing: the log reached its size limit and was rotated"
 TRUNCATED = "earlier lines may be missing: another program has truncated the log"
+CUT_OFF = "lines are missing: the log could not be written, as on a full disk"
 
 _RECORD = re.compile(
     rb"\0*+(?:(?P<unix_time>\d+\.\d+) (?P<supervisor_stream>[oe])"
@@ -41,6 +42,7 @@ _RECORD = re.compile(
 
 Leading zero bytes are skipped: a power loss can leave them at the end of a file, where they precede the next record.
 """
+_CONMON_HEAD = re.compile(rb"(?P<time>\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{9}[-+]\d\d:\d\d) std(?:out|err) [FP] ")
 _PARTIAL_RECORD = re.compile(rb"\S+ std(out|err) P ")
 _AT_EMPTY_PATH = 0x1000
 _STATX_BTIME = 0x800
@@ -72,6 +74,20 @@ async def read_lines(
         yield line
 
 
+def _find_appended_record(record: bytes) -> int:
+    """Return where a record begins that follows one which a full disk has cut off, or 0 if there is none."""
+    # The expression is slow, and would otherwise search every line.
+    if record.count(b" std") < 2 and _CONMON_HEAD.match(record):
+        return 0
+    own_head = _CONMON_HEAD.match(record.lstrip(b"\0"))
+    for head in _CONMON_HEAD.finditer(record):
+        # A program may print records of another log, but those are older than its own line.
+        is_later = head["time"] > own_head["time"] if own_head else not _RECORD.match(record[: head.start()])
+        if is_later:
+            return head.start()
+    return 0
+
+
 class _LineParser:
     """Parser that joins partial records. A line takes its last part's timestamp, so timestamps stay ordered."""
 
@@ -81,7 +97,11 @@ class _LineParser:
 
     def parse(self, records: list[bytes]) -> Iterator[LogLine]:
         """Yield the lines that these records complete, and keep partial lines for the next call."""
-        for fields in filter(None, map(_RECORD.match, records)):
+        for record in records:
+            record_start = _find_appended_record(record)
+            fields = _RECORD.match(record, record_start)
+            if fields is None:
+                continue
             try:
                 if fields["unix_time"]:
                     at = float(fields["unix_time"])
@@ -89,6 +109,8 @@ class _LineParser:
                     at = datetime.fromisoformat(fields["iso_time"].decode()).timestamp()
             except ValueError:
                 continue  # a full disk has cut this record off
+            if record_start:
+                yield LogLine(at, "gap", CUT_OFF)
             stream_letter = fields["supervisor_stream"] or fields["conmon_stream"]  # "o" or "e"
             stream: Stream = "stdout" if stream_letter == b"o" else "stderr"
             text = self._partial_lines.pop(stream, b"") + fields["text"]

@@ -58,3 +58,11 @@ def test_the_times_of_errors_are_kept() -> None:
     reports = recent.summarize("shop.web", 10).error_reports
 
     assert [(report.age_s, report.errors) for report in reports] == [(9, 3), (7, 1)]
+
+
+def test_requests_from_before_a_time_are_left_out() -> None:
+    recent = RecentRequests()
+    for second, routes in enumerate(([], [a_route(20, 0)], [a_route(20, 3)])):
+        recent.record(routes, second)
+
+    assert recent.summarize("shop.web", 10, age_s_max=8.5).requests == 3

@@ -131,3 +131,19 @@ async def test_a_follower_continues_after_the_file_was_truncated(log: Path) -> N
 
         assert (await anext(lines)).stream == "gap"
         assert (await anext(lines)).text == "after"
+
+
+@pytest.mark.parametrize("stump", ["2020-01-01T00:00:00.000000000+00:00 stderr F half a li", "2020-01-01T00:0"])
+async def test_a_record_that_a_full_disk_has_cut_off_does_not_swallow_the_next(log: Path, stump: str) -> None:
+    await asyncio.to_thread(log.write_text, f"{stump}2021-01-01T00:00:00.000000000+00:00 stdout F next\n")
+
+    gap, line = [line async for line in read_lines(log, None, False, lambda: False)][-2:]
+
+    assert (gap.stream, line.text, line.at) == ("gap", "next", datetime(2021, 1, 1, tzinfo=UTC).timestamp())
+
+
+async def test_a_line_may_quote_an_earlier_record(log: Path) -> None:
+    quoted = "copied 2020-01-01T00:00:00.000000000+00:00 stdout F hello"
+    write(log, f"stdout F {quoted}")
+
+    assert await texts(log) == [quoted]

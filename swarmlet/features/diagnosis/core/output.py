@@ -66,6 +66,7 @@ _HTTP_STATUS = re.compile(
     r"""\b(?:GET|HEAD|POST|PUT|PATCH|DELETE) /\S*(?: HTTP/[\d.]+)?\W{1,9}([1-5]\d\d)\b"""  # GET /a HTTP/1.1" 200
     r"""|\bstatus(?:_?[cC]ode)?"?[=:] ?"?([1-5]\d\d)\b"""  # status=200, or "statusCode": 200
     r"""|\| ([1-5]\d\d) \|"""  # | 200 |
+    r"""|[\[ ]([1-5]\d\d)\]?:? (?:GET|HEAD|POST|PUT|PATCH|DELETE) /"""  # [200]: GET /a
     r"""|\bCompleted ([1-5]\d\d) """  # Completed 200 OK
     r"""|/-?\d+/\+?\d+ ([1-5]\d\d) \+?\d+ """  # HAProxy's timings, status and size: 0/0/1/2/3 200 512
 )

@@ -104,7 +104,7 @@ def _rate_message(
     # Precision: how close each line is to a failure. A line says nothing if a failure beside it would have gone unseen.
     closenesses = []
     for at in times:
-        closeness = _measure_closeness(at, record.failures)
+        closeness = measure_closeness(at, record.failures)
         if closeness or record.known_since <= at <= record.known_until:
             closenesses.append(closeness)
     precision = sum(closenesses) / max(len(closenesses), 1)
@@ -126,7 +126,7 @@ def _rate_message(
     return RankedMessage(group, round(relevance, 1), coincidence, matched_failures, is_background)
 
 
-def _measure_closeness(at: float, failures: Sequence[Failure]) -> float:
+def measure_closeness(at: float, failures: Sequence[Failure]) -> float:
     """Return 1 for a line during a failure, less for a line near one, and 0 for any other."""
     next_index = bisect_right(failures, at, key=lambda failure: failure.start)
     neighbours = failures[max(next_index - 1, 0) : next_index + 1]

@@ -77,7 +77,10 @@ def summarize_without_finding(facts: DiagnosisFacts) -> str:
 
     summary = f"no verdict{qualifier}, since no request was seen to succeed"
     for case, message in leads:
-        if case.run.at - max(message.group.times) <= RECENT_WORK_S:
+        # A program that became ready has got over what it printed before.
+        last_at = max(message.group.times)
+        ready_at = case.task.status.changed_at if case.task.status and case.task.is_ready else 0.0
+        if last_at > ready_at and case.run.at - last_at <= RECENT_WORK_S and not message.group.is_request:
             return f"{summary}; the best lead is from {case.service.id}: {quote(message.group.text)}"
     return f"{summary}; a route or an access log would show requests"
 

@@ -77,14 +77,15 @@ class CrashReportService:
 
     async def _collect(self, _sender: NodeId, query: EvidenceQuery) -> NodeEvidence:
         """Serve `EVIDENCE_RPC`: return this node's task evidence, with its request and connection counts by service."""
+        evidence, ports = await asyncio.gather(
+            self.recorder.query_evidence(query), self._fetch_port_outcomes(tuple(query.requests_of), query.timeout_s)
+        )
+        # The data plane has sent its latest requests with the ports.
         requests = {}
-        for id_ in query.requests_of:
-            outcome = self._reports.recent_requests.summarize(id_, time.monotonic())
+        for id_, age_s_max in query.requests_of.items():
+            outcome = self._reports.recent_requests.summarize(id_, time.monotonic(), age_s_max)
             if outcome.requests:
                 requests[id_] = outcome
-        evidence, ports = await asyncio.gather(
-            self.recorder.query_evidence(query), self._fetch_port_outcomes(query.requests_of, query.timeout_s)
-        )
         return evidence.model_copy(update={"requests": requests, "ports": ports})
 
     async def _fetch_port_outcomes(

@@ -8,6 +8,7 @@ from swarmlet.features.diagnosis.core.excerpts import LINE_CHARS_MAX, shorten
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import ArchivedLine, LogSearchQuery
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.evidence import ITEMS_MAX, RECENT_WORK_S, TEXT_CHARS_MAX, OutputLine, strip_terminal_escapes
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
@@ -35,8 +36,8 @@ async def add_archived_lines(
         query = LogSearchQuery(service=service.id, tail=SEARCHED_LINES_MAX)
         filters: list[dict[str, float]] = [{"since": facts.at - RECENT_WORK_S}]
         if last_healthy:
-            # Search twice: for that deployment's first lines, and for its last ones.
-            filters.append({"revision": last_healthy.number, "from_start": True})
+            # Search twice: for the first lines of that deployment's tasks, and for its last ones.
+            filters.append({"revision": _find_start(state, last_healthy, service).number, "from_start": True})
             filters.append({"revision": last_healthy.number, "from_start": False})
         try:
             async with asyncio.timeout(timeout_s):
@@ -75,6 +76,15 @@ async def add_archived_lines(
     for gap in sorted(gaps)[:ITEMS_MAX]:
         missing.append(f"log archive: {' '.join(gap.split())}")
     return facts.model_copy(update={"services": services, "missing": tuple(missing)})
+
+
+def _find_start(state: ClusterState, deployment: Deployment, service: ServiceFacts) -> Deployment:
+    """Return the deployment that started the tasks which a service had at another one, if the history has it."""
+    name = service.id.removeprefix(f"{service.stack}.")
+    for earlier in reversed(state.list_activated_deployments(deployment.stack)):
+        if earlier.position <= deployment.position and name in earlier.changed:
+            return earlier
+    return deployment
 
 
 def _shorten_lines(lines: Iterable[ArchivedLine]) -> tuple[OutputLine, ...]:

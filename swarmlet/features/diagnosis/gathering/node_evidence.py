@@ -18,7 +18,7 @@ from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope, HostFacts, ServiceFacts, TaskFacts
-from swarmlet.features.diagnosis.core.requests import sum_outcomes, sum_ports
+from swarmlet.features.diagnosis.core.requests import find_first_ready_time, sum_outcomes, sum_ports
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.diagnosis.endpoints import TIMEOUT_S
 from swarmlet.features.diagnosis.gathering.local_facts import (
@@ -30,6 +30,7 @@ from swarmlet.features.diagnosis.gathering.local_facts import (
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.evidence import (
     ITEMS_MAX,
+    RECENT_WORK_S,
     EvidenceQuery,
     NodeEvidence,
     PortOutcomes,
@@ -79,7 +80,11 @@ async def gather_diagnosis_facts(
         missing.append(f"the requests through {skipped} nodes were not examined")
 
     # Query the nodes concurrently. For a node that fails, `_query_node` returns the reason as a string.
-    query = EvidenceQuery(requests_of=tuple(facts.services), timeout_s=COLLECTION_SHARE * timeout_s)
+    # The requests to a service's earlier tasks say nothing about those that run now.
+    ages_s = {}
+    for id_, service in facts.services.items():
+        ages_s[id_] = min(facts.at - find_first_ready_time(facts, service), RECENT_WORK_S)
+    query = EvidenceQuery(requests_of=ages_s, timeout_s=COLLECTION_SHARE * timeout_s)
     queries = []
     for node, tasks in tasks_by_node.items():
         node_query = query.model_copy(update={"tasks": tuple(tasks)})

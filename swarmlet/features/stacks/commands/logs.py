@@ -3,6 +3,7 @@
 Every option only selects lines of one stream, which the cluster merges from the nodes' archives.
 """
 
+import re
 import time
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple
@@ -55,8 +56,8 @@ def logs(
         bool, typer.Option("--follow", "-f", help="Follow new output, including that of new tasks.")
     ] = False,
     tail: Annotated[
-        int | None, typer.Option("--tail", "-n", min=0, help="Show only the last N lines of each replica.")
-    ] = None,
+        str, typer.Option("--tail", "-n", metavar="N", help="Show only the last N lines of each replica.")
+    ] = "all",
     since: Annotated[
         str | None, typer.Option(metavar="TIME", help="Start at a time: 10m (ago) or 2026-01-31T12:00.")
     ] = None,
@@ -86,7 +87,8 @@ def logs(
     until_at = max(parse_timestamp(until, now), 0.0) if until else None
     if until_at is not None and since_at > until_at:
         raise ActionFailed("NoSuchTime", f"--since {since} is later than --until {until}: swap them")
-    query = LogStreamQuery(revision=revision, since=since_at, until=until_at, grep=grep, tail=tail, follow=follow)
+    count = _parse_tail(tail)
+    query = LogStreamQuery(revision=revision, since=since_at, until=until_at, grep=grep, tail=count, follow=follow)
 
     client = connect()
     is_single_task = len(targets) == 1 and TASK_ID.fullmatch(targets[0]) is not None
@@ -96,6 +98,15 @@ def logs(
             _print_previous_runs(client, target, query, printer)
     else:
         _print_targets(client, targets, query, printer)
+
+
+def _parse_tail(text: str) -> int | None:
+    """Return a number of lines, or None for all of them, which Compose spells `all` or -1."""
+    if text in ("all", "-1"):
+        return None
+    if not re.fullmatch("[0-9]{1,15}", text):
+        raise typer.BadParameter("expected a number of lines, or 'all'", param_hint="'--tail' / '-n'")
+    return int(text)
 
 
 def select_previous_runs(crashes: Sequence[TaskSnapshotView]) -> list[Run]:

@@ -299,3 +299,21 @@ def test_a_start_that_may_be_stuck_gets_no_cause(line: str, cause: str) -> None:
 
     assert (found.cause, found.confidence) == (cause, "none")
     assert line in found.verdict
+
+
+def test_a_status_before_the_method_is_a_request_too() -> None:
+    api = running("api", with_failures("10.210.0.1:4170 [500]: GET /"), ports=[{"port": 80, "proxied": 5}])
+
+    assert causes(api) == ["shop.api failing-requests"]
+
+
+def test_a_silent_program_is_headed_by_the_lookup_that_fails_with_its_requests() -> None:
+    lookups = [{"at": NOW - 7.1, "name": "mysql", "outcome": "SERVFAIL"}]
+
+    (found,) = findings_for(running("api", with_failures(access_line(500)), run={"lookups": lookups}, requests=FAILING))
+
+    assert found.verdict.endswith("it looked up «mysql» and got SERVFAIL") and found.confidence == "none"
+
+
+def test_a_message_from_before_the_task_was_ready_is_no_lead() -> None:
+    assert "io_uring" not in headline(running("db", printed([59.5], "io_uring failed: falling back to libaio")))

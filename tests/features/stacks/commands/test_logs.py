@@ -64,6 +64,8 @@ def agent(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logs]:
     ("arguments", "query"),
     [
         ("shop", {}),
+        ("shop --tail=all", {}),
+        ("shop -n -1 --since 1799057108", {"since": "1799057108.000000000"}),
         ("shop.web shop.db.2", {"only": "shop.web,shop.db.2"}),
         (f"{TASK} shop.db -n 0", {"only": f"{TASK},shop.db", "tail": "0"}),
         ("shop shop.web --grep a -n 20000 --revision 2", {"grep": "a", "tail": "20000", "revision": "2"}),

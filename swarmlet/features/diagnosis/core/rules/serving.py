@@ -2,10 +2,12 @@
 
 from msgspec.structs import replace
 
-from swarmlet.features.diagnosis.core.calls import CALL_ERRORS, find_called_services
+from swarmlet.features.diagnosis.core.calls import CALL_ERRORS, find_called_services, find_failed_lookups
 from swarmlet.features.diagnosis.core.cases import RESOURCE_SHORTAGES, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.features.diagnosis.core.output import quote
+from swarmlet.features.diagnosis.core.ranking import measure_closeness
+from swarmlet.features.diagnosis.core.rules.network import describe_lookup
 from swarmlet.features.diagnosis.core.rules.rule import TaskDiagnosisRule
 from swarmlet.model.databases import identify_image
 
@@ -63,7 +65,7 @@ class FailingRequestsRule(TaskDiagnosisRule):
             return None
         if not (problem := case.service.requests.certificate_problem):
             score = EvidenceStrength.NONE + 1  # outranks only a hypothesis that has no evidence at all
-            return self.build_hypothesis(case, score, self.summary)
+            return replace(self.build_hypothesis(case, score, self.summary), quote=_describe_silent_failure(case))
         summary = "presents a certificate that the ingress rejects"
         fact = f"the ingress reports: {quote(problem)}"
         advice = (
@@ -72,3 +74,13 @@ class FailingRequestsRule(TaskDiagnosisRule):
         )
         hypothesis = self.build_hypothesis(case, EvidenceStrength.MEASURED, summary, fact)
         return replace(hypothesis, cause=RootCause.CERTIFICATE_REJECTED, advice=advice)
+
+
+def _describe_silent_failure(case: TaskUnderDiagnosis) -> str:
+    """Describe a lookup that has failed together with a request, if the program itself says nothing."""
+    if any(message.matched_failures for message in case.leading_messages):
+        return ""
+    for lookup in find_failed_lookups(case):
+        if measure_closeness(lookup.at - case.host.clock_ahead_s, case.failure_record.failures):
+            return describe_lookup(lookup)
+    return ""
