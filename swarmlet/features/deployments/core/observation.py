@@ -13,6 +13,7 @@ from swarmlet.features.volumes.core.operations import find_failures
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import NodeStatus, Service
+from swarmlet.model.quantities import format_size
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.model.volumes import OperationKind
@@ -24,6 +25,8 @@ FAILING_S_MAX = 8.0
 """How long a service may be failing while nothing else advances. Restarts often cure a start in the wrong order."""
 DEADLINE_MARGIN_S = 30.0
 """Added to a service's deadline, so that its rollout reaches its own verdict first."""
+PULL_LINES_MAX = 10
+"""A slow pull gets a line in the log for each tenth of it."""
 PROBLEM_DELAY_S = 3.0
 """Problems are normal while tasks start (nothing listens yet), so they are logged only after this time."""
 
@@ -80,6 +83,12 @@ class Observer:
             if step and (view.id, step) not in self._described_steps:
                 self._described_steps.add((view.id, step))
                 yield f"{view.name}: {step}"
+            if view.pull is not None and view.pull.total_bytes:
+                part = f"part {PULL_LINES_MAX * view.pull.done_bytes // view.pull.total_bytes} of its pull"
+                if (view.id, part) not in self._described_steps:
+                    self._described_steps.add((view.id, part))
+                    amount = f"{format_size(view.pull.done_bytes)} of {format_size(view.pull.total_bytes)}"
+                    yield f"{view.name}: pulling [{amount}]"
             # The text of a problem changes with every restart, so a service gets one for each status.
             is_due = view.problem and now - self._began_at >= PROBLEM_DELAY_S
             if is_due and (view.id, view.status) not in self._described_problems:
