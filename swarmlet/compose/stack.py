@@ -93,6 +93,8 @@ class ParsedStack:
     """The file or variable on the client that holds each config and secret, by secret id."""
     rehearsal_overrides: Mapping[str, RehearsalOverrides] = field(default_factory=dict)
     """By service, for those that declare some."""
+    image_places: Mapping[str, SourceLocation] = field(default_factory=dict)
+    """Where each service's `image` is written."""
 
     @property
     def spec(self) -> StackSpec:
@@ -196,9 +198,13 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         tree = assembler.assemble()
         parsed_services, specs, builds = _parse_stack_services(tree, assembler, context)
     rehearsal_overrides = {}
+    image_places = {}
     for service_name in specs:
-        if rehearsal := parsed_services[service_name].fields.extension.rehearsal:
+        fields = parsed_services[service_name].fields
+        if rehearsal := fields.extension.rehearsal:
             rehearsal_overrides[service_name] = rehearsal
+        if image_node := fields.node_for_key("image"):
+            image_places[service_name] = image_node.place
     return ParsedStack(
         name,
         specs,
@@ -213,6 +219,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         assembler.substituted,
         content_sources=context.content_sources,
         rehearsal_overrides=rehearsal_overrides,
+        image_places=image_places,
     )
 
 
@@ -272,7 +279,10 @@ def _parse_stack_services(
                 awaited_services.add(name)
     specs = {}
     for name, service in active.items():
-        specs[name] = service.spec_with_dependencies(depends_on[name], is_awaited=name in awaited_services)
+        spec = service.spec_with_dependencies(depends_on[name], is_awaited=name in awaited_services)
+        if not service.fields.extension.has_key("auto_update"):
+            spec = spec.model_copy(update={"auto_update": top_level.extension.auto_update})
+        specs[name] = spec
 
     check_host_names(active, context)
     check_pods(active, specs.values(), context)

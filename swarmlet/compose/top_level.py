@@ -59,6 +59,7 @@ from swarmlet.compose.scalars import (
     parse_string_or_list,
     string,
 )
+from swarmlet.compose.service.extension import read_auto_update
 from swarmlet.compose.service.mounts import rebase_mount_source, resolve_host_path
 from swarmlet.compose.service.service import ServiceFields
 from swarmlet.compose.yaml_nodes import Mapping, MappingEntry, Node, is_null
@@ -495,6 +496,13 @@ class IncludeFields(ComposeMapping):
     """The base directory for relative paths in these files."""
 
 
+class StackExtensionFields(ComposeMapping):
+    """The keys of the top-level `x-swarmlet` section."""
+
+    auto_update = key(read_auto_update, None)
+    """The default for each service's `x-swarmlet.auto_update`. Default: `off`."""
+
+
 class TopLevelFields(ComposeMapping):
     """The top-level keys of a Compose file."""
 
@@ -523,6 +531,8 @@ class TopLevelFields(ComposeMapping):
 
     Each spans all nodes.
     """
+    extension = nested_key(StackExtensionFields, name="x-swarmlet")
+    """Settings for the whole stack."""
     models = unsupported_key(
         "run the model as a service of its own", ".*.name .*.model .*.context_size .*.runtime_flags"
     )

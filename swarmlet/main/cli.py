@@ -26,7 +26,7 @@ from swarmlet.main.features import FEATURES
 
 HELP_GROUPS = {
     "Common commands": ("deploy", "plan", "ps", "logs", "exec", "run", "status", "diagnose", "top", "dashboard"),
-    "Deployments": ("history", "approve", "cancel", "rollback", "restore", "backup"),
+    "Deployments": ("history", "approve", "cancel", "rollback", "restore", "backup", "update"),
     "Workloads": ("stack", "service", "task", "job", "image", "volume", "secret", "config"),
     "Cluster": ("machine", "node", "network", "events", "alert", "cluster"),
     "Access and security": ("context", "auth", "policy", "mcp"),

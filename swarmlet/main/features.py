@@ -31,6 +31,7 @@ from swarmlet.features.scanning.feature import SCANNING
 from swarmlet.features.secrets.feature import SECRETS
 from swarmlet.features.sessions.feature import SESSIONS
 from swarmlet.features.stacks.feature import STACKS
+from swarmlet.features.updates.feature import UPDATES
 from swarmlet.features.volumes.feature import VOLUMES
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ FEATURES = (
     REHEARSALS,
     DEPLOYMENTS,
     GIT,
+    UPDATES,
     METRICS,
     MACHINES,
     SCANNING,

@@ -16,10 +16,12 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
 from swarmlet.model.ids import RevisionHash, StackName, VolumeId
+from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.rehearsals import RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicLocation, PublicName
+from swarmlet.model.updates import ImageUpdate
 
 DEPLOYMENTS = "deployments/"
 DEPLOYMENT_INPUTS = "deployment-inputs/"
@@ -105,6 +107,8 @@ class Origin(StrEnum):
     """A commit in a repository that the stack follows."""
     MCP = "mcp"
     """A coding agent."""
+    UPDATE = "update"
+    """An automatic update of images."""
     CLUSTER = "cluster"
     """The cluster itself, as for an automatic rollback."""
 
@@ -115,6 +119,8 @@ class RiskKind(StrEnum):
     DELETES_FILES = "deletes-files"
     DETACHES_DATA = "detaches-data"
     CANNOT_BE_UNDONE = "cannot-be-undone"
+    DOWNGRADES = "downgrades"
+    """Its files name an older image than an update has deployed."""
 
     # Found by a rehearsal.
     LOSES_DATA = "loses-data"
@@ -225,6 +231,10 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """The encrypted Compose files and variables (`workloads.encryption.sources`). Empty if they are not known."""
     is_edit: bool = False
     """Whether its files were edited in the cluster, so that the project's directory may lack the changes."""
+    updates: tuple[ImageUpdate, ...] = ()
+    """If it is an update: the images that it replaces. It then changes nothing else."""
+    window: PublicName = ""
+    """For an automatic update, the maintenance window outside which it is not activated without an approval."""
 
     # Its progress.
     status: DeploymentStatus = DeploymentStatus.BUILDING
@@ -319,6 +329,11 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         """The risks that keep it from being activated."""
         approved_ids = {approval.risk for approval in self.approvals}
         return [risk for risk in self.risks if risk.id not in approved_ids]
+
+    def awaits_window(self, now: float) -> bool:
+        """Return whether it is an automatic update whose rehearsal has outlasted the maintenance window."""
+        is_due = self.status is DeploymentStatus.QUEUED and bool(self.window) and not self.approvals
+        return is_due and not parse_window(self.window).contains(now)
 
     def with_commit_details(self, message: str, commit_author: str) -> Self:
         """Return a copy that has these details if it lacked them, as when it was opened before its checkout."""

@@ -67,8 +67,6 @@ class FollowOptions(FrozenModel):
     """Whether a commit is first tried on a copy of the stack (a rehearsal)."""
     check: tuple[Text, ...] = Field(default=(), max_length=64)
     """A service's name, followed by a command that must succeed there in a rehearsal."""
-    redeploy_interval_s: float | None = Field(default=None, ge=1, le=365 * 86_400.0)
-    """How often the same commit is deployed again, to pick up moved tags."""
     previews: PreviewOptions | None = None
     ca: EncryptedText = Field(default="", max_length=20_000)
     """The server's CA certificates in PEM. Default: those of the nodes."""
@@ -170,10 +168,6 @@ class GitAttempt(StoredModel, key=GIT_ATTEMPTS + "{stack}"):
     """How often in a row the same commit has been tried with the same inputs."""
     retry_at: float | None = None
     """When the commit is tried again after a transient failure; None if no retry is planned."""
-    pulls: bool = False
-    """Whether this is a scheduled redeploy, which looks up image tags again."""
-    pulled_at: float = 0.0
-    """When the last scheduled redeploy began, or else the first attempt. The next redeploy is timed from it."""
     fingerprint: PublicKeyMaterial = ""
     """A keyed hash of a deploy request. A later commit whose request has the same hash is not submitted."""
     fingerprint_deployment: int = 0

@@ -70,6 +70,7 @@ from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun
 from swarmlet.model.settings import SETTINGS, Setting
 from swarmlet.model.spec import ServiceSpec, TaskTemplate, get_autoscale_settings
 from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
+from swarmlet.model.updates import REPOSITORY_WATCHES, STACK_UPDATES, RepositoryWatch, StackUpdates
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
 
 EVERY_KEY = "*"
@@ -248,6 +249,8 @@ KINDS: Mapping[str, ObjectKind] = {
             is_user_data=True,
         ),
         ObjectKind(images.IMAGE_PINS, images.ImagePin),
+        ObjectKind(REPOSITORY_WATCHES, RepositoryWatch),
+        ObjectKind(STACK_UPDATES, StackUpdates, owners=(OwnerReference(objects.STACKS, "stack"),), stack=OF_STACK),
         ObjectKind(images.IMAGE_ROOTS, images.ImageRoots),
         ObjectKind(images.REGISTRY_LOGINS, images.RegistryLogin, encrypted="password"),
         # `is_node_bound` omits scans on restore, so that they are repeated: backups lack the reports and the database.

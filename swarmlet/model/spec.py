@@ -16,6 +16,7 @@ from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from swarmlet.model.exclusive import LEASE_MIN_S, LEASE_S
 from swarmlet.model.frozen import FrozenModel, encode
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN, RevisionHash
+from swarmlet.model.image_versions import UpdateKind
 from swarmlet.model.service.autoscale import Autoscale
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.callers import AllowedSource
@@ -587,6 +588,8 @@ class ServiceSpec(FrozenModel):
     """Set if the service is a job, which has runs instead of replicas."""
     pull_refresh_s: float | None = Field(default=None, ge=0)
     """A deploy pulls the image's tag again if the last pull is this old. None keeps the digest until a pull."""
+    auto_update: UpdateKind | None = None
+    """The largest kind of update that the cluster applies by itself. None applies none."""
     written_image: PublicLocation = ""
     """The image as the Compose file names it, if a deploy has pinned `template.image`. Changing it replaces no task."""
 

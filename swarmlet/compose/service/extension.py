@@ -37,6 +37,7 @@ from swarmlet.compose.yaml_nodes import Mapping, Node
 from swarmlet.errors import quote_for_message
 from swarmlet.model.exclusive import LEASE_S
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.image_versions import UpdateKind
 from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service import autoscale
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules, SelectPolicy
@@ -507,6 +508,12 @@ class RehearsalFields(ConvertibleMapping[RehearsalOverrides]):
         return RehearsalOverrides(self.outbound, dict(self.environment))
 
 
+def read_auto_update(node: Node) -> UpdateKind | None:
+    """Parse the value of `auto_update`. `off` is None."""
+    choice = read.one_of("off", UpdateKind.DIGEST, UpdateKind.PATCH, UpdateKind.MINOR)(node)
+    return None if choice == "off" else UpdateKind(choice)
+
+
 class SwarmletExtensionFields(ComposeMapping):
     """The keys of a service's `x-swarmlet` section, for features that Compose lacks."""
 
@@ -558,6 +565,11 @@ class SwarmletExtensionFields(ComposeMapping):
     """[Rollout](../guides/rollouts.md) settings, in addition to `deploy.update_config`."""
     rehearsal = key(RehearsalFields.read, None)
     """How the service differs in a [rehearsal](../guides/rehearsing.md#reach-the-outside), under both releases."""
+    auto_update = key(read_auto_update, None)
+    """The largest [update](../guides/updates.md) that is applied by itself: `off`, `digest`, `patch` or `minor`.
+
+    Default: the stack's `x-swarmlet.auto_update`.
+    """
     autoscale = key(AutoscaleFields.read, None)
     """Adjust the replica count to the load, like the Kubernetes HPA.
 

@@ -14,15 +14,18 @@ from typing import NamedTuple
 from swarmlet.model.activity import ACTIVITY, Activity, ActivityKind, create_activity, is_temporary_copy
 from swarmlet.model.alerts import INCIDENTS
 from swarmlet.model.backups import VOLUME_BACKUPS
-from swarmlet.model.deployments import DEPLOYMENTS, DeploymentStatus
+from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
 from swarmlet.model.evidence import TerminationCause
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.quantities import format_duration, format_size, format_time
+from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
+from swarmlet.model.updates import describe_updates
 from swarmlet.model.volumes import OperationKind, OperationStep
+from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.nodes.records import RECENT_FAILURES_MAX
 
 HOUR_S = 3600.0
@@ -101,15 +104,7 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
         status = deployment.status
         # Numbers start again when a stack is removed and deployed anew, so the key includes the time.
         dedup_key = f"{deployment.number} {deployment.created_at}"
-        name = f"deployment {deployment.number} of {stack}"
-        if deployment.commit:
-            name += f" (commit {deployment.commit[:8]})"
-        if deployment.data_at:
-            name += f" (a restore of the data of {format_time(deployment.data_at, 'second')})"
-        elif deployment.rollback_to:
-            name += f" (a rollback to deployment {deployment.rollback_to})"
-        if deployment.rolled_back_service:
-            name += f" (a rollback of {deployment.rolled_back_service})"
+        name = _name_deployment(deployment)
 
         for approval in deployment.approvals:
             text = f"{approval.author} approved the risk {approval.risk} of {name}"
@@ -128,10 +123,39 @@ def _derive_deploys(state: ClusterState) -> Iterator[Activity]:
             text = f"{name} by {author} {OUTCOMES[status]}"
             if deployment.reason:
                 text += f": {deployment.reason}"
+            if deployment.updates:
+                text = f"{text.rstrip('.')}. {_summarize_update(deployment)}"
             # Alert receivers are notified of `DEPLOY` entries. A withdrawn deployment has no result that they need.
             is_withdrawn = status in (DeploymentStatus.SUPERSEDED, DeploymentStatus.CANCELLED)
             kind = ActivityKind.ROLLOUT if is_withdrawn else ActivityKind.DEPLOY
             yield create_activity(f"{dedup_key} {status}", deployment.ended_at, stack, text, kind, status.is_failure)
+
+
+def _name_deployment(deployment: Deployment) -> str:
+    name = f"deployment {deployment.number} of {deployment.stack}"
+    if deployment.commit:
+        name += f" (commit {deployment.commit[:8]})"
+    if deployment.updates:
+        name += f" (an update of {describe_updates(deployment.updates)})"
+    if deployment.data_at:
+        name += f" (a restore of the data of {format_time(deployment.data_at, 'second')})"
+    elif deployment.rollback_to:
+        name += f" (a rollback to deployment {deployment.rollback_to})"
+    if deployment.rolled_back_service:
+        name += f" (a rollback of {deployment.rolled_back_service})"
+    return name
+
+
+def _summarize_update(deployment: Deployment) -> str:
+    """Return what the owner of an update wants to know besides its outcome. A report's details stay in the cluster."""
+    sentences = []
+    report = deployment.binding_report
+    if report is not None and report.outcome is not RehearsalOutcome.FAILED:
+        sentences.append(f"Rehearsal: {report.outcome}.")
+    fixes = list(dict.fromkeys(chain.from_iterable(update.fixes for update in deployment.updates)))
+    if fixes and deployment.status is DeploymentStatus.HEALTHY:
+        sentences.append(f"Fixed: {format_name_list(fixes)}.")
+    return " ".join([*sentences, f"See 'swarmlet history {deployment.stack} {deployment.number}'."])
 
 
 def _derive_rollouts(state: ClusterState) -> Iterator[Activity]:

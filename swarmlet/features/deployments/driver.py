@@ -163,7 +163,8 @@ class Driver:
     def _start_background_work(self, deployment: Deployment, watch: _Watch) -> None:
         """Begin to plan a queued deployment, or to rehearse one. Neither can happen during a snapshot or a restore."""
         is_blocked = find_blocking_deployment(self._term.state, deployment.stack) is not None
-        if watch.has_background_work or is_blocked or deployment.status is DeploymentStatus.HELD:
+        is_waiting = deployment.status is DeploymentStatus.HELD or deployment.awaits_window(self._term.now())
+        if watch.has_background_work or is_blocked or is_waiting:
             return
         watch.has_background_work = True
         self._term.spawn(self._work_on(Background(self._agent, self._term, self._logs, deployment), watch))

@@ -33,10 +33,13 @@ DEPLOYMENTS = Feature(
     public=(
         "commands.arguments",
         "commands.build_log",
+        "commands.deploy",
         "commands.sent_paths",
         "core.gate",
         "core.log",
         "endpoints",
+        "inputs",
         "logs",
+        "planning",
     ),
 )

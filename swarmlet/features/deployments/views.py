@@ -24,6 +24,8 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
     blocking = find_blocking_deployment(state, deployment.stack)
     if deployment.status is DeploymentStatus.QUEUED and blocking is not None:
         progress = f"waiting for deployment {blocking.number}, which is {blocking.status}"
+    elif deployment.awaits_window(snapshot.now):
+        progress = f"waiting for the maintenance window {deployment.window}"
 
     return DeploymentView.from_sources(
         deployment,

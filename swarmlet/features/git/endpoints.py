@@ -36,7 +36,6 @@ class OptionChanges(RequestModel):
     builds: bool | None = None
     rehearses: bool | None = None
     check: list[str] | None = None
-    redeploy_interval_s: float | None = None
     previews: PreviewChanges | Literal[False] | None = None
     ca: str | None = None
 

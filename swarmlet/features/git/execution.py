@@ -191,7 +191,6 @@ class Execution:
             fingerprint_key=repository.private.age_identity,
             fingerprint=attempt.fingerprint,
             rehearses=deployment.rehearsal is not None and not deployment.rehearsal.is_for_preview,
-            pulls=attempt.pulls,
             # Also a preview gets the followed stack's host here: its isolation later replaces that with its own.
             default_host=f"{format_stack_label(attempt.source)}.{domain}" if domain else "",
             services=tuple(service.spec.name for service in list_services(self._term.state, attempt.stack)),

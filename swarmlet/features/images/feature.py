@@ -40,6 +40,8 @@ IMAGES = Feature(
         "services",
         "signing.signatures",
         "store",
+        "upstream.client",
+        "upstream.platforms",
         "views",
     ),
 )

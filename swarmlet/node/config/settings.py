@@ -348,6 +348,18 @@ class TaskLogSettings(ConfigSection):
     """The name of a secret with the sink's headers, such as `Authorization: Bearer TOKEN`. Every node can read it."""
 
 
+class UpdateSettings(ConfigSection):
+    """Automatic updates of the services that have `x-swarmlet.auto_update`."""
+
+    delay: Annotated[values.DurationS, Field(ge=0, le=365 * 86_400, allow_inf_nan=False)] = 3 * 86_400.0
+    """How long an update waits after the cluster has first seen it, so that a bad release can be withdrawn."""
+    window: values.MaintenanceWindow = "02:00-05:00"
+    """When updates are applied: optional days, two times, and an optional time zone (default: UTC).
+
+    An example is "sat,sun 22:00-04:00 Europe/Berlin". "00:00-24:00" means always.
+    """
+
+
 class AuditSettings(ConfigSection):
     """This node's audit log of changes and denied requests (`swarmlet auth audit`)."""
 
@@ -445,6 +457,7 @@ class ConfigValues(ConfigSection):
     resources: AllocatableResources = Field(default_factory=AllocatableResources)
     alerts: AlertSettings = Field(default_factory=AlertSettings)
     logs: TaskLogSettings = Field(default_factory=TaskLogSettings)
+    updates: UpdateSettings = Field(default_factory=UpdateSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)
     outbound: OutboundSettings = Field(default_factory=OutboundSettings)
     log: LogSettings = Field(default_factory=LogSettings)

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import AfterValidator, BeforeValidator, PlainValidator, ValidationInfo
 
 from swarmlet.model.ids import API_PORT, NAME_PATTERN, PEER_PORT, is_ip_address
+from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.observed import Address
 from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_bytes
 from swarmlet.model.redaction import has_credentials
@@ -240,6 +241,11 @@ def _check_host(value: str) -> str:
     return value
 
 
+def _check_window(value: str) -> str:
+    parse_window(value)
+    return value
+
+
 HostName = Annotated[str, AfterValidator(_check_host)]
 PeerAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, PEER_PORT))]
 ApiAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, API_PORT))]
@@ -261,6 +267,7 @@ Url = Annotated[str, AfterValidator(_check_url)]
 PublicUrl = Annotated[str, AfterValidator(_check_public_url)]
 PublicHttpsUrl = Annotated[Url, AfterValidator(_check_public_url)]
 Email = Annotated[str, AfterValidator(_check_email)]
+MaintenanceWindow = Annotated[str, AfterValidator(_check_window)]
 PodmanSocket = Annotated[str, AfterValidator(_check_podman_socket)]
 
 

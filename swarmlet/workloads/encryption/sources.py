@@ -17,6 +17,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
+from swarmlet.model.updates import TextPlace
 from swarmlet.workloads.encryption import state_keys
 
 SOURCE_BYTES_MAX = 256 << 10
@@ -52,6 +53,8 @@ class ProjectInputs(FrozenModel):
     secret_files: dict[str, str] = Field(default_factory=dict)
     secret_variables: dict[str, str] = Field(default_factory=dict)
     """The file or the environment variable that each secret and config was read from, by its id."""
+    image_places: dict[str, TextPlace] = Field(default_factory=dict)
+    """Where each service's `image` is written, so that an update can change its version."""
     # The remaining fields are copies of the `DeployRequest` fields with the same names.
     folder: str = ""
     executables: dict[str, bool] = Field(default_factory=dict)

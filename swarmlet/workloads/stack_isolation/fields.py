@@ -94,6 +94,7 @@ _CANARY = "Without a canary, all requests go to the route's own service, after t
 FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     ServiceSpec: {
         **_keep("name has_dns_round_robin connections port_names rollout pin_to_data job written_image pull_refresh_s"),
+        **_keep("auto_update"),  # it has no effect in a copy
         **_rewrite("template placement", _NESTED),
         **_rewrite("replicas volume_mode", _ONE_REPLICA),
         **_rewrite("depends_on optional_dependencies links", _COPIED_SERVICES),

@@ -29,6 +29,13 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
             # watches such a deployment. The delay lets a transient failure be retried.
             key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)
             yield AlertCondition(key, summary, command, MEDIUM_HOLD_S, stack=stack)
+        elif (
+            deployment.origin is Origin.UPDATE and deployment.position and deployment.status is DeploymentStatus.FAILED
+        ):
+            # Nobody watches an automatic update, and its rollback has not brought the stack back.
+            key = AlertKey(AlertRule.DEPLOYMENT_FAILED, stack)
+            remedy = f"swarmlet restore {stack} --before {deployment.number}" if deployment.snapshots else command
+            yield AlertCondition(key, summary, remedy, 0.0, stack=stack)
 
     for name, source in state.tables[GIT_SOURCES].objects.items():
         if source.value.problem and not source.value.paused:

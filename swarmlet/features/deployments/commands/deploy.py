@@ -170,7 +170,7 @@ def deploy(
         outcome = "rehearsing" if rehearse else "committed"
         print_result(reply, f"{stack}: {outcome}, {summarize_changes(reply)} (deployment {number})")
         return
-    _watch(client, stack, reply, progress, timeout, may_ask=may_ask)
+    watch_deployment(client, stack, reply, progress, timeout, may_ask=may_ask)
 
 
 def _describe_intent(project: ComposeInputs, commit: str, *, rehearses: bool, applies: bool) -> DeploymentIntent:
@@ -234,7 +234,7 @@ def _approve_or_exit(client: ApiClient, view: DeploymentView, *, may_ask: bool) 
         raise
 
 
-def _watch(
+def watch_deployment(
     client: ApiClient,
     stack: str,
     reply: DeployReply,

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from swarmlet.api.common_endpoints import LIST_STACKS
-from swarmlet.cli.arguments import build_validated_request, parse_duration_s
+from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
@@ -75,9 +75,6 @@ def follow(
         typer.Option("--rehearse/--no-rehearse", show_default=False, help="Try each commit on a clone first."),
     ] = None,
     check: Annotated[str | None, typer.Option(metavar=COMMAND, help="With --rehearse: it must succeed.")] = None,
-    redeploy_every: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="Also deploy this often, to pick up moved image tags.")
-    ] = None,
     previews: Annotated[
         bool | None,
         typer.Option("--previews/--no-previews", show_default=False, help="Deploy each pull request as STACK-pr-N."),
@@ -121,7 +118,6 @@ def follow(
         builds=allow_builds,
         rehearses=rehearse,
         check=_parse_command_change(check),
-        redeploy_interval_s=_parse_duration_change(redeploy_every),
         previews=_choose_preview_change(previews, preview_changes),
         ca=read_text(Path(ca_file)) if ca_file else ca_file,
     )
@@ -285,8 +281,6 @@ def _format_options(options: FollowOptions) -> Iterator[str]:
         yield "rehearsal: before each deploy"
     if options.check:
         yield f"check: {shlex.join(options.check)}"
-    if options.redeploy_interval_s:
-        yield f"redeploy: every {format_duration(options.redeploy_interval_s)}"
     if options.previews is not None:
         yield from _format_preview_options(options.previews)
 

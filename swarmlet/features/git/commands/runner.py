@@ -100,7 +100,6 @@ class Run:
         deploy.opened_at = request.opened_at
         deploy.message = self._details.message
         deploy.commit_author = self._details.author
-        deploy.pulls = request.pulls
         if request.rehearses:
             deploy.check = list(request.options.check)
         self.log.flush()  # a submitted deployment takes no more build output

@@ -93,12 +93,13 @@ def describe_drift(state: ClusterState, stack: StackName) -> str:
         return ""
     current = stored.value
 
-    # A person or a tool has deployed over the commit.
-    if current.origin not in (Origin.GIT, Origin.CLUSTER):
+    # A person or a tool has deployed over the commit. An update only gives the same tags newer images.
+    requests = [deployment for deployment in state.list_activated_deployments(stack) if not deployment.updates]
+    if requests and requests[-1].origin not in (Origin.GIT, Origin.CLUSTER):
         git_deployments = list_git_deployments(state, stack)
         if not any(other.value.is_planned for other in git_deployments):
             return ""  # there is nothing to differ from
-        return f"deployment {current.number} was made by {current.author}"
+        return f"deployment {requests[-1].number} was made by {requests[-1].author}"
     if current.status is not DeploymentStatus.HEALTHY:
         return ""
 
@@ -322,7 +323,6 @@ class SourcePlanner:
             commit=TriedCommit(hash=head.commit),
             inputs=inputs,
             started_at=self._now,
-            pulled_at=self._now,  # the interval of scheduled redeploys, which pull image tags again, counts from here
         )
         if last is not None:
             attempt = self._continue_from(last, attempt)
@@ -342,16 +342,10 @@ class SourcePlanner:
             unsettled = list_unsettled_commits(self._state, last)
             earlier_commits = [earlier for earlier in unsettled if earlier.hash != commit.hash]
 
-        # The interval of scheduled redeploys counts from `pulled_at`. It is kept, so that pushes do not postpone them.
-        fields = {"commit": commit, "earlier_commits": tuple(earlier_commits), "pulled_at": last.pulled_at}
+        fields: dict[str, object] = {"commit": commit, "earlier_commits": tuple(earlier_commits)}
 
-        is_repetition = _is_repetition(last, commit.hash, attempt.inputs)
-        if is_repetition and last.retry_at is not None:
-            # A retry after a transient failure. If the failed attempt was to pull image tags again, so is this one.
-            fields |= {"count": last.count + 1, "pulls": last.pulls}
-        elif is_repetition:
-            # A scheduled redeploy. It pulls, which is to look up image tags again, and begins the next interval.
-            fields |= {"pulls": True, "pulled_at": self._now}
+        if _is_repetition(last, commit.hash, attempt.inputs):
+            fields |= {"count": last.count + 1}  # a retry after a transient failure
         elif last.inputs == attempt.inputs and is_fingerprint_current(self._state, last):
             # A new commit with the same options and variables. It gets the hash of the last successful deploy request,
             # and that deployment's number. If its own request has the same hash, nothing needs to be deployed.
@@ -373,18 +367,10 @@ class SourcePlanner:
         return str(changed_at)
 
     def _is_due_again(self, last: GitAttempt) -> bool:
-        """Return whether it is time for a retry or for a scheduled redeploy of the same commit."""
+        """Return whether it is time for a retry of the same commit."""
         if last.credential:
             return False  # the last attempt is still running
-        if last.retry_at is not None:
-            return self._has_passed(last.retry_at)
-
-        # Scheduled redeploys skip previews, and must not undo changes that were made by hand (drift).
-        interval_s = self._source.options.redeploy_interval_s
-        if not interval_s or last.pull_request or self._drift:
-            return False
-        is_deployed = judge_commit(self._state, last, last.commit) is CommitState.DEPLOYED
-        return is_deployed and self._has_passed(last.pulled_at + interval_s)
+        return last.retry_at is not None and self._has_passed(last.retry_at)
 
     def _find_obstacle(self, stack: StackName) -> str:
         """Return why a stack cannot be deployed now; empty if it can."""

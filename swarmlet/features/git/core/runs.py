@@ -30,8 +30,6 @@ class RunRequest(FrozenModel):
     fingerprint: str = ""
     """The hash of the last successful deploy request, or empty. A commit with the same hash is not submitted."""
     rehearses: bool = False
-    pulls: bool = False
-    """Whether image tags are looked up again, as in a scheduled redeploy."""
     default_host: str = ""
     """The host name for a repository that has only a Dockerfile. Empty if the cluster has no domain."""
     services: tuple[str, ...] = ()

@@ -8,12 +8,15 @@ Sources: the OCI distribution specification; containers/image, for what Podman a
 """
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 
 import aiohttp
+import msgspec
+from yarl import URL
 
 from swarmlet.features.images.catalog.manifests import compute_digest
 from swarmlet.features.images.distribution.downloads import UPSTREAM_STALL_S
@@ -30,6 +33,11 @@ SHARED_S = 60.0
 """How long the downloads of a repository's layers share its settings and its token."""
 RECHECK_LIMIT_S = 60.0
 """How long no request is sent after a rate limit. The registry may lift the limit earlier than it announced."""
+TAGS_PER_PAGE = 10_000
+TAG_PAGES_MAX = 300
+"""Some registries return only 100 tags at a time."""
+TAGS_MAX = 200_000
+_TAG = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
 
 FindLogin = Callable[[str], str | None]
 """Returns the cluster's `USER:PASSWORD` for a registry in Base64, or None to use the host's."""
@@ -40,6 +48,10 @@ The key is the repository, the login, the HTTP method and the kind of object.
 """
 _Access = tuple[OutboundRules, list[RepositoryLocation]]
 """The rules for outbound connections, and a repository's locations: its mirrors, then the registry itself."""
+
+
+class _TagList(msgspec.Struct):
+    tags: list[str] | None = None
 
 
 class UpstreamRegistries:
@@ -129,6 +141,24 @@ class UpstreamClient:
                 return response.headers.get("Docker-Content-Digest", "")
         return ""
 
+    async def list_tags(self) -> tuple[set[str], int]:
+        """Return the repository's tags, and the number of pages that they took. Mirrors have only some, if any."""
+        tags = set[str]()
+        query = {"n": str(TAGS_PER_PAGE)}
+        for page_count in range(1, TAG_PAGES_MAX + 1):
+            with translate_errors(self._registry):
+                async with await self._open_origin("GET", "tags", "list", {}, query) as response:
+                    content = await read_limited(response, self._registry)
+                    next_link = response.links.get("next")
+                page = msgspec.json.decode(content, type=_TagList).tags or ()
+            tags.update(tag for tag in page if _TAG.fullmatch(tag))
+            if len(tags) > TAGS_MAX:
+                break
+            if next_link is None:
+                return tags, page_count
+            query = dict(URL(next_link["url"]).query)  # the registry does not choose the address
+        raise UpstreamError(f"{self._registry} lists more tags than can be read")
+
     async def fetch(self, kind: str, name: str) -> bytes:
         """Fetch a small object. `kind` is `manifests`, `blobs` or `referrers`, and `name` is a tag or a digest."""
         with translate_errors(self._registry):
@@ -163,7 +193,12 @@ class UpstreamClient:
                 continue
             except UpstreamError:
                 mirror.has_failed = True
+        return await self._open_origin(method, kind, name, headers, {})
 
+    async def _open_origin(
+        self, method: str, kind: str, name: str, headers: Mapping[str, str], query: Mapping[str, str]
+    ) -> aiohttp.ClientResponse:
+        """Request an object from the registry itself, unless it has announced a rate limit."""
         # Rate limits are remembered by repository and login, so that a limit on one stack's image does not stop another
         # stack's, and a new login is tried at once.
         key = (*self._origin.identity, method, kind)
@@ -173,7 +208,7 @@ class UpstreamClient:
         if time.monotonic() < recheck_at:
             raise RateLimited(self._registry, ends_at - time.monotonic())
         try:
-            return await self._origin.open_with_retries(self._connections, method, f"{kind}/{name}", headers)
+            return await self._origin.open_with_retries(self._connections, method, f"{kind}/{name}", headers, query)
         except RateLimited as limit:
             now = time.monotonic()
             self._limits[key] = now + min(limit.wait_s, RECHECK_LIMIT_S), now + limit.wait_s

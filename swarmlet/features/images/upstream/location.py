@@ -81,23 +81,23 @@ class RepositoryLocation:
         self._lock = asyncio.Lock()
 
     async def open_with_retries(
-        self, connections: HttpClient, method: str, path: str, headers: Mapping[str, str]
+        self, connections: HttpClient, method: str, path: str, headers: Mapping[str, str], query: Mapping[str, str] = {}
     ) -> aiohttp.ClientResponse:
         """Like `open`, but wait out brief failures and rate limits."""
         deadline = time.monotonic() + RETRY_WAIT_S_MAX
         for delay_s in RETRY_DELAYS_S:
             try:
-                return await self.open(connections, method, path, headers)
+                return await self.open(connections, method, path, headers, query)
             except (TransientFailure, RateLimited) as error:
                 # Wait as long as the registry has asked in `Retry-After`, if it has.
                 wait_s = error.wait_s if isinstance(error, RateLimited) and error.is_stated else delay_s
                 if time.monotonic() + wait_s > deadline:
                     raise
                 await asyncio.sleep(wait_s)
-        return await self.open(connections, method, path, headers)
+        return await self.open(connections, method, path, headers, query)
 
     async def open(
-        self, connections: HttpClient, method: str, path: str, headers: Mapping[str, str]
+        self, connections: HttpClient, method: str, path: str, headers: Mapping[str, str], query: Mapping[str, str] = {}
     ) -> aiohttp.ClientResponse:
         """Return a successful response for a path in the repository, or for `/v2/`. The caller releases it."""
         with translate_errors(self.registry):
@@ -105,7 +105,7 @@ class RepositoryLocation:
             self._base_url = self._base_url or await self._ping(connections, needs_repository_scope=is_in_repository)
             # Appending an empty path gives `/v2/`, with the trailing slash.
             parent_url = self._base_url / self._source.location.path if is_in_repository else self._base_url
-            url = parent_url / path
+            url = (parent_url / path).with_query(query)
             sent_authorization = self._authorization
             response = await self._request_with_redirects(connections, method, url, headers, sent_authorization)
             if response.status == HTTPStatus.UNAUTHORIZED:

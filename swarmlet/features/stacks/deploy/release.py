@@ -18,9 +18,11 @@ from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.updates import TextPlace
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.commands import Release
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source, describe_source, encrypt_source
 from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free
@@ -75,10 +77,14 @@ def describe_release(
 def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
     """Return what a later edit needs in place of the project's directory. See `edits.complete_edit`."""
     sources = parsed.content_sources.items()
+    image_places = {}
+    for name, place in parsed.image_places.items():
+        image_places[name] = TextPlace(file=place.filename, line=place.line, column=place.column)
     return ProjectInputs(
         compose_files=(request.filename, *(override.filename for override in request.overrides)),
         secret_files={id_: source.file for id_, source in sources if source.file},
         secret_variables={id_: source.variable for id_, source in sources if source.variable},
+        image_places=image_places,
         folder=request.folder,
         executables=request.executables,
         owners=request.owners,
@@ -86,6 +92,16 @@ def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectI
         bundles={key: bundle.strip_for_storage() for key, bundle in request.bundles.items()},
         built=request.built,
     )
+
+
+def keep_scale(state: ClusterState, spec: StackSpec) -> StackSpec:
+    """Return a spec with the replica counts that its services have now, as an update leaves them."""
+    services = dict(spec.services)
+    for service in list_services(state, StackName(spec.name)):
+        name = service.spec.name
+        if name in services:
+            services[name] = services[name].model_copy(update={"replicas": service.spec.replicas})
+    return spec.model_copy(update={"services": services})
 
 
 def require_credential(state: ClusterState, principal: Principal, stack: str) -> Transaction:

@@ -14,10 +14,13 @@ from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
 from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments, looks_like_database
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.image_versions import is_older
 from swarmlet.model.quantities import format_size
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
+from swarmlet.model.updates import STACK_UPDATES
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.admission.refusals import format_name_list
@@ -57,6 +60,31 @@ def find_file_deletions(sent_paths: Iterable[SentPathView]) -> Iterator[Risk]:
             f"{path.volume}. If they are build output that no service writes to, mount {path.path} with ':ro'"
         )
         yield Risk(kind=RiskKind.DELETES_FILES, subject=path.volume, text=text)
+
+
+def find_downgrades(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:
+    """Yield a risk for each service that goes back behind an update, of which the user's files may know nothing."""
+    record = before.tables[STACK_UPDATES].objects.get(stack)
+    attempts = record.value.attempts if record else ()
+    updated_tags = {attempt.new.partition("@")[0] for attempt in attempts}
+    replaced_images = {attempt.old for attempt in attempts}
+    for service in list_services(before, stack):
+        stored = after.services.get(service.id)
+        old_name = service.spec.template.image
+        new_name = stored.value.spec.template.image if stored else old_name
+        old = ImageReference.parse(old_name)
+        new = ImageReference.parse(new_name)
+        if old is None or new is None or new == old or old_name.partition("@")[0] not in updated_tags:
+            continue
+        if new.repository != old.repository:
+            continue
+        if is_older(new.effective_tag, old.tag) or (new.tag == old.tag and new_name in replaced_images):
+            current = old_name if new.tag == old.tag else old.tag
+            text = (
+                f"{service.spec.name} goes back to an older image, which may not work on the data that its update has "
+                f"left. To stay, write {current} in your files, as in 'swarmlet stack source {stack}'"
+            )
+            yield Risk(kind=RiskKind.DOWNGRADES, subject=service.spec.name, text=text)
 
 
 def judge_snapshot(

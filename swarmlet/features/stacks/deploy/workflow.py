@@ -39,12 +39,14 @@ from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_re
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
     isolate_if_clone,
+    keep_scale,
     require_credential,
     warn_about_replaced_edit,
     warn_about_undone_release,
 )
 from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.risks import (
+    find_downgrades,
     find_file_deletions,
     find_moved_databases,
     find_unsaved_upgrades,
@@ -282,6 +284,8 @@ class StackUpdate:
         """Build the transaction from a spec with pinned images, and record its `effects`."""
         state = snapshot.state
         vault = self._agent.vault
+        if deployment is not None and deployment.updates:
+            spec = keep_scale(state, spec)
         spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, spec)
         # Read the secrets that an edit keeps again, since they may have been rotated after `load`.
         rotated = load_mounted_values(state, vault, self._stack, self._kept)
@@ -336,6 +340,7 @@ class StackUpdate:
         if self._stack in before.clones:
             return  # a clone's data is a disposable copy
         yield from find_file_deletions(self.bundles.sent)
+        yield from find_downgrades(before, after, self._stack)
         yield from find_detached_data(before, after, self._stack)
         yield from find_moved_databases(before, after, self._agent.vault, self._stack)
         if self._snapshot_risk is not None:

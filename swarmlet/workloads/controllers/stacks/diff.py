@@ -60,6 +60,7 @@ _COMPOSE_NAMES = (
     ("mode", "deploy.mode"),
     ("placement", "deploy.placement"),
     ("replicas", "deploy.replicas"),
+    ("auto_update", "x-swarmlet.auto_update"),
     ("autoscale", "x-swarmlet.autoscale"),
     ("ingress", "x-swarmlet.ingress"),
     ("job", "x-swarmlet.job"),

@@ -1,0 +1,1 @@
+"""The decisions about updates, without I/O or a clock."""

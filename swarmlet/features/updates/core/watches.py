@@ -1,0 +1,130 @@
+"""Decides when an upstream repository is checked, which of its tags are looked at, and what is remembered.
+
+All stacks share one check of a repository. Checks are spread over the day, and a costly one is repeated less often.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+from zlib import crc32
+
+from swarmlet._util.backoff import Backoff
+from swarmlet.features.images.catalog.queries import find_image, is_loaded
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.image_versions import choose_updates, list_newer_versions, parse_tag
+from swarmlet.model.images import is_pushed
+from swarmlet.model.objects import Service
+from swarmlet.model.state import ClusterState
+from swarmlet.model.updates import REPOSITORY_WATCHES, RepositoryWatch, TagSighting
+
+HOUR_S = 3600.0
+DAY_S = 24 * HOUR_S
+DAILY_REQUESTS_PER_SERVICE = 3
+CHECK_INTERVAL_S_MAX = 7 * DAY_S
+RETRY = Backoff(initial_s=HOUR_S, max_s=DAY_S)
+EARLIER_VERSIONS_MAX = 10
+"""For each followed tag, how many versions are remembered besides the newest ones, so that they can come of age."""
+
+
+class Usage(NamedTuple):
+    """How services use one upstream repository."""
+
+    tags: frozenset[str]
+    service_count: int
+    first_check_at: float
+    """When to check it if it has a tag that no check has covered."""
+
+
+def find_upstream_image(state: ClusterState, service: Service) -> ImageReference | None:
+    """Return a service's pinned image if it has a tag in an upstream registry."""
+    image = ImageReference.parse(service.spec.template.image)
+    if image is None or not (image.registry and image.tag and image.digest) or is_pushed(image.repository):
+        return None
+    manifest = find_image(state, image)
+    return None if manifest and is_loaded(state, manifest) else image
+
+
+def list_usages(state: ClusterState) -> dict[str, Usage]:
+    """Return the usage of each upstream repository. Clones do not count."""
+    usages: dict[str, Usage] = {}
+    for stored in state.services.values():
+        service = stored.value
+        image = find_upstream_image(state, service)
+        if image is None or state.is_copy(service.stack):
+            continue
+        # An automatic update waits from the first sighting, so that should not be late. Others are spread over a day.
+        first_check_at = state.stacks[service.stack].value.deployed_at
+        if service.spec.auto_update is None:
+            first_check_at += HOUR_S + crc32(image.repository.encode()) % DAY_S
+        earlier = usages.get(image.repository, Usage(frozenset(), 0, first_check_at))
+        first_check_at = min(earlier.first_check_at, first_check_at)
+        usages[image.repository] = Usage(earlier.tags | {image.tag}, earlier.service_count + 1, first_check_at)
+    return usages
+
+
+def get_watch(state: ClusterState, repository: str) -> RepositoryWatch:
+    """Return a repository's stored watch, or an empty one."""
+    stored = state.tables[REPOSITORY_WATCHES].objects.get(repository)
+    return stored.value if stored else RepositoryWatch(repository=repository)
+
+
+def find_due_time(watch: RepositoryWatch, usage: Usage) -> float:
+    """Return when a repository is checked next."""
+    if usage.tags <= set(watch.followed_tags):
+        return watch.next_check_at
+    return min(usage.first_check_at, watch.next_check_at) if watch.next_check_at else usage.first_check_at
+
+
+def needs_tag_list(usage: Usage) -> bool:
+    """Return whether any followed tag can have newer versions."""
+    return any(map(parse_tag, usage.tags))
+
+
+def select_tags(watch: RepositoryWatch, usage: Usage, listed_tags: Collection[str]) -> set[str]:
+    """Return the tags to remember: the followed ones, their newest versions, and some that were the newest before."""
+    # A version that the registry has withdrawn is forgotten.
+    earlier_tags = [sighting.tag for sighting in watch.sightings if sighting.tag in listed_tags]
+    tags = set(usage.tags)
+    for tag in usage.tags:
+        tags.update(choose_updates(tag, listed_tags).values())
+        if current := parse_tag(tag):
+            earlier_versions = list_newer_versions(current, earlier_tags)
+            tags.update(version.tag for version in earlier_versions[-EARLIER_VERSIONS_MAX:])
+    return tags
+
+
+def record_check(
+    watch: RepositoryWatch, usage: Usage, digests: Mapping[str, str], request_count: int, began_at: float
+) -> RepositoryWatch:
+    """Return the watch after a successful check.
+
+    Args:
+        digests: The digest of each tag to remember.
+        request_count: How many requests the check has sent.
+    """
+    earlier_sightings = {(sighting.tag, sighting.digest): sighting for sighting in watch.sightings}
+    sightings = []
+    for tag, digest in sorted(digests.items()):
+        new_sighting = TagSighting(tag=tag, digest=digest, seen_at=began_at)
+        sightings.append(earlier_sightings.get((tag, digest), new_sighting))
+
+    affordable_s = DAY_S * request_count / (DAILY_REQUESTS_PER_SERVICE * usage.service_count)
+    interval_s = min(max(affordable_s, DAY_S), CHECK_INTERVAL_S_MAX)
+    return RepositoryWatch(
+        repository=watch.repository,
+        followed_tags=tuple(sorted(usage.tags)),
+        sightings=tuple(sightings),
+        checked_at=began_at,
+        next_check_at=began_at + interval_s,
+    )
+
+
+def record_failure(watch: RepositoryWatch, usage: Usage, problem: str, now: float) -> RepositoryWatch:
+    """Return the watch after a failed check. It keeps what was seen before."""
+    failure_count = watch.failure_count + 1
+    fields = {
+        "followed_tags": tuple(sorted(usage.tags)),
+        "next_check_at": now + RETRY.delay_s(failure_count),
+        "problem": problem,
+        "failure_count": failure_count,
+    }
+    return watch.model_copy(update=fields)

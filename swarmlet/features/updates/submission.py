@@ -1,0 +1,173 @@
+"""Turns updates into a deployment: an edit of the stack's stored files, which is rehearsed first.
+
+From there on it is planned, held, rolled out and undone like any other deployment.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.schema.stacks import ComposeFileText, DeployReply, DeployRequest
+from swarmlet.api.transactions import commit_change
+from swarmlet.errors import SwarmletError
+from swarmlet.features.deployments.core import gate
+from swarmlet.features.deployments.inputs import Inputs
+from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.updates.core import policy
+from swarmlet.features.updates.core.candidates import Candidate, Change
+from swarmlet.features.updates.core.fixes import list_fixes
+from swarmlet.features.updates.core.sources import Edit, apply_edits
+from swarmlet.features.updates.core.watches import find_upstream_image
+from swarmlet.features.updates.groups import load_source
+from swarmlet.model.access import Principal
+from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, Deployment, DeploymentStatus, Origin, Rehearsal
+from swarmlet.model.ids import StackName
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.objects import STACKS
+from swarmlet.model.revisions import REASON_CHARS_MAX
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.model.updates import ImageUpdate, describe_updates
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.admission.refusals import format_name_list
+from swarmlet.workloads.controllers.stacks.commands import services_of_stack
+from swarmlet.workloads.controllers.stacks.deployments import create_deployment, list_services
+from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_services
+from swarmlet.workloads.encryption.sources import identify_source
+from swarmlet.workloads.encryption.variables import list_variable_names
+
+FIXES_MAX = 20
+
+
+class Submission:
+    """One update of a stack, by a user or, with a `window`, by the cluster. Its methods raise `SwarmletError`."""
+
+    def __init__(
+        self, agent: AgentContext, principal: Principal, stack: StackName, candidates: Sequence[Candidate], window: str
+    ) -> None:
+        self._agent = agent
+        self._principal = principal
+        self._stack = stack
+        self._window = window
+        self._state = agent.consensus.replica.state.copy()
+        self._source = load_source(agent, self._state, stack)
+        self._changes: list[Change] = []
+        self._edits: set[Edit] = set()
+        for candidate in candidates:
+            self._changes += candidate.changes
+            self._edits |= candidate.list_edits()
+
+    async def require_no_drift(self) -> None:
+        """Raise `AdmissionError` if deploying the stored files would change more than the update does."""
+        planner = await self._load_planner(edits=set(), changes=())
+        await planner.update.build_transaction(self._create_deployment(self._state), is_dry_run=False)
+        if planner.update.bundles.missing:
+            raise refuse_update(self._stack, "the cluster no longer has its mounted files: deploy it first")
+
+        effects = planner.update.effects
+        before = services_of_stack(effects.before.state, self._stack)
+        differences = []
+        for change in diff_services(before, services_of_stack(effects.after, self._stack)):
+            if change.action is not ChangeAction.UNCHANGED:
+                keys = format_name_list([field.key for field in change.fields]) or change.action.value
+                differences.append(f"{change.service.removeprefix(f'{self._stack}.')} ({keys})")
+        if differences:
+            cause = f"its stored files and variables would also change {format_name_list(differences)}"
+            raise refuse_update(self._stack, f"{cause}: deploy it first")
+
+    async def commit(
+        self, accepted_risks: Sequence[str], guard: Callable[[ClusterState], None], note: Callable[[Transaction], None]
+    ) -> DeployReply:
+        """Create the deployment. `guard` may raise an error about the state, and `note` sees each transaction."""
+        planner = await self._load_planner(self._edits, self._changes, accepted_risks)
+        for change in self._changes:
+            written = ImageReference.parse(planner.update.parsed.services[change.member.name].template.image)
+            is_intended = written and written.effective_tag == change.image.tag
+            if not (written and is_intended and written.digest in ("", change.image.digest)):
+                cause = f"the version of {change.member.name} cannot be changed in its stored files"
+                raise refuse_update(self._stack, f"{cause}: change it in your own, and deploy them")
+
+        async def build(state: ClusterState) -> Transaction:
+            guard(state)
+            deployment = self._create_deployment(state)
+            attempt = policy.build_attempt(state, deployment)
+            return (await planner.build(deployment, None)).merge(attempt)
+
+        revision, _ = await commit_change(self._agent, build, note)
+        planner.reply.revision = revision
+        return planner.reply
+
+    def build_refusal(self, state: ClusterState, error: AdmissionError) -> Transaction:
+        """Return the transaction that records the update as a failed deployment."""
+        # A refusal's text may quote the files, so it is kept where only those who may inspect the stack see it.
+        rules = sorted({refusal.rule for refusal in error.refusals})
+        deployment = self._create_deployment(state).with_status(
+            DeploymentStatus.FAILED,
+            self._agent.clocks.now(),
+            reason=f"the cluster has refused it ({', '.join(rules)})",
+            warnings=(str(error)[:REASON_CHARS_MAX],),
+        )
+        return gate.build_opening(state, deployment).merge(policy.build_attempt(state, deployment))
+
+    def _create_deployment(self, state: ClusterState) -> Deployment:
+        now = self._agent.clocks.now()
+        updates = tuple(self._describe_change(state, change, now) for change in self._changes)
+        fields = {
+            "origin": Origin.UPDATE if self._window else Origin.USER,
+            "message": f"Update {describe_updates(updates)}"[:MESSAGE_CHARACTERS_MAX],
+            "rehearsal": Rehearsal(applies=True),
+            "updates": updates,
+            "window": self._window,
+        }
+        return create_deployment(state, self._stack, self._principal.name, now).model_copy(update=fields)
+
+    def _describe_change(self, state: ClusterState, change: Change, now: float) -> ImageUpdate:
+        member = change.member
+        is_edited = any(edit.place == member.place for edit in self._edits)
+        variable = member.place.variable if member.place and is_edited else ""
+        return ImageUpdate(
+            service=member.name,
+            old=member.image.pinned_to(member.image.digest),
+            new=change.image.pinned_to(change.image.digest),
+            fixes=tuple(list_fixes(state, change, now) or ())[:FIXES_MAX],
+            stored_variable=variable if variable in list_variable_names(state, self._stack) else "",
+        )
+
+    async def _load_planner(
+        self, edits: set[Edit], changes: Sequence[Change], accepted_risks: Sequence[str] = ()
+    ) -> Planner:
+        """Parse the stored files with some edits."""
+        current = self._state.current_deployment(self._stack)
+        assert current is not None, "its services were listed"
+        # Every other image stays as it is, whatever its pull policy says.
+        digests = {}
+        for service in list_services(self._state, self._stack):
+            if image := find_upstream_image(self._state, service):
+                digests[service.spec.name] = image.digest
+        digests |= {change.member.name: change.image.digest for change in changes}
+
+        files = await asyncio.to_thread(apply_edits, self._source.files, edits)
+        main_name, *override_names = self._source.project.compose_files
+        request = DeployRequest(
+            filename=main_name,
+            compose=files[main_name],
+            overrides=[ComposeFileText(filename=name, compose=files[name]) for name in override_names],
+            files=files,
+            variables={edit.place.variable: edit.text for edit in edits if edit.place.variable},
+            edits=identify_source(current.value),
+            digests=digests,
+            starts=False,
+            rehearsal="first",
+            accepted_risks=list(accepted_risks),
+        )
+        return await Planner.load(self._agent, self._stack, Inputs(request, {}, self._principal))
+
+
+class UpdateRefused(AdmissionError):
+    """An update cannot begin, for a reason that says nothing about its images."""
+
+
+def refuse_update(stack: StackName, why: str) -> SwarmletError:
+    """Return the error for an update that cannot begin."""
+    message = f"{stack} cannot be updated, because {why}"
+    return UpdateRefused(AdmissionRefusal("update", STACKS + stack, message, RefusalKind.CONFLICT))
