@@ -12,13 +12,15 @@ from typing import NamedTuple
 
 from packaging.version import Version
 
-MAJOR_STEP_MAX = 3
-"""Projects skip a few major versions, as MySQL did from 5 to 8. A larger step leads to an abandoned scheme's tags."""
+MAJOR_STEP_MAX = 4
+"""Images skip a few major versions, as Java does from 17 to 21. A larger step leads to an abandoned scheme's tags."""
 COUNTER_DIGITS_MAX = 4
 """A longer single number that is no date is a commit hash or a build's id."""
 
-_PREFIX = r"(?P<prefix>(?:[A-Za-z][A-Za-z0-9]*[-_])*[A-Za-z]*\.?)"
-_DATED_TAG = re.compile(_PREFIX + r"(?P<date>20\d\d-?[01]\d-?[0-3]\d(?:T?\d\d-?\d\d-?\d\dZ?)?)(?P<suffix>[-._].*)?")
+_PREFIX = r"(?!latest)(?P<prefix>[A-Za-z][\w.-]*-v|(?:[A-Za-z][A-Za-z0-9]*[-_])*[A-Za-z]*\.?)"
+"""Matches the text before a version. It may have numbers of its own, as in `alpine3.19-v17.5` and `amd64-1.2`."""
+_DATE = r"(?P<date>20\d\d-?[01]\d-?[0-3]\d(?:T?\d\d-?\d\d-?\d\dZ?)?)"
+_DATED_TAG = re.compile(_PREFIX + _DATE + r"(?P<rebuild>\.\d{1,3})?(?P<suffix>[-._].*)?")
 _NUMBERED_TAG = re.compile(_PREFIX + r"(?P<numbers>\d{1,14}(?:\.\d{1,14})*)(?P<suffix>[-_].*|\.[A-Za-z].*)?")
 _BUILD_COUNTER = re.compile(r"^[-_](\d{1,3})(?=$|-[a-z])|-(?:ls|r)(\d{1,6})$")
 """Matches the number of a rebuild in a suffix, as in `21.0.3_9-jre`, `4.0.9-ls250` and `16.3.0-debian-12-r14`."""
@@ -77,7 +79,7 @@ def parse_tag(tag: str) -> TagVersion | None:
         # Dates with and without a time of day are different schemes.
         digits = re.sub(r"\D", "", match["date"])
         prefix = f"{match['prefix']}{len(digits)}"
-        return _build_version(tag, prefix, 0, digits, match["suffix"] or "")
+        return _build_version(tag, prefix, 0, digits + (match["rebuild"] or ""), match["suffix"] or "")
 
     match = _NUMBERED_TAG.fullmatch(tag)
     if match is None or _COMMIT_HASH.fullmatch(tag):

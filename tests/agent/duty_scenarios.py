@@ -29,6 +29,7 @@ from swarmlet.model.secrets import Secret, SecretKind
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction, put
+from swarmlet.model.updates import RepositoryWatch
 from swarmlet.model.volumes import OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
 from tests.features.backups.support import a_backup
@@ -189,6 +190,10 @@ async def an_unused_secret(_leader: Agent, _now: float) -> Work:
     return deletion_of(Secret(kind=SecretKind.SECRET, name="shop:password"))
 
 
+async def an_unused_repository_watch(_leader: Agent, _now: float) -> Work:
+    return deletion_of(RepositoryWatch(repository="registry.example.org/unused"))
+
+
 SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "deployments": a_deployment_without_an_outcome,
     "clones": a_removed_clone,
@@ -212,5 +217,6 @@ SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "reboot": a_reboot_of_a_removed_node,
     "ca": an_expired_join_token,
     "secrets": an_unused_secret,
+    "updates": an_unused_repository_watch,
 }
 """By the duty's name. Each is given the leader and the cluster time."""

@@ -181,6 +181,9 @@ class Gitea(Application):
 
     def install(self) -> None:
         super().install()
+        self.create_repository()
+
+    def create_repository(self) -> None:
         self._call("POST", "/api/v1/user/repos", json.dumps({"name": "notes", "auto_init": True}))
 
     def store(self, number: int) -> None:

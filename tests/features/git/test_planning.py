@@ -133,7 +133,7 @@ def test_a_push_stops_the_build_of_an_older_commit() -> None:
 
 
 def test_a_failed_commit_is_not_tried_again() -> None:
-    followed = Followed(redeploy_interval_s=60)
+    followed = Followed()
     followed.start(A)
     followed.end(INVALID)
     followed.cluster.now += 86_400
@@ -208,7 +208,7 @@ def test_a_crash_loop_fails_the_later_commits_that_changed_nothing() -> None:
 
 
 def test_a_status_follows_its_deployment_through_every_change() -> None:
-    followed = Followed(redeploy_interval_s=1)
+    followed = Followed()
     followed.start(A)
     followed.judge(1, Status.HELD)
     followed.end(SUBMITTED)
@@ -232,14 +232,12 @@ def test_a_rollback_of_one_service_pauses_and_cancels_what_waits() -> None:
     assert followed.deployment(3).status is Status.CANCELLED
 
 
-def test_a_scheduled_redeploy_pulls_and_leaves_drift_alone() -> None:
-    followed = Followed(redeploy_interval_s=600)
+def test_a_deploy_by_hand_is_drift_and_is_left_alone() -> None:
+    followed = Followed()
     followed.succeed(A)
-    assert followed.plan(A).wake_at == followed.cluster.now + 600
-    followed.cluster.now += 600
 
-    assert [(attempt.fingerprint, attempt.pulls) for attempt in followed.plan(A).starts] == [("", True)]
     followed.deploy("")
+
     assert not followed.plan(A).starts and followed.source.drift == "deployment 2 was made by ada"
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from swarmlet.api.common_endpoints import LIST_STACKS
-from swarmlet.cli.arguments import build_validated_request
+from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
