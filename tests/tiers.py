@@ -76,7 +76,8 @@ AREAS = {
     "backups": "backup_matrix backup_protection disasters image_backups recovery saved_deployments sealed_backups "
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits rehearsal tutorial",
-    "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
+    "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks "
+    "dashboard_updates",
     "deployments": "clones dashboard_deployments deploy_snapshots deployments interrupted_restores rehearsal risks "
     "undo",
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
@@ -98,7 +99,7 @@ AREAS = {
     "secrets": "sealed_backups secrets worker_disk",
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
-    "updates": "updates",
+    "updates": "dashboard_updates updates",
     "volumes": "data host_paths snapshot_sets volume_commands volume_faults volume_operations volume_safety "
     "volume_soak",
 }

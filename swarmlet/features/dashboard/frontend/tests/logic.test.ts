@@ -10,6 +10,7 @@ import type {
   NodeView,
   PlanView,
   ServiceView,
+  UpdateView,
 } from "../src/api/schema";
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
 import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
@@ -21,6 +22,7 @@ import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
 import { encodeBase64, mergeLines, stripEscapes } from "../src/logic/text";
 import { buildTimeline } from "../src/logic/timeline";
+import { describeFixes, describeVersions, isOffered, sortUpdates } from "../src/logic/updates";
 import { fillPath, pageUrl, parseHash, portUrl, repositoryUrl, routeUrl } from "../src/logic/urls";
 
 test("quantities are rounded, and an unknown one is not zero", () => {
@@ -243,4 +245,41 @@ test("a repository has a web address unless its URL is of an unknown kind", () =
     "https://git.test/a/b",
     undefined,
   ]);
+});
+
+test("held updates come first, applied ones last, and an unknown one is a warning", () => {
+  const updates = ["done", "unknown", "available", "held"].map((status) => ({ status }) as UpdateView);
+  deepEqual(
+    sortUpdates(updates).map(({ status }) => status),
+    ["held", "available", "unknown", "done"],
+  );
+  equal(toneOf("unknown"), "warn");
+});
+
+test("an update fixes no vulnerability only if it was scanned", () => {
+  const describe = (fields: Partial<UpdateView>) =>
+    describeFixes({ status: "available", fixes: null, ...fields } as UpdateView);
+  equal(describe({}), "not scanned");
+  equal(describe({ is_scanning: true }), "scanning");
+  equal(describe({ status: "done" }), "–");
+  equal(describe({ fixes: [] }), "none");
+  equal(describe({ fixes: ["a", "b", "c"] }), "a, b and 1 more");
+});
+
+test("an update names its target, unless that is the same tag or is unknown", () => {
+  const updates = [
+    { current: "16", target: "17", kind: "major" },
+    { current: "16", target: "16", kind: "digest" },
+    { current: "16", target: "", kind: null },
+  ] as UpdateView[];
+  deepEqual(updates.map(describeVersions), ["16 → 17", "16 → new digest", "16"]);
+});
+
+test("an update is not offered while it has a waiting or running deployment", () => {
+  const statuses = ["available", "failed", "held", "deploying"];
+  deepEqual(
+    statuses.filter((status) => isOffered({ status, can_apply: true } as UpdateView)),
+    ["available", "failed"],
+  );
+  equal(isOffered({ status: "available", can_apply: false } as UpdateView), false);
 });

@@ -28,6 +28,7 @@ export function describeDeployment(deployment: DeploymentView): string {
 
 export function describeRequester({ origin, author }: DeploymentView): string {
   if (origin === "git") return "Git";
+  if (origin === "update") return "automatic updates";
   return origin === "mcp" ? `${author} (coding agent)` : author || "the cluster";
 }
 

@@ -28,6 +28,7 @@ import { can } from "../state/cluster";
 import { drafts, setDraft } from "../state/drafts";
 import { useApi } from "../state/resource";
 import { getParameter, route } from "../state/route";
+import { StackUpdates } from "./Updates";
 
 const RECENT_EVENTS = 6;
 
@@ -221,6 +222,7 @@ export function StackPage({ id }: { id: string }) {
             ),
             Compose: can("inspect", id) && (stack || !follow) && <Compose {...props} />,
             Git: <Git stack={id} follows={items} />,
+            Updates: stack && !stack.parent && <StackUpdates stack={id} />,
             Variables: <Variables stack={id} followsGit={!!follow} />,
             Data: stack && <Data stack={id} />,
             Logs: stack && <Logs stack={id} />,

@@ -10,6 +10,7 @@ import { NodePage, NodesPage } from "../pages/Nodes";
 import { MetricsPage, OverviewPage } from "../pages/Overview";
 import { ServicePage } from "../pages/Service";
 import { NewStackPage, StackPage, StacksPage } from "../pages/Stacks";
+import { UpdatesPage } from "../pages/Updates";
 import { VolumePage, VolumesPage } from "../pages/Volumes";
 
 interface Section {
@@ -30,6 +31,7 @@ export const SECTIONS: Section[] = [
   { path: "nodes", title: "Nodes", page: NodesPage, detail: NodePage, needs: "read" },
   { path: "volumes", title: "Volumes", page: VolumesPage, detail: VolumePage },
   { path: "images", title: "Images", page: ImagesPage, detail: ImagePage },
+  { path: "updates", title: "Updates", page: UpdatesPage },
   { path: "ingress", title: "Ingress", page: IngressPage },
   { path: "jobs", title: "Jobs", page: JobsPage },
   { path: "metrics", title: "Metrics", page: MetricsPage, needs: "read" },
@@ -48,6 +50,7 @@ export const ICONS = {
   Nodes: "M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1",
   Volumes: "M4 6a8 3 0 0 0 16 0A8 3 0 0 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0",
   Images: "m12 3 8 4v10l-8 4-8-4V7zM4 7l8 4 8-4M12 11v10",
+  Updates: "M3 12a9 9 0 0 0 18 0 9 9 0 0 0-18 0M12 16V8M8 12l4-4 4 4",
   Ingress: "M3 12a9 9 0 0 0 18 0 9 9 0 0 0-18 0h18M12 3c-5 5-5 13 0 18 5-5 5-13 0-18",
   Jobs: "M3 12a9 9 0 0 0 18 0 9 9 0 0 0-18 0M12 7v5l3 2",
   Metrics: "M4 4v16h16M8 15l4-5 3 3 5-6",
