@@ -68,7 +68,9 @@ def test_updates_are_found_held_applied_and_unknown(page: Page, lab: Cluster, up
 
     act(page, "Update", row(page, "1.0 → 1.1"))
     expect(page).to_have_url(re.compile("stacks/notes/deployments/2$"))
-    visit(page, "updates")
+    visit(page, "stacks/notes/updates")
+    expect(row(page, "1.0 → 1.1")).to_contain_text("done")
+    act(page, "Check now")
     expect(statuses).to_have_text(["available", "done"])
 
     act(page, "Update", row(page, "1.1 → 2.0"))
@@ -83,8 +85,5 @@ def test_updates_are_found_held_applied_and_unknown(page: Page, lab: Cluster, up
     visit(page, "updates")
     expect(button(row(page, "unknown"), "Check now")).to_be_visible()
     check_page(page)
-    page.screenshot(path="/tmp/panel-desk.png")  # SHOT
-    page.set_viewport_size({"width": 390, "height": 850})  # SHOT
-    page.screenshot(path="/tmp/panel-phone.png", full_page=True)  # SHOT
     row(page, "held").get_by_role("link", name="Deployment 3").click()
     expect(button(page, "Approve")).to_be_visible()
