@@ -10,8 +10,7 @@ from pydantic import ValidationError
 
 from swarmlet.client.calls import ModelT
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.model.quantities import BadQuantity
-from swarmlet.model.quantities import parse_duration_s as parse_duration
+from swarmlet.model.quantities import BadQuantity, parse_duration_or_days_s
 
 OPTION_BY_FIELD = {
     "cap_add": "--cap-add", "client_id": "--client-id", "csr": "--csr", "duration_s": "--for (seconds)",
@@ -39,11 +38,8 @@ class InvalidArgument(SwarmletError):
 def parse_duration_s(argument: str) -> float:
     """Parse a duration into seconds. A bare number is seconds; unlike in Compose files, days (`7d`) are allowed."""
     try:
-        if re.fullmatch(r"[0-9]{1,4}d", argument):
-            days = int(argument.removesuffix("d"))
-            return parse_duration(f"{days * 24}h")
         lacks_unit = argument[-1:].isdecimal()
-        return parse_duration(f"{argument}s" if lacks_unit else argument)
+        return parse_duration_or_days_s(f"{argument}s" if lacks_unit else argument)
     except BadQuantity as error:
         raise InvalidArgument(argument, "a duration like 90s, 5m or 1h, of 365d at most") from error
 

@@ -56,6 +56,12 @@ def parse_duration_s(text: str) -> float:
     return float(seconds)
 
 
+def parse_duration_or_days_s(text: str) -> float:
+    """Parse a Compose duration, or a number of days such as `7d`, into seconds. Raises `BadQuantity`."""
+    days = re.fullmatch(r"([0-9]{1,4})d", text)
+    return parse_duration_s(f"{int(days[1]) * 24}h" if days else text)
+
+
 def parse_size_bytes(text: str) -> int:
     """Parse a Compose size such as `512m` into bytes. Raises `BadQuantity`."""
     matched = _SIZE.fullmatch(text) if len(text) <= 40 else None

@@ -177,7 +177,7 @@ def test_ntfys_minor_release_is_held_because_its_rollback_is_unsafe(lab: Lab) ->
     [
         ("crashes", "exit 1", "failed", None),
         ("deletes", "rm -f /data/notes/*", "held", "loses-data"),
-        ("calls", "wget -T 2 -qO- http://licence.example.org/ || exit 1", "held", "not-rehearsed"),
+        ("calls", "nslookup licence.example.org || exit 1", "held", "not-rehearsed"),
     ],
 )
 def test_a_harmful_update_leaves_production_untouched_and_is_not_tried_again(
@@ -245,7 +245,7 @@ def test_services_with_one_version_variable_move_together_and_keep_their_scale(l
     lab.cli(*deploy)
     lab.cli("service", "scale", "pair.worker=2")
 
-    (row,) = lab.list_updates("pair")
+    row, _unmatched = lab.list_updates("pair")
     lab.cli("update", "pair.api", "--apply")
 
     assert (row["services"], row["target"]) == (["api", "worker"], "v1.1")

@@ -1,13 +1,11 @@
-"""The settings for updates, and the leader's duty. Its code is loaded only once the cluster has cached an image."""
+"""The leader's duty for updates. Its code is loaded only once the cluster has cached an image."""
 
 from typing_extensions import override
 
 from swarmlet.agent.component import AgentComponent
-from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Step, Term
 from swarmlet.model.updates import REPOSITORY_WATCHES
-from swarmlet.node.config import Config
 
 PAUSE_S = 2.0
 """This also spaces the checks of repositories that are due together."""
@@ -19,11 +17,6 @@ class UpdatesComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
-        self.settings = agent.get(ClusterComponent).config.updates
-
-    @override
-    def configure(self, config: Config) -> None:
-        self.settings = config.updates
 
     @override
     def duties(self) -> list[LeaderDuty]:
@@ -41,4 +34,4 @@ class UpdatesComponent(AgentComponent):
     def _begin(self, term: Term) -> Step:
         from swarmlet.features.updates.updater import Updater
 
-        return Updater(self._agent, term, lambda: self.settings).step
+        return Updater(self._agent, term).step

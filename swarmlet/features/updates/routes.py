@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.call import Call, note_for_audit
@@ -14,7 +15,6 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.features.updates import endpoints, registries
-from swarmlet.features.updates.component import UpdatesComponent
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Group
 from swarmlet.features.updates.core.watches import get_watch
@@ -35,25 +35,16 @@ INSPECTIONS_MAX = 12
 routes = Routes()
 
 
-@routes.view(endpoints.LIST_UPDATES, by_voter=True, in_thread=True)
-def list_updates(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[UpdateView]:
+@routes.view(endpoints.LIST_UPDATES, by_voter=True)
+async def list_updates(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[UpdateView]:
     """List the updates that the last checks have found, and those that were applied. No registry is asked."""
-    state = snapshot.state
-    settings = call.agent.get(UpdatesComponent).settings
-    rows: list[UpdateView] = []
-    for stack in sorted(state.stacks):
-        if call.query.stack not in (None, stack) or state.is_copy(stack) or not call.principal.can_read(stack):
-            continue
-        views = UpdateViews(state, stack, settings, snapshot.now)
-        try:
-            groups = load_groups(call.agent, state, stack)
-        except SwarmletError as error:  # it concerns only this stack
-            rows.append(UpdateView(stack=stack, status=UpdateStatus.UNKNOWN, remark=str(error)))
-            continue
-        for group in groups:
-            rows += views.list_open(group)
-        rows += views.list_done()
-    return rows
+    stacks = []
+    for stack in sorted(snapshot.state.stacks):
+        is_wanted = call.query.stack in (None, stack) and not snapshot.state.is_copy(stack)
+        if is_wanted and call.principal.can_read(stack):
+            stacks.append(stack)
+    rows_by_stack = await snapshot.build_views(partial(_list_rows, call.agent), stacks)
+    return list(chain.from_iterable(rows_by_stack))
 
 
 @routes.handle(endpoints.CHECK_UPDATES, by_voter=True)
@@ -111,6 +102,18 @@ async def apply_updates(call: Call[UpdateRequest]) -> DeployReply:
     return reply
 
 
+def _list_rows(agent: AgentContext, snapshot: ClusterSnapshot, stack: StackName) -> list[UpdateView]:
+    try:
+        groups = load_groups(agent, snapshot.state, stack)
+    except SwarmletError as error:  # it concerns only this stack
+        return [UpdateView(stack=stack, status=UpdateStatus.UNKNOWN, remark=str(error))]
+    views = UpdateViews(snapshot.state, stack, agent.config.current.updates, snapshot.now)
+    rows: list[UpdateView] = []
+    for group in groups:
+        rows += views.list_open(group)
+    return [*rows, *views.list_done()]
+
+
 def _select_groups(agent: AgentContext, stack: StackName, services: Sequence[str]) -> list[Group]:
     """Return the groups of some services, or all groups. Raises `SwarmletError`."""
     state: ClusterState = agent.consensus.replica.state
@@ -118,13 +121,12 @@ def _select_groups(agent: AgentContext, stack: StackName, services: Sequence[str
     if state.is_copy(stack):
         raise refuse_update(stack, "it is a clone: update the stack that it was made from")
     groups = load_groups(agent, state, stack)
-    names_by_group = [{member.name for member in group.members} for group in groups]
     for name in services:
         if service_id(stack, name) not in state.services:
             raise NotFound(f"{stack} has no service {quote_for_message(name)}: see 'swarmlet ps {stack}'")
-        if not any(name in names for names in names_by_group):
+        if not any(name in group.names for group in groups):
             raise refuse_update(stack, f"{name} does not run a tag of an upstream registry: deploy a new image instead")
-    return [group for group, names in zip(groups, names_by_group, strict=True) if not services or names & set(services)]
+    return [group for group in groups if not services or not set(services).isdisjoint(group.names)]
 
 
 async def _inspect_newest(agent: AgentContext, stack: StackName, groups: Sequence[Group]) -> None:

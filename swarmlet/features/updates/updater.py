@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -30,7 +30,6 @@ from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import REPOSITORY_WATCHES, STACK_UPDATES
-from swarmlet.node.config.settings import UpdateSettings
 from swarmlet.node.registries.errors import RateLimited
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
@@ -48,10 +47,9 @@ log = structlog.get_logger()
 class Updater:
     """The duty's state during one term. One check and one start of an update run at a time."""
 
-    def __init__(self, agent: AgentContext, term: Term, get_settings: Callable[[], UpdateSettings]) -> None:
+    def __init__(self, agent: AgentContext, term: Term) -> None:
         self._agent = agent
         self._term = term
-        self._get_settings = get_settings
         self._running_jobs = set[str]()
         self._limited_until: dict[str, float] = {}
         """By registry: the monotonic time until which it has asked not to be checked."""
@@ -67,7 +65,7 @@ class Updater:
         automatic_stacks = policy.list_automatic_stacks(state)
         transactions = list(self._clean_up(usages, automatic_stacks))
         faults: dict[str, Exception] = {}
-        is_open = parse_window(self._get_settings().window).contains(now)
+        is_open = parse_window(self._agent.config.current.updates.window).contains(now)
         may_start = is_open and not policy.is_any_under_way(state)
         for stack in sorted(state.stacks):
             try:
@@ -151,7 +149,7 @@ class Updater:
 
     def _choose(self, stack: StackName) -> Candidate | None:
         state = self._term.state
-        seen_before = self._term.now() - self._get_settings().delay
+        seen_before = self._term.now() - self._agent.config.current.updates.delay
         return policy.choose_automatic(state, stack, load_groups(self._agent, state, stack), seen_before)
 
     async def _start(self, stack: StackName, candidate: Candidate) -> None:
@@ -185,7 +183,7 @@ class Updater:
 
         grant = AccessGrant(role=AccessRole.DEPLOYER, stacks=(stack,), permissions=(Permission.EXEC,))
         principal = withhold_unsanitized_clones(self._agent, Principal(AUTHOR, (grant,)))
-        submission = Submission(self._agent, principal, stack, [candidate], self._get_settings().window)
+        submission = Submission(self._agent, principal, stack, [candidate], self._agent.config.current.updates.window)
         await submission.require_no_drift()
 
         def guard(state: ClusterState) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from swarmlet.features.updates.core import policy
-from swarmlet.features.updates.core.candidates import Candidate, Group
+from swarmlet.features.updates.core.candidates import Candidate, Group, find_unmatched
 from swarmlet.features.updates.core.fixes import list_fixes
 from swarmlet.features.updates.core.watches import get_watch
 from swarmlet.features.updates.endpoints import UpdateStatus, UpdateView
@@ -15,6 +15,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.settings import UpdateSettings
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
+from swarmlet.workloads.admission.refusals import format_name_list
 
 
 class UpdateViews:
@@ -38,12 +39,26 @@ class UpdateViews:
             if candidate in newest or candidate == scheduled or is_under_way:
                 yield view
 
+        if change := find_unmatched(self._state, group):
+            image = change.member.image
+            yield UpdateView(
+                stack=self._stack,
+                services=[change.member.name],
+                repository=image.repository,
+                current=image.tag,
+                target=change.image.tag,
+                kind=classify_update(image.tag, change.image.tag),
+                seen_at=change.sighting.seen_at,
+                status=UpdateStatus.AVAILABLE,
+                remark=f"{format_name_list(group.names)} move together, and not all of their images have this version",
+            )
+
         for member in group.members:
             watch = get_watch(self._state, member.image.repository)
             if watch.problem or member.image.tag not in watch.followed_tags:
                 yield UpdateView(
                     stack=self._stack,
-                    services=[other.name for other in group.members],
+                    services=group.names,
                     repository=member.image.repository,
                     current=member.image.tag,
                     status=UpdateStatus.UNKNOWN,

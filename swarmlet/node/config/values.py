@@ -15,7 +15,7 @@ from pydantic import AfterValidator, BeforeValidator, PlainValidator, Validation
 from swarmlet.model.ids import API_PORT, NAME_PATTERN, PEER_PORT, is_ip_address
 from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.observed import Address
-from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_bytes
+from swarmlet.model.quantities import BadQuantity, parse_duration_or_days_s, parse_size_bytes
 from swarmlet.model.redaction import has_credentials
 from swarmlet.model.service.container import CDI_NAME_PATTERN, DEVICE_ID_PATTERN
 from swarmlet.model.service.ingress import Port
@@ -169,9 +169,9 @@ def _parse_device(value: object) -> NamedDevice | None:
 
 
 def parse_duration(value: object) -> object:
-    """Convert a Compose-style duration such as "1m30s" to seconds. Non-strings pass through."""
+    """Convert a duration such as "1m30s" or "3d" to seconds. Non-strings pass through."""
     try:
-        return parse_duration_s(value) if isinstance(value, str) else value
+        return parse_duration_or_days_s(value) if isinstance(value, str) else value
     except BadQuantity as error:
         raise ValueError(str(error)) from None
 

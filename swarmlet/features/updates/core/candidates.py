@@ -74,6 +74,11 @@ class Group(NamedTuple):
     candidates: tuple[Candidate, ...]
 
     @property
+    def names(self) -> list[str]:
+        """The names of the services."""
+        return [member.name for member in self.members]
+
+    @property
     def auto_update(self) -> UpdateKind | None:
         """The largest kind of update that all members take by themselves."""
         kinds = [member.auto_update for member in self.members if member.auto_update]
@@ -106,6 +111,16 @@ def list_groups(
         groups.append(sorted(merged, key=lambda other: other.name))
 
     return [Group(tuple(members), tuple(_list_candidates(state, members, is_equivalent))) for members in groups]
+
+
+def find_unmatched(state: ClusterState, group: Group) -> Change | None:
+    """Return a member's newest version if the group cannot take it, because another of its images lacks it."""
+    offered_changes = [change for candidate in group.candidates for change in candidate.changes]
+    for member in group.members:
+        changes = list(_map_newer_versions(state, member).values())
+        if changes and changes[-1] not in offered_changes:
+            return changes[-1]
+    return None
 
 
 def _are_linked(member: Member, other: Member) -> bool:

@@ -3,12 +3,14 @@
 All stacks share one check of a repository. Checks are spread over the day, and a costly one is repeated less often.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 from zlib import crc32
 
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.images.catalog.queries import find_image, is_loaded
+from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import choose_updates, list_newer_versions, parse_tag
 from swarmlet.model.images import is_pushed
@@ -23,6 +25,8 @@ CHECK_INTERVAL_S_MAX = 7 * DAY_S
 RETRY = Backoff(initial_s=HOUR_S, max_s=DAY_S)
 EARLIER_VERSIONS_MAX = 10
 """For each followed tag, how many versions are remembered besides the newest ones, so that they can come of age."""
+SIBLING_VERSIONS_MAX = 4
+"""How many of the newest versions of each kind are remembered for an image that may move together with another."""
 
 
 class Usage(NamedTuple):
@@ -32,6 +36,8 @@ class Usage(NamedTuple):
     service_count: int
     first_check_at: float
     """When to check it if it has a tag that no check has covered."""
+    has_sibling: bool = False
+    """Whether a stack runs another repository at the same version, so that the two may have to move together."""
 
 
 def find_upstream_image(state: ClusterState, service: Service) -> ImageReference | None:
@@ -46,6 +52,7 @@ def find_upstream_image(state: ClusterState, service: Service) -> ImageReference
 def list_usages(state: ClusterState) -> dict[str, Usage]:
     """Return the usage of each upstream repository. Clones do not count."""
     usages: dict[str, Usage] = {}
+    repositories_by_version = defaultdict[tuple[StackName, object], set[str]](set)
     for stored in state.services.values():
         service = stored.value
         image = find_upstream_image(state, service)
@@ -58,6 +65,13 @@ def list_usages(state: ClusterState) -> dict[str, Usage]:
         earlier = usages.get(image.repository, Usage(frozenset(), 0, first_check_at))
         first_check_at = min(earlier.first_check_at, first_check_at)
         usages[image.repository] = Usage(earlier.tags | {image.tag}, earlier.service_count + 1, first_check_at)
+        if version := parse_tag(image.tag):
+            repositories_by_version[service.stack, version.number].add(image.repository)
+
+    for repositories in repositories_by_version.values():
+        if len(repositories) > 1:
+            for repository in repositories:
+                usages[repository] = usages[repository]._replace(has_sibling=True)
     return usages
 
 
@@ -85,7 +99,12 @@ def select_tags(watch: RepositoryWatch, usage: Usage, listed_tags: Collection[st
     earlier_tags = [sighting.tag for sighting in watch.sightings if sighting.tag in listed_tags]
     tags = set(usage.tags)
     for tag in usage.tags:
-        tags.update(choose_updates(tag, listed_tags).values())
+        # A sibling may lack the newest versions, so some before them are needed too.
+        remaining_tags = set(listed_tags)
+        for _ in range(SIBLING_VERSIONS_MAX if usage.has_sibling else 1):
+            newest_tags = set(choose_updates(tag, remaining_tags).values())
+            tags |= newest_tags
+            remaining_tags -= newest_tags
         if current := parse_tag(tag):
             earlier_versions = list_newer_versions(current, earlier_tags)
             tags.update(version.tag for version in earlier_versions[-EARLIER_VERSIONS_MAX:])

@@ -1,0 +1,304 @@
+"""The leader's duty and the routes, with a real registry. No task runs, so the tests give deployments their outcome."""
+
+import asyncio
+import json
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import ClientSession, web
+
+from lab.signing import Repository, public_pem
+from swarmlet._util.waiting import wait_until
+from swarmlet.cluster.duty import DutyCounters, StepResult, Term
+from swarmlet.features.updates.core import watches
+from swarmlet.features.updates.core.watches import DAY_S
+from swarmlet.features.updates.updater import Updater
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
+from swarmlet.model.ids import StackName
+from swarmlet.model.transaction import build_write
+from tests.api.api_builders import TOKEN
+from tests.features.images.upstream.test_client import answering
+from tests.features.images.upstream.upstream_builders import Deployer
+
+SHOP = StackName("shop")
+PATCHES: Any = {"x-swarmlet": {"auto_update": "patch"}}
+
+
+class Leader:
+    """Runs the duty by hand, with a clock that the test moves."""
+
+    def __init__(self, deployer: Deployer, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.deployer = deployer
+        self.skipped_s = 0.0
+        monkeypatch.setattr(deployer.agent.clocks, "now", lambda: time.time() + self.skipped_s)
+
+    async def run(self, rounds: int = 3) -> StepResult:
+        """Run some rounds with their background work. Each begins anew, as after a change of leader."""
+        agent = self.deployer.agent
+        for _ in range(rounds):
+            term = Term(agent.consensus.raft.term, agent.consensus, agent.clocks, DutyCounters())
+            updater = Updater(agent, term)
+            async with term.resources, asyncio.timeout(30):
+                result = await updater.step()
+                for transaction in result.transactions:
+                    await term.commit(transaction)
+                await wait_until(lambda updater=updater: not updater._running_jobs, term.woken)
+            assert (term.background_failure, result.faults) == (None, {})
+        return result
+
+    async def deploy(self, image: str, stack: str = SHOP, **keys: Any) -> None:
+        status, reply = await self.deployer.send(image, f"PUT /v1/stacks/{stack}", **keys)
+        assert status == 200, reply
+        await self.end(DeploymentStatus.HEALTHY, stack)
+
+    async def end(self, status: DeploymentStatus, stack: str = SHOP) -> None:
+        history = self.deployer.state.deployments[StackName(stack)]
+        stored = history[max(history)]
+        await self.deployer.agent.consensus.submit(build_write(stored.value.with_status(status, time.time()), stored))
+
+    def list_updates(self, stack: str = SHOP) -> list[Deployment]:
+        history = self.deployer.state.deployments[StackName(stack)]
+        return [stored.value for _, stored in sorted(history.items()) if stored.value.updates]
+
+    def list_messages(self) -> list[str]:
+        return [deployment.message.removeprefix("Update web ") for deployment in self.list_updates()]
+
+    async def list_rows(self, token: str = TOKEN) -> list[Any]:
+        status, text = await self.deployer.api.ask(token, "GET /v1/updates")
+        assert status == 200, text
+        rows: list[Any] = json.loads(text)["items"]
+        return rows
+
+    async def configure(self, delay: str, window: str = "00:00-24:00") -> None:
+        await self.deployer.change("PATCH /v1/settings", values={"updates.delay": delay, "updates.window": window})
+
+    async def check(self) -> None:
+        await self.deployer.change("POST /v1/stacks/shop/updates/check", services=[])
+
+
+@pytest.fixture
+async def leader(deployer: Deployer, monkeypatch: pytest.MonkeyPatch) -> Leader:
+    created = Leader(deployer, monkeypatch)
+    await created.configure(delay="0s")
+    return created
+
+
+@pytest.fixture
+async def releases(repository: Repository, leader: Leader) -> Repository:
+    """A repository whose version 1.0.0 runs with automatic patches, and which has newer versions."""
+    for tag in ("1.0.0", "1.0.1", "1.0.2-rc1", "1.1.0", "2.0.0"):
+        repository.push(tag)
+    await leader.deploy(f"{repository.name}:1.0.0", **PATCHES)
+    return repository
+
+
+async def test_nothing_is_updated_by_default(leader: Leader, repository: Repository) -> None:
+    await leader.deploy(f"{repository.name}:1")
+    repository.push("1", "rebuilt")
+    leader.skipped_s = 2 * DAY_S
+
+    await leader.run()
+
+    assert [(row["kind"], row["status"]) for row in await leader.list_rows()] == [("digest", "available")]
+    assert leader.list_updates() == []
+
+
+@pytest.mark.usefixtures("releases")
+async def test_an_update_waits_for_its_delay_and_its_window_and_is_then_rehearsed(leader: Leader) -> None:
+    fifth_day = time.strftime("%a", time.gmtime(time.time() + 5 * DAY_S)).lower()
+    await leader.configure(delay="3d")
+    await leader.run()
+    leader.skipped_s = 2.9 * DAY_S
+    await leader.run()
+    rows = await leader.list_rows()
+    leader.skipped_s = 3.1 * DAY_S
+    await leader.configure(delay="3d", window=f"{fifth_day} 00:00-24:00")
+    await leader.run()
+    assert leader.list_updates() == []
+
+    leader.skipped_s = 5 * DAY_S
+    await leader.run()
+
+    statuses = {row["target"]: row["status"] for row in rows}
+    assert statuses == {"1.0.1": "scheduled", "1.1.0": "available", "2.0.0": "available"}
+    (update,) = leader.list_updates()
+    assert (update.origin, update.status, update.position) == (Origin.UPDATE, DeploymentStatus.REHEARSING, 0)
+    assert leader.list_messages() == ["from 1.0.0 to 1.0.1"]
+
+
+@pytest.mark.parametrize("outcome", [DeploymentStatus.FAILED, DeploymentStatus.CANCELLED])
+async def test_a_failed_version_is_not_tried_again_but_the_next_is(
+    leader: Leader, releases: Repository, outcome: DeploymentStatus
+) -> None:
+    await leader.run()
+    await leader.end(outcome)
+    releases.push("1.0.1", "rebuilt")
+    leader.skipped_s = 8 * DAY_S
+    await leader.run()
+    assert leader.list_messages() == ["from 1.0.0 to 1.0.1"]
+
+    releases.push("1.0.2")
+    leader.skipped_s = 16 * DAY_S
+    await leader.run()
+
+    assert leader.list_messages() == ["from 1.0.0 to 1.0.1", "from 1.0.0 to 1.0.2"]
+
+
+async def test_stacks_go_one_at_a_time_and_a_held_one_stops_no_other(leader: Leader, releases: Repository) -> None:
+    await leader.deploy(f"{releases.name}:1.0.0", "wiki", **PATCHES)
+
+    await leader.run()
+    assert (len(leader.list_updates()), len(leader.list_updates("wiki"))) == (1, 0)
+    await leader.end(DeploymentStatus.HELD)
+    await leader.run()
+
+    assert (len(leader.list_updates()), len(leader.list_updates("wiki"))) == (1, 1)
+
+
+async def test_an_unsigned_update_is_refused_once(leader: Leader, repository: Repository) -> None:
+    repository.sign()
+    await leader.deployer.change("PUT /v1/policies/shop/signers/ci", public_key=public_pem())
+    await leader.deploy(f"{repository.name}:1", **PATCHES)
+    repository.push("1", "forged")
+
+    await leader.run(rounds=5)
+
+    (update,) = leader.list_updates()
+    assert update.status is DeploymentStatus.FAILED and "signature" in update.reason
+
+
+async def test_a_stack_that_follows_git_takes_digests_and_shows_the_line_for_a_version(
+    leader: Leader, releases: Repository
+) -> None:
+    options = {"url": "https://git.example/shop.git"}
+    await leader.deployer.change("PUT /v1/stacks/shop/git", options=options, checks_access=False)
+    releases.push("1.0.0", "rebuilt")
+
+    await leader.run()
+    status, refusal = await leader.deployer.api.ask(TOKEN, "POST /v1/stacks/shop/updates", json={"to": "1.0.1"})
+
+    assert leader.list_messages() == ["to the newest 1.0.0"]
+    assert status == 409 and f"compose.yaml:1: image: {releases.name}:1.0.1" in refusal
+
+
+@pytest.mark.usefixtures("releases")
+async def test_only_a_stacks_deployer_updates_it_and_only_its_readers_see_updates(leader: Leader) -> None:
+    api = leader.deployer.api
+    viewer = await api.issue("viewer", "shop")
+    stranger = await api.issue("admin", "wiki")
+    owner = await api.issue("deployer", "shop")
+
+    for line in ("POST /v1/stacks/shop/updates/check", "POST /v1/stacks/shop/updates"):
+        statuses = [(await api.ask(token, line, json={}))[0] for token in (viewer, stranger, owner)]
+        assert statuses == [403, 403, 200]
+
+    assert await leader.list_rows(viewer) != [] and await leader.list_rows(stranger) == []
+    assert leader.list_messages() == ["from 1.0.0 to 1.1.0"]
+
+
+async def test_services_with_one_variable_take_the_newest_version_that_all_have(
+    leader: Leader, repository: Repository, served: str
+) -> None:
+    worker = Repository(served)
+    for tag in ("1.0", "1.1", "1.2", "1.3"):
+        repository.push(tag)
+    for tag in ("1.0-slim", "1.1-slim"):
+        worker.push(tag)
+    services = {"api": {"image": repository.name + ":$V"}, "worker": {"image": worker.name + ":${V}-slim"}}
+    await leader.deployer.change(
+        "PUT /v1/stacks/shop", compose=json.dumps({"services": services}), variables={"V": "1.0"}
+    )
+
+    await leader.check()
+
+    rows = [(row["services"], row["target"], row["can_apply"]) for row in await leader.list_rows()]
+    assert rows == [(["api", "worker"], "1.1", True), (["api"], "1.3", False)]
+
+
+class Proxy:
+    """Stands before the real registry, counts requests, and replaces the responses that a test chooses."""
+
+    def __init__(self) -> None:
+        self.address = ""
+        self.counts = Counter[str]()
+        self.tag_list: dict[str, Any] | None = None
+
+    def name(self, repository: Repository) -> str:
+        return f"{self.address}/{repository.name.partition('/')[2]}"
+
+
+@pytest.fixture
+async def proxy(served: str, settings: Path) -> AsyncIterator[Proxy]:
+    created = Proxy()
+
+    async def handle(request: web.Request) -> web.Response:
+        created.counts[request.path.split("/")[-2]] += 1
+        # As at Docker Hub, a client needs a challenge and a token first.
+        if request.path == "/token":
+            return web.json_response({"token": "granted"})
+        if request.headers.get("Authorization") != "Bearer granted":
+            return web.Response(status=401, headers={"WWW-Authenticate": f'Bearer realm="http://{request.host}/token"'})
+        if request.path.endswith("/tags/list") and created.tag_list is not None:
+            return web.Response(**created.tag_list)
+        async with session.request(request.method, request.raw_path, headers=request.headers) as response:
+            return web.Response(status=response.status, body=await response.read(), headers=response.headers)
+
+    async with ClientSession(f"http://{served}") as session, answering(handle, settings) as created.address:
+        yield created
+
+
+@pytest.mark.parametrize(
+    "tag_list",
+    [
+        {"status": 400},
+        {"status": 429, "headers": {"Retry-After": "86400"}},
+        {"text": "<html>"},
+        {"text": '{"tags": [1]}'},
+        {"text": "[" * 100_000},
+        {"body": b" " * 2**23},
+        {"text": '{"tags": []}', "headers": {"Link": '<http://169.254.169.254/?last=1>; rel="next"'}},
+        {"text": '{"tags": []}', "headers": {"Link": '<http://[/>; rel="next"'}},
+    ],
+    ids=["error", "limit", "html", "numbers", "nested", "large", "endless", "bad link"],
+)
+async def test_a_hostile_tag_list_is_unknown_and_becomes_one_lasting_problem(
+    leader: Leader, proxy: Proxy, served: str, tag_list: dict[str, Any]
+) -> None:
+    await leader.deploy(f"{proxy.name(Repository(served))}:1", **PATCHES)
+    proxy.tag_list = tag_list
+
+    problems_at_first = (await leader.run()).problems
+    request_count = proxy.counts.total()
+    await leader.run()
+    assert proxy.counts.total() == request_count, "a new leader does not ask again"
+    for day in range(1, 5):
+        leader.skipped_s = day * DAY_S
+        result = await leader.run(rounds=2)
+
+    assert [row["status"] for row in await leader.list_rows()] == ["unknown"]
+    assert (len(problems_at_first), len(result.problems), leader.list_updates()) == (0, 1, [])
+
+
+async def test_checks_cost_at_most_three_requests_a_day_for_each_service_and_no_blob(
+    leader: Leader, proxy: Proxy, served: str
+) -> None:
+    """The worst case: each service has a repository of its own, and that releases every week."""
+    repository = Repository(served)
+    repository.push("1.0.0")
+    await leader.deploy(f"{proxy.name(repository)}:1.0.0")
+    await leader.check()
+    proxy.counts.clear()
+
+    days = 28
+    for quarter in range(4 * days):
+        if quarter % 28 == 0:
+            repository.push(f"1.0.{quarter + 1}")
+        leader.skipped_s = quarter * DAY_S / 4
+        await leader.run(rounds=1)
+
+    assert days < proxy.counts.total() <= days * watches.DAILY_REQUESTS_PER_SERVICE and not proxy.counts["blobs"]
+    assert [row["target"] for row in await leader.list_rows()] == ["1.0.85"]
