@@ -28,7 +28,7 @@ export HOME=/data USER=root GITEA_WORK_DIR=/data GITEA_I_AM_BEING_UNSAFE_RUNNING
 if [ ! -e /data/custom/conf/app.ini ]; then
   mkdir -p /data/custom/conf
   printf '%s\\n' RUN_USER=root [server] DISABLE_SSH=true [database] DB_TYPE=sqlite3 [security] INSTALL_LOCK=true \\
-    [cron.update_checker] ENABLED=false >/data/custom/conf/app.ini
+    [repository] SCRIPT_TYPE=sh [cron.update_checker] ENABLED=false >/data/custom/conf/app.ini
   gitea migrate
   gitea admin user create --username ada --password sesame-789 --email ada@example.org --must-change-password=false
 fi
