@@ -22,6 +22,7 @@ from swarmlet.model.machines import MachineState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import get_autoscale_settings
 from swarmlet.model.state import ClusterState
+from swarmlet.model.updates import REPOSITORY_WATCHES
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.network.routing.reports import DataPlaneReports
 
@@ -74,6 +75,7 @@ class AgentMetricsCollector(Collector):
         yield from _pool_metrics(self._agent)
         yield from _volume_metrics(self._agent)
         yield from _backup_metrics(self._agent.consensus.replica.state)
+        yield _update_metrics(self._agent.consensus.replica.state)
         counter_family = CounterMetricFamily(
             "swarmlet_events", "Internal events by component and name", labels=["component", "name"]
         )
@@ -169,6 +171,14 @@ def _autoscaling_metrics(state: ClusterState) -> Metric:
     help_text = "Replicas of an autoscaled service, and their bounds"
     label_names = "service kind"  # separated by spaces, in the order of each key's parts
     return _labeled_gauge("swarmlet_autoscaled_replicas", help_text, label_names, replicas)
+
+
+def _update_metrics(state: ClusterState) -> Metric:
+    check_times: dict[tuple[str, ...], float] = {}
+    for repository, watch in state.tables[REPOSITORY_WATCHES].objects.items():
+        check_times[(repository,)] = watch.value.checked_at
+    help_text = "When an upstream repository was last checked for updates with success"
+    return _labeled_gauge("swarmlet_update_check_timestamp_seconds", help_text, "repository", check_times)
 
 
 def _pool_metrics(agent: AgentContext) -> Iterator[Metric]:

@@ -105,6 +105,8 @@ async def test_nothing_is_updated_by_default(leader: Leader, repository: Reposit
 
     assert [(row["kind"], row["status"]) for row in await leader.list_rows()] == [("digest", "available")]
     assert leader.list_updates() == []
+    _, metrics = await leader.deployer.api.ask(TOKEN, "GET /metrics")
+    assert f'swarmlet_update_check_timestamp_seconds{{repository="{repository.name}"}} 1.' in metrics
 
 
 @pytest.mark.usefixtures("releases")
