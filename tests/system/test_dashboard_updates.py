@@ -69,8 +69,6 @@ def test_updates_are_found_held_applied_and_unknown(page: Page, lab: Cluster, up
     act(page, "Update", row(page, "1.0 → 1.1"))
     expect(page).to_have_url(re.compile("stacks/notes/deployments/2$"))
     visit(page, "stacks/notes/updates")
-    expect(row(page, "1.0 → 1.1")).to_contain_text("done")
-    act(page, "Check now")
     expect(statuses).to_have_text(["available", "done"])
 
     act(page, "Update", row(page, "1.1 → 2.0"))

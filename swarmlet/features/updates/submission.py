@@ -36,7 +36,7 @@ from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_servic
 from swarmlet.workloads.encryption.sources import identify_source
 from swarmlet.workloads.encryption.variables import list_variable_names
 
-FIXES_MAX = 20
+FIXES_MAX = 300
 
 
 class Submission:

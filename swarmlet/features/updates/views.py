@@ -55,7 +55,9 @@ class UpdateViews:
 
         for member in group.members:
             watch = get_watch(self._state, member.image.repository)
-            if watch.problem or member.image.tag not in watch.followed_tags:
+            # The check that has found an update also covers the service once it runs that.
+            checked_tags = {*watch.followed_tags, *(sighting.tag for sighting in watch.sightings)}
+            if watch.problem or member.image.tag not in checked_tags:
                 yield UpdateView(
                     stack=self._stack,
                     services=group.names,

@@ -5,6 +5,7 @@ image of a group a successor.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -115,7 +116,7 @@ def list_groups(
 
 def find_unmatched(state: ClusterState, group: Group) -> Change | None:
     """Return a member's newest version if the group cannot take it, because another of its images lacks it."""
-    offered_changes = [change for candidate in group.candidates for change in candidate.changes]
+    offered_changes = list(chain.from_iterable(candidate.changes for candidate in group.candidates))
     for member in group.members:
         changes = list(_map_newer_versions(state, member).values())
         if changes and changes[-1] not in offered_changes:
