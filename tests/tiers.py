@@ -77,8 +77,8 @@ AREAS = {
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_proxy dashboard_races dashboard_stacks",
-    "deployments": "clones dashboard_deployments deploy_snapshots deployments interrupted_restores rehearsal risks "
-    "undo",
+    "deployments": "clones conversions dashboard_deployments deploy_snapshots deployments interrupted_restores "
+    "rehearsal risks undo",
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
     "diagnosis": "deaths diagnose",
     "git": "git gitea risks tutorial",

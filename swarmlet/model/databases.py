@@ -6,7 +6,9 @@ from contextlib import suppress
 from enum import StrEnum
 from itertools import pairwise
 
+from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
 
 
 class DatabaseKind(StrEnum):
@@ -17,6 +19,27 @@ class DatabaseKind(StrEnum):
     REDIS = "redis"
     MONGODB = "mongodb"
     RABBITMQ = "rabbitmq"
+
+
+class DatabaseLayout(FrozenModel):
+    """The major version of a PostgreSQL service, and the place of its files in the container."""
+
+    version: PublicName
+    target: PublicLocation
+    """Where the service mounts the volume."""
+    directory: EncryptedText
+    """The data directory, at or below `target`."""
+
+
+class DatabaseConversion(FrozenModel):
+    """The change of a service's data to a later major version of PostgreSQL.
+
+    It names no volume, so that it also applies to a clone.
+    """
+
+    service: PublicName
+    old: DatabaseLayout
+    new: DatabaseLayout
 
 
 _IMAGES = {
@@ -70,14 +93,18 @@ def identify_server(template: TaskTemplate) -> DatabaseKind | None:
 
     The image alone does not decide, because database images are also used for clients and cron jobs.
     """
-    kind = identify_image(template.image)
+    return identify_image(template.image) if may_start_server(template) else None
+
+
+def may_start_server(template: TaskTemplate) -> bool:
+    """Return whether the command of a decrypted template starts the server, if its image is that of a database."""
     arguments = list_command_arguments(template)
     # The image starts its server if the command is empty, or consists only of options or a configuration file.
     uses_default_program = not arguments or arguments[0].startswith("-") or arguments[0].endswith(".conf")
     # Otherwise the command must name the server program, other than as the value of a client's option.
     words = (word for previous, word in pairwise(["", *arguments]) if previous not in CLIENT_OPTIONS)
     names_server = any(identify_program(word.rpartition("/")[2]) for word in words)
-    return kind if uses_default_program or names_server else None
+    return uses_default_program or names_server
 
 
 def list_command_arguments(template: TaskTemplate) -> list[str]:

@@ -2,7 +2,8 @@
 
 A deployment exists from the request on, and moves through these statuses until it has an outcome:
 
-    building -> queued -> [rehearsing] -> [held] -> [snapshotting] -> rolling out -> observing -> healthy
+    building -> queued -> [rehearsing] -> [held] -> [snapshotting] -> [converting] -> rolling out
+    -> observing -> healthy
 
 It is *activated* by the one transaction that gives the stack its services. Until then it has changed nothing. An
 activated deployment holds everything that a rollback to it needs. `Stack.deployment` names the current one.
@@ -14,6 +15,7 @@ from typing import Self
 
 from pydantic import Field
 
+from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
 from swarmlet.model.ids import RevisionHash, StackName, VolumeId
 from swarmlet.model.rehearsals import RehearsalReport, RollbackVerdict
@@ -48,6 +50,8 @@ class DeploymentStatus(StrEnum):
     """The changed services may not start until the volumes have a snapshot."""
     STOPPING = "stopping"
     """No service may start until the earlier tasks have stopped, after a restore or for `Deployment.avoids_overlap`."""
+    CONVERTING = "converting"
+    """The changed services are stopped until the data of `Deployment.conversions` has its new format."""
     ROLLING_OUT = "rolling out"
     OBSERVING = "observing"
     """All new tasks are ready, and must stay so through their observation window."""
@@ -77,8 +81,8 @@ class DeploymentStatus(StrEnum):
 
     @property
     def blocks_volumes(self) -> bool:
-        """Whether a snapshot or a restore is in progress, during which no other deployment may be activated."""
-        return self in (self.RESTORING, self.SNAPSHOTTING, self.STOPPING)
+        """Whether a snapshot, conversion or restore is in progress, so that no other deployment may be activated."""
+        return self in (self.RESTORING, self.SNAPSHOTTING, self.STOPPING, self.CONVERTING)
 
     @property
     def is_rolling_out(self) -> bool:
@@ -115,6 +119,7 @@ class RiskKind(StrEnum):
     DELETES_FILES = "deletes-files"
     DETACHES_DATA = "detaches-data"
     CANNOT_BE_UNDONE = "cannot-be-undone"
+    CONVERTS_DATA = "converts-data"
 
     # Found by a rehearsal.
     LOSES_DATA = "loses-data"
@@ -264,6 +269,8 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """The services that have run to completion, which a rollback to this deployment does not run again."""
     snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
     """The data as it was just before this deployment, by volume."""
+    conversions: tuple[DatabaseConversion, ...] = ()
+    """The databases that get another major version. Their data is converted if, and only if, `applied_at` is set."""
     stops_requested_at: float = 0.0
     """When tasks were last asked to stop, for its snapshot, the restore of that or `avoids_overlap`; 0 if none were."""
     is_quiescent: bool = False
@@ -271,7 +278,7 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     next_generations: dict[PublicName, int] = Field(default_factory=dict)
     """If it is quiescent: the `Task.generation` of the first new task in each slot, by `STACK.SERVICE.SLOT`."""
     operations: tuple[PublicName, ...] = ()
-    """The volume operations of its snapshot or restore, while they run."""
+    """The volume operations of its snapshot, conversion or restore, while they run."""
     rolled_back_by: int = 0
     """The number of the deployment by which the cluster has undone this one."""
 
@@ -303,9 +310,14 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         return self.rehearsal.report if self.rehearsal and not self.rehearsal.is_for_preview else None
 
     @property
+    def breaks_old_code(self) -> bool:
+        """Whether its rehearsal has shown that the earlier release fails on the data that this one leaves."""
+        return self.binding_report is not None and self.binding_report.rollback is RollbackVerdict.UNSAFE
+
+    @property
     def avoids_overlap(self) -> bool:
         """Whether all old tasks of its changed services stop before any new one starts, and may change the data."""
-        return self.binding_report is not None and self.binding_report.rollback is RollbackVerdict.UNSAFE
+        return self.breaks_old_code or bool(self.conversions)
 
     @property
     def is_planned(self) -> bool:

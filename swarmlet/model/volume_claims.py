@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId, service_id
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.revision_links import is_init_service
@@ -130,6 +131,14 @@ def list_written_volumes(state: ClusterState, service: Service) -> set[str]:
             if not claim.mount.read_only:
                 names.add(claim.name)
     return names
+
+
+def find_converted_volume(state: ClusterState, stack: StackName, conversion: DatabaseConversion) -> str:
+    """Return the name of the volume that a conversion of a stack's current deployment is for; empty if it is gone."""
+    service = state.services[service_id(stack, conversion.service)].value
+    replica = list_replicas(state, service)[0]
+    claims = claims_of(state, service, replica.slot, replica.node)
+    return next((claim.name for claim in claims if normpath(claim.mount.target) == conversion.new.target), "")
 
 
 def anonymous_claim(state: ClusterState, service: Service, target: str, slot: int, node: NodeId) -> VolumeClaim:

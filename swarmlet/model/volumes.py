@@ -217,6 +217,8 @@ class RestoreSourceKind(StrEnum):
     UPLOAD = "upload"
     SNAPSHOT = "snapshot"
     BACKUP = "backup"
+    CONVERSION = "conversion"
+    """The volume's own database, in the format of another major version. It is read once the tasks have stopped."""
 
 
 class RestoreSource(FrozenModel):
@@ -272,6 +274,11 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     def blocks_tasks(self) -> bool:
         """Whether the tasks that mount the volumes must stop, and no new ones may start."""
         return self.step in (OperationStep.STOPPING, OperationStep.FINALIZING)
+
+    @property
+    def converts_database(self) -> bool:
+        """Whether it is a restore from the volume's own data, which takes the steps of a move from STOPPING on."""
+        return self.restore_from is not None and self.restore_from.kind is RestoreSourceKind.CONVERSION
 
     @property
     def is_finished(self) -> bool:

@@ -31,6 +31,7 @@ VERSIONS = {
     "ntfy2.21": "2.21.0",
     "oras": "1.2.3",
     "postgresql11": "11.5",
+    "postgresql18": "18.6",
     "python3.12": "3.12.15",
     "python3.14": "3.14.8",
     "rclone": "1.73.3",
@@ -47,6 +48,7 @@ PROGRAMS = {
     "mysql9": "mysqld",
     "nodejs": "node",
     "postgresql11": "postgres",
+    "postgresql18": "postgres",
     "ntfy2.17": "ntfy",
     "ntfy2.21": "ntfy",
 }
@@ -55,6 +57,7 @@ PACKAGES = {
     "mysql5.7": "mysql",
     "mysql9": "mysql",
     "postgresql11": "postgresql",
+    "postgresql18": "postgresql",
     "gitea1.25.4": "gitea",
     "ntfy2.17": "ntfy",
     "ntfy2.21": "ntfy",

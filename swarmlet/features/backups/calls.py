@@ -7,6 +7,7 @@ from msgspec import Struct
 from swarmlet.cluster.transport import EMPTY, Rpc, TrustLevel
 from swarmlet.features.backups.core.results import RunResult
 from swarmlet.model.backups import BackupPolicy, RepositoryAccess
+from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import TaskTemplate
@@ -33,6 +34,14 @@ class Grant(FrozenModel):
     """The repository's credentials, with the password of only this volume's restic repository."""
     database: Database | None = None
     """Set if the backup is a database dump, and None if it is a copy of the volume's files."""
+
+
+class ConversionGrant(FrozenModel):
+    """The two releases of a database service, which the leader gives the node that converts its data."""
+
+    conversion: DatabaseConversion
+    old: Database
+    new: Database
 
 
 class GrantRequest(Struct, frozen=True):
@@ -62,7 +71,8 @@ class FileResult(Struct, frozen=True):
     value: FileValue
 
 
-# Any cluster member may make these calls, but only for a volume that it is assigned to back up or restore.
+# Any cluster member may make these calls, but only for a volume that it is assigned to back up, restore or convert.
 GRANT_RPC = Rpc("backup.grant", GrantRequest, Grant, TrustLevel.MEMBER, timeout_s=10.0)
+CONVERSION_RPC = Rpc("backup.conversion", GrantRequest, ConversionGrant, TrustLevel.MEMBER, timeout_s=60.0)
 RESULT_RPC = Rpc("backup.result", RunResult, EMPTY, TrustLevel.MEMBER, timeout_s=10.0)
 REPOSITORY_RPC = Rpc("backup.repository", FileCall, FileResult, TrustLevel.MEMBER, timeout_s=120.0)

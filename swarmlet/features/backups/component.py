@@ -12,7 +12,7 @@ from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Term
-from swarmlet.features.backups.calls import GRANT_RPC, REPOSITORY_RPC, RESULT_RPC
+from swarmlet.features.backups.calls import CONVERSION_RPC, GRANT_RPC, REPOSITORY_RPC, RESULT_RPC
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
@@ -29,6 +29,7 @@ from swarmlet.node.loop import NodeReconciler
 
 if TYPE_CHECKING:
     from swarmlet.features.backups.controller import BackupController
+    from swarmlet.features.backups.database_commands import DatabaseCommands
     from swarmlet.features.backups.node_repository import RepositoryServer
     from swarmlet.features.backups.upkeep import RepositoryUpkeep
     from swarmlet.features.backups.worker import BackupWorker
@@ -55,9 +56,11 @@ class BackupsComponent(AgentComponent):
         self._is_active = False
         serve = cluster.network.serve  # the lambdas load the handlers only at the first call
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
+        serve(CONVERSION_RPC, lambda caller, request: self._controller.grant_conversion(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
         volumes.restorers.register(RestoreSourceKind.BACKUP, self._restore)
+        volumes.restorers.register(RestoreSourceKind.CONVERSION, self._convert)
 
     @override
     def loops(self) -> list[Loop]:
@@ -114,6 +117,12 @@ class BackupsComponent(AgentComponent):
     async def _restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
         await self._worker.restore(operation, ref, progress)
 
+    async def _convert(self, operation: VolumeOperation, _ref: VolumeRef, _progress: Progress) -> None:
+        await import_in_thread("swarmlet.features.backups.conversion")
+        from swarmlet.features.backups.conversion import convert_volume
+
+        await convert_volume(self._cluster.consensus, self._store, self._containers, operation)
+
     @cached_property
     def _controller(self) -> "BackupController":
         from swarmlet.features.backups.controller import BackupController
@@ -133,13 +142,12 @@ class BackupsComponent(AgentComponent):
         )
 
     @cached_property
-    def _worker(self) -> "BackupWorker":
+    def _containers(self) -> "DatabaseCommands":
         from swarmlet.features.backups.database_commands import DatabaseCommands
-        from swarmlet.features.backups.worker import BackupWorker
 
         cluster = self._cluster
         get = self._agent.get
-        containers = DatabaseCommands(
+        return DatabaseCommands(
             cluster.node_id,
             lambda: cluster.state,
             get(NodeReconciler),
@@ -148,8 +156,14 @@ class BackupsComponent(AgentComponent):
             get(HostPathStager),
             get(CopyContainers),
         )
+
+    @cached_property
+    def _worker(self) -> "BackupWorker":
+        from swarmlet.features.backups.worker import BackupWorker
+
+        cluster = self._cluster
         return BackupWorker(
-            cluster.consensus, cluster.network, self._agent.outbound, self._store, containers, self._refresh
+            cluster.consensus, cluster.network, self._agent.outbound, self._store, self._containers, self._refresh
         )
 
     @cached_property

@@ -16,9 +16,10 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups.calls import GRANT_RPC, Database, Grant, GrantRequest
+from swarmlet.features.backups.calls import CONVERSION_RPC, GRANT_RPC, ConversionGrant, Database, Grant, GrantRequest
 from swarmlet.features.backups.core.access import (
     STATE_PATH,
+    find_assigned_conversion,
     find_assigned_restore,
     find_assigned_run,
 )
@@ -45,19 +46,23 @@ from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     ERROR_CHARACTERS_MAX,
     NODES_URL,
+    BackupPolicy,
     BackupRepository,
     RepositoryAccess,
     VolumeBackups,
 )
 from swarmlet.model.encrypted_fields import decrypt_texts, list_encrypted_texts
-from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.ids import NodeId, StackName, service_id
+from swarmlet.model.objects import Service
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 from swarmlet.model.volumes import Volume
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.services.upgraded_data import find_applied_spec
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
 from swarmlet.workloads.controllers.stacks.rollback import apply_deployment
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, ensure_state_key
@@ -108,13 +113,11 @@ class BackupController:
         state = self._state
         volume_name = request.volume[:VOLUME_NAME_CHARS_MAX]
         stored = records_of(state).get(volume_name)
-        identity = state.identities.get(caller)
         run = find_assigned_run(stored.value, caller) if stored else None
         # The assignment is the volume's backup record, with either the run to carry out or the backup to restore.
         assignment = (stored.value, run) if stored and run else find_assigned_restore(state, volume_name, caller)
 
-        principal = f"node:{identity.value.name if identity else caller}"
-        self._audit.record(principal, GRANT_RPC.name, volume_name, "read" if assignment else "denied")
+        self._audit.record(self._name_caller(caller), GRANT_RPC.name, volume_name, "read" if assignment else "denied")
         if assignment is None:
             raise BackupFailed("this node has no backup or restore of that volume")
 
@@ -127,6 +130,26 @@ class BackupController:
         )
         return Grant(access=await derive_access(access, record), database=database)
 
+    async def grant_conversion(self, caller: NodeId, request: GrantRequest) -> ConversionGrant:
+        """Give a node both releases of a database service, if the committed state has it convert that volume."""
+        await self._consensus.read_barrier()
+        state = self._state
+        volume_name = request.volume[:VOLUME_NAME_CHARS_MAX]
+        conversion = find_assigned_conversion(state, volume_name, caller)
+        self._audit.record(
+            self._name_caller(caller), CONVERSION_RPC.name, volume_name, "read" if conversion else "denied"
+        )
+        if conversion is None:
+            raise BackupFailed("this node has no conversion of that volume")
+        service = state.services[service_id(require_volume(state, volume_name).stack, conversion.service)].value
+
+        def describe(spec: ServiceSpec, target: str) -> Database:
+            template = self._decrypt_template(state, service, spec)
+            return Database(service=service.id, template=template, target=target, policy=BackupPolicy())
+
+        old = describe(find_applied_spec(state, service), conversion.old.target)
+        return ConversionGrant(conversion=conversion, old=old, new=describe(service.spec, conversion.new.target))
+
     async def record_result(self, caller: NodeId, result: RunResult) -> None:
         """Commit the result of the calling node's backup run. The node resends the result until it sees the run end."""
         if transaction := build_result(self._state, caller, result, self._clocks.now()):
@@ -135,6 +158,10 @@ class BackupController:
     @property
     def _state(self) -> ClusterState:
         return self._consensus.replica.state
+
+    def _name_caller(self, caller: NodeId) -> str:
+        identity = self._state.identities.get(caller)
+        return f"node:{identity.value.name if identity else caller}"
 
     def _inputs(self) -> ReconcileInput:
         voters = frozenset(self._consensus.raft.membership.voters)
@@ -167,9 +194,13 @@ class BackupController:
         # - In a copy of the stack, that is the destination volume, which the copy's own service mounts.
         service_volume = require_volume(state, record.name) if volume.stack == record.stack else volume
         service, mount_path = require_writer(state, service_volume, policy)
-        template = decrypt_spec(state, vault, service.id, service.spec).template
+        template = self._decrypt_template(state, service, service.spec)
+        return Database(service=service.id, template=template, target=mount_path, policy=policy)
 
-        # Embed the contents of the service's secrets and configs, which the temporary load container mounts.
+    def _decrypt_template(self, state: ClusterState, service: Service, spec: ServiceSpec) -> TaskTemplate:
+        """Return the template of one of a service's specs, with the secrets and configs for a temporary container."""
+        vault = self._vault
+        template = decrypt_spec(state, vault, service.id, spec).template
         files = []
         for file in template.files:
             value = state.tables[SECRET_VALUES].objects.get(file.value)
@@ -178,9 +209,7 @@ class BackupController:
                 raise BackupFailed(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
             content = b64encode(vault.load_envelope(state, value.value).decrypt()).decode()
             files.append(file.model_copy(update={"content_base64": content}))
-
-        template = template.model_copy(update={"files": tuple(files)})
-        return Database(service=service.id, template=template, target=mount_path, policy=policy)
+        return template.model_copy(update={"files": tuple(files)})
 
     async def schedule(self) -> StepResult:
         """Start the backup runs that are due, and advance the runs, restores and test restores in progress."""

@@ -2,10 +2,11 @@
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -80,10 +81,15 @@ class DatabaseCommands:
 
     async def load_directory(self, database: Database, directory: Path, command: Command, produce: Producer) -> None:
         """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
+        async with self.open_container(database, directory) as container:
+            await container.run("load", command, produce)
+
+    @asynccontextmanager
+    async def open_container(self, database: Database, directory: Path) -> AsyncIterator["TemporaryContainer"]:
+        """Run a service's container on a directory, without a network, for the duration of a block."""
         engine = await self._sessions.require_engine()
         template = _build_isolated_template(database)
         temporary_task_id = TaskId(secrets.token_hex(8))
-        request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
         # Collect the secret values to redact from errors, and the indexes of the service's bundles, which are the files
         # and directories that were uploaded with its stack.
         secret_contents = []
@@ -110,17 +116,14 @@ class DatabaseCommands:
             # The container belongs to no task or service, so its ids are empty.
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
 
-            # Start the container, and pipe the dump into the load command. The staged host paths are needed only until
-            # the container has started.
+            # The staged host paths are needed only until the container has started.
             async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as container_cleanup:
                 confined = self._copies.confine_temporary(stack_of(database.service), spec)
                 spec = await container_cleanup.enter_async_context(confined)
                 async with self._stager.stage(temporary_task_id, database.service, template.mounts) as staged_paths:
                     temporary = engine.run_temporary(replace(spec, staged_paths=staged_paths))
                     container = await container_cleanup.enter_async_context(temporary)
-                await _CommandChannel(_discard, redact).run(
-                    "load", partial(engine.execute, container, request), produce
-                )
+                yield TemporaryContainer(partial(engine.execute, container), redact)
         except TimeoutError:
             raise SessionFailed("the dump was not loaded in time") from None
         except OSError as error:
@@ -138,6 +141,18 @@ class DatabaseCommands:
             if is_ready and any(ref.id == volume for ref in task.volumes.values()):
                 return task
         return None
+
+
+class TemporaryContainer(NamedTuple):
+    """A running container that belongs to no task."""
+
+    execute: Callable[[ExecRequest, Channel], Awaitable[int]]
+    redact: Callable[[str], str]
+
+    async def run(self, name: str, command: Command, produce: Producer | None = None) -> None:
+        """Run a command with an optional input. Raises `SessionFailed`, in which `name` stands for the command."""
+        request = ExecRequest(command=command.argv, environment=command.environment, stdin=produce is not None)
+        await _CommandChannel(_discard, self.redact).run(name, partial(self.execute, request), produce)
 
 
 def _build_isolated_template(database: Database) -> TaskTemplate:

@@ -133,6 +133,7 @@ class _Rehearsal:
         self._new_specs = planner.update.parsed.services
         self._check = planner.inputs.request.check
         risk_kinds = {risk.kind for risk in background.deployment.risks}
+        self._converts_data = RiskKind.CONVERTS_DATA in risk_kinds
         self.evidence = Evidence(detaches_data=RiskKind.DETACHES_DATA in risk_kinds)
 
     @property
@@ -170,7 +171,12 @@ class _Rehearsal:
         baseline = await self._measure_current_release()
 
         await self._log("deploying the new release on the clone")
-        async with self._profiler.watch_locks(self._clone.name, list(baseline.second.volumes.values())) as watch:
+        watched_profiles = list(baseline.second.volumes.values())
+        if self._converts_data:
+            # A watch cannot follow a server to another copy of its volume.
+            watched_profiles = [profile for profile in watched_profiles if not profile.servers]
+            evidence.not_checked.append("locks in database servers (the release converts their data)")
+        async with self._profiler.watch_locks(self._clone.name, watched_profiles) as watch:
             failure, downtime = await self._clone.deploy_new_release()
             if not failure:
                 # The requests wait until the services listen, and some programs migrate only at their first request.

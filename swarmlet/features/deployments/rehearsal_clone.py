@@ -310,7 +310,8 @@ class RehearsalClone:
         before = update.effects.before
         # The parent's transaction is never committed. The clone copies the services from the state after it.
         source = SourceCluster(update.effects.after, self._agent.vault)
-        release = Release(self._principal.name)
+        activated = update.effects.activated
+        release = Release(self._principal.name, conversions=activated.conversions if activated else ())
         request = CopyRequest(
             self._stack, self.name, backups={}, clone=self.record, release=release, overrides=self.overrides
         )

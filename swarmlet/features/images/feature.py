@@ -33,6 +33,7 @@ IMAGES = Feature(
         "distribution.distributor",
         "distribution.placement",
         "endpoints",
+        "environment",
         "inspection",
         "pinning",
         "recording",

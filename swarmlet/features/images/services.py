@@ -18,6 +18,7 @@ from swarmlet.features.images.upstream.client import UpstreamRegistries
 from swarmlet.features.images.upstream.preloaded import PreloadedImages
 from swarmlet.features.images.upstream.reader import UpstreamReader
 from swarmlet.features.images.upstream.resolver import ImageResolver
+from swarmlet.node.runtime.interface import ImageDescription
 
 if TYPE_CHECKING:
     from swarmlet.model.image_facts import ImageFacts
@@ -35,7 +36,7 @@ class ImageServices:
         clocks: VoterClocks,
         vault: Vault,
         registries: UpstreamRegistries,
-        inspect_local: Callable[[str], Awaitable[object]],
+        inspect_local: Callable[[str], Awaitable[ImageDescription]],
         min_free_bytes: int = 0,
     ) -> None:
         self.store = BlobStore(directory, min_free_bytes)

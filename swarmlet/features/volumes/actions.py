@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import run_with_background
+from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import FETCH_DATA, FETCH_DEPLOY_SNAPSHOT, FETCH_REPLICA, VolumeCalls
 from swarmlet.features.volumes.core.assignments import Assignment
 from swarmlet.features.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
@@ -16,7 +17,7 @@ from swarmlet.features.volumes.core.operations import class_after
 from swarmlet.features.volumes.restorers import Restorers
 from swarmlet.features.volumes.snapshot_sets import SnapshotSets
 from swarmlet.features.volumes.storage.copies import Copy
-from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.storage.errors import PermanentError, StorageError
 from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.features.volumes.storage.store import VolumeStore
@@ -122,6 +123,8 @@ class ActionRunner:
                 await self._replicate(assignment, progress)
             case ActionKind.STAGE_REPLICA if operation:
                 await self._stage_replica(volume, operation, _ids_of(assignment.group))
+            case ActionKind.FILL if operation and operation.converts_database:
+                await self._convert_database(volume, operation, progress)
             case ActionKind.FILL if operation:
                 await self._fill_for_restore(volume, operation, progress)
             case ActionKind.COPY if operation:
@@ -197,6 +200,16 @@ class ActionRunner:
             copy = self._calls.connect(volume.node, FETCH_DATA, volume.ref, receive, is_final=is_final)
         await run_with_background(copy, self._store.watch_space(class_after(operation, volume)))
 
+    async def _convert_database(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
+        """Fill the incoming copy of a conversion. There is one attempt, because the database is down meanwhile."""
+        copy = await self._store.find_copy(volume.id)
+        if copy and copy.incoming and copy.incoming.operation == operation.id:
+            raise PermanentError("it was interrupted by a restart of the host or its agent")
+        try:
+            await self._fill_for_restore(volume, operation, progress)
+        except SwarmletError as error:
+            raise PermanentError(str(error)) from error
+
     async def _fill_for_restore(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
         """Create a restore's incoming copy and fill it. An upload arrives separately, so its copy is left empty."""
         store = self._store
@@ -212,11 +225,11 @@ class ActionRunner:
             )
 
     async def _restore(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
-        """Fill the incoming copy from a backup, from a snapshot on this node, or from a snapshot on another node."""
+        """Fill the incoming copy through a restorer, or from a snapshot on this node or on another."""
         store = self._store
         source = operation.restore_from
         assert source is not None
-        if source.kind is RestoreSourceKind.BACKUP:
+        if source.kind in (RestoreSourceKind.BACKUP, RestoreSourceKind.CONVERSION):
             restore = self._restorers.get(source.kind)
             await restore(operation, operation.next_ref(volume.ref), progress)
             await store.finish_incoming(volume.id, operation.id)

@@ -32,7 +32,7 @@ class VolumeRequest(FrozenModel):
     revision: int
     """The caller's store revision. The handler catches up to it before it checks the request."""
     name: str = ""
-    """The name of the snapshot, or the id of the operation that an upload belongs to."""
+    """The name of the snapshot, the id of the operation that an upload belongs to, or a path in the volume."""
     is_final: bool = False
     """Whether this is the last pass of a move, after the volume's tasks have stopped."""
     group: tuple[VolumeRef, ...] = ()
@@ -58,6 +58,13 @@ class SnapshotCost(FrozenModel):
     duration_s: float = Field(ge=0, allow_inf_nan=False)
 
 
+class DatabaseVersion(FrozenModel):
+    """A node's answer to `READ_DATABASE_VERSION`."""
+
+    major: str = Field(pattern=r"^([0-9]{1,3}(\.[0-9])?)?$")
+    """Empty if the directory has no PostgreSQL database."""
+
+
 # A member may fetch a volume only if an operation or a replica assignment sends it there.
 FETCH_DATA = DuplexRpc("volume.fetch-data", VolumeRequest, TrustLevel.MEMBER)
 FETCH_REPLICA = DuplexRpc("volume.fetch-replica", VolumeRequest, TrustLevel.MEMBER)
@@ -71,6 +78,9 @@ UPLOAD = DuplexRpc("volume.upload", VolumeRequest, TrustLevel.VOTER)
 EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)
 DELETE_SNAPSHOT = Rpc("volume.delete-snapshot", VolumeRequest, EMPTY, TrustLevel.VOTER, QUICK_JOB_TIMEOUT_S)
 ESTIMATE_SNAPSHOT = Rpc("volume.estimate-snapshot", VolumeRequest, SnapshotCost, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S)
+READ_DATABASE_VERSION = Rpc(
+    "volume.read-database-version", VolumeRequest, DatabaseVersion, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S
+)
 
 
 class VolumeCalls:
@@ -112,6 +122,11 @@ class VolumeCalls:
         """Measure the cost of a snapshot of volumes on their node. Only voters may call this."""
         request = self._build_request(refs[0], group=tuple(refs[1:]))
         return await self._network.call(node, ESTIMATE_SNAPSHOT, request)
+
+    async def read_database_version(self, node: NodeId, ref: VolumeRef, directory: str) -> str:
+        """Return the major version of the PostgreSQL files in a volume's directory, or "". For voters only."""
+        version = await self._network.call(node, READ_DATABASE_VERSION, self._build_request(ref, directory))
+        return version.major
 
     def fetch_snapshot(self, node: NodeId, ref: VolumeRef, snapshot: str) -> AsyncGenerator[bytes, None]:
         """Stream the snapshot that this node is restoring."""

@@ -22,6 +22,7 @@ VOLUMES = Feature(
     public=(
         "backup_schema",
         "bundle_cache",
+        "calls",
         "commands.operations",
         "commands.transfers",
         "component",

@@ -14,7 +14,7 @@ from swarmlet._util.waiting import wait_for_event
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.volumes import calls
-from swarmlet.features.volumes.calls import SnapshotCost, VolumeRequest
+from swarmlet.features.volumes.calls import DatabaseVersion, SnapshotCost, VolumeRequest
 from swarmlet.features.volumes.core.assignments import may_fetch_data, may_fetch_deploy_snapshot, may_fetch_snapshot
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.snapshot_space import SnapshotSpace
@@ -25,6 +25,7 @@ from swarmlet.model.volume_claims import find_initializing_volumes
 from swarmlet.model.volumes import RestoreSourceKind
 
 CATCH_UP_TIMEOUT_S = 10.0
+VERSION_READER = "swarmlet.features.volumes.version_reader"
 
 
 class VolumeServer:
@@ -43,6 +44,7 @@ class VolumeServer:
         network.serve(calls.EXPORT, self._export)
         network.serve(calls.DELETE_SNAPSHOT, self._delete_snapshot)
         network.serve(calls.ESTIMATE_SNAPSHOT, self._estimate_snapshot)
+        network.serve(calls.READ_DATABASE_VERSION, self._read_database_version)
 
     async def _catch_up(self, request: VolumeRequest) -> None:
         """Wait until this node's state is at least as new as the caller's."""
@@ -126,6 +128,15 @@ class VolumeServer:
     async def _estimate_snapshot(self, _caller: NodeId, request: VolumeRequest) -> SnapshotCost:
         await self._catch_up(request)
         return await self._space.estimate((request.ref, *request.group))
+
+    async def _read_database_version(self, _caller: NodeId, request: VolumeRequest) -> DatabaseVersion:
+        await self._catch_up(request)
+        async with asyncio.timeout(calls.ESTIMATE_TIMEOUT_S), self._store.inspect(request.ref, VERSION_READER) as job:
+            await job.write(request.name.encode())
+            job.close_input()
+            output = await job.read()
+            await job.wait()
+        return DatabaseVersion(major=output.decode())
 
     async def _receive_upload(self, _caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)

@@ -211,11 +211,13 @@ class LogLine(Struct, frozen=True):
 
 
 class ImageDescription(Struct, frozen=True):
-    """The instructions of an image that the node applies itself."""
+    """The instructions of an image that swarmlet itself acts on."""
 
     health_check: HealthCheck | None = None
     volumes: tuple[str, ...] = ()
     """The targets of its VOLUME instructions."""
+    environment: tuple[str, ...] = ()
+    """Its `NAME=value` entries."""
 
 
 class ImageCache(Struct, frozen=True):

@@ -10,9 +10,11 @@ from functools import lru_cache
 
 from swarmlet.features.volumes.protection.records import find_restores, records_of, repositories_of
 from swarmlet.model.backups import Backup, BackupRun, VolumeBackups
+from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import find_converted_volume
 
 STATE_PATH = "cluster"
 """The restic repository of the cluster state. It has the main password."""
@@ -63,6 +65,21 @@ def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tup
         return None
     backup = record.value.find(source.names[volume])
     return (record.value, backup) if backup else None
+
+
+def find_assigned_conversion(state: ClusterState, volume: str, node: NodeId) -> DatabaseConversion | None:
+    """Return the conversion that `node` is assigned to carry out on a volume."""
+    stored = state.volumes.get(volume)
+    operation = state.operation_of(stored.value) if stored else None
+    if operation is None or operation.target != node or not operation.converts_database:
+        return None
+    deployment = state.current_deployment(operation.stack)
+    if deployment is None or operation.id not in deployment.value.operations:
+        return None
+    for conversion in deployment.value.conversions:
+        if find_converted_volume(state, operation.stack, conversion) == volume:
+            return conversion
+    return None
 
 
 def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *, writes: bool) -> bool:

@@ -4,13 +4,16 @@ Everything follows from committed state and from what the nodes report, so a new
 stopped. Invariants:
 - No task of a deployment starts before its snapshot is complete. If that fails, the deployment is rolled back.
 - The cluster restores a snapshot by itself only if that loses nothing (`quiescence`).
+- A conversion changes all its volumes in the transaction that lets the services start, or nothing (`conversions`).
 - A restore changes all its volumes and all its services in one transaction, or nothing.
 - A deployment is `rolled back` only once its rollback has become healthy.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from swarmlet.features.deployments.core import losses, overlap, quiescence
+from msgspec.structs import replace
+
+from swarmlet.features.deployments.core import conversions, losses, overlap, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import describe_progress
@@ -85,6 +88,8 @@ def describe_volume_work(inputs: ReconcileInput, deployment: Deployment) -> str:
         return ""
     if deployment.status is DeploymentStatus.STOPPING:
         return "waiting for the old tasks to stop"
+    if deployment.status is DeploymentStatus.CONVERTING and not deployment.operations:
+        return "waiting to convert the data"
     if not deployment.operations:
         try:
             # The result is discarded: only an error is of interest, which says why no snapshot can begin.
@@ -315,12 +320,12 @@ def _build_status(stored: Versioned[Deployment], updated: Deployment) -> Transac
 
 
 def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
-    """Return the next step of a deployment's snapshot or restore, or None while it has to wait."""
+    """Return the next step of a deployment's snapshot, conversion or restore, or None while it has to wait."""
     state = inputs.state
     deployment = stored.value
     if deployment.status is DeploymentStatus.STOPPING and deployment.avoids_overlap:
         if overlap.have_old_tasks_stopped(inputs, deployment, STOP_WAIT_S):
-            return _build_start(inputs, stored)
+            return _convert_or_start(inputs, stored)
         return overlap.build_stops(inputs, stored)
     if deployment.status is DeploymentStatus.STOPPING:
         # The data has been restored. The new tasks start once no task from before the restore can write to it.
@@ -339,13 +344,20 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
             error = error or "a task has started meanwhile, whose writes would have been lost"
         return _fail_restore(inputs, stored, error) if error else _advance_restore(inputs, stored, operations)
 
-    # The remaining status is `SNAPSHOTTING`: start the snapshots, and let the services start once all have finished.
-    if error:
-        return _fail_snapshot(inputs, stored, error)
+    if deployment.status is DeploymentStatus.CONVERTING:
+        return _fail_conversion(inputs, stored, error) if error else _advance_conversion(inputs, stored, operations)
+    return _fail_snapshot(inputs, stored, error) if error else _advance_snapshots(inputs, stored, operations)
+
+
+def _advance_snapshots(
+    inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
+) -> Transaction | None:
+    """Start and advance a deployment's snapshots, or return None to wait. It goes on once all have finished."""
+    deployment = stored.value
     if not operations:
         return _start_snapshots(inputs, stored)
     if all(operation.is_finished for operation in operations):
-        return _build_start(inputs, stored)
+        return _convert_or_start(inputs, stored)
     if operations[0].step is OperationStep.CAPTURING:
         # A held service raises no alert, so one that is down for the snapshot must not wait long.
         capture_s = inputs.now - max(operations[0].step_since, inputs.clock_jumped_at)
@@ -428,6 +440,43 @@ def _fail_snapshot(inputs: ReconcileInput, stored: Versioned[Deployment], error:
     """Mark a deployment for rollback because its snapshot has failed, and forget the incomplete snapshots."""
     remedy = "so nothing was started; --no-snapshot deploys without one"
     reason = f"the snapshot before the deploy has failed, {remedy}: {error}"[:REASON_CHARS_MAX]
+    failed = stored.value.with_status(
+        DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()
+    )
+    return _build_status(stored, failed)
+
+
+def _convert_or_start(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction:
+    """Let the services of a deployment start, unless it has data to convert first."""
+    if not stored.value.conversions:
+        return _build_start(inputs, stored)
+    return _build_status(stored, stored.value.with_status(DeploymentStatus.CONVERTING, inputs.now, operations=()))
+
+
+def _advance_conversion(
+    inputs: ReconcileInput, stored: Versioned[Deployment], operations: Sequence[VolumeOperation]
+) -> Transaction | None:
+    """Advance all conversions of a deployment together, or return None to wait. The last step starts its services."""
+    deployment = stored.value
+    if not operations:
+        try:
+            return conversions.build_conversion_start(inputs, stored)
+        except AdmissionError as error:
+            # A volume is busy, or its node is away. Both usually pass.
+            waits_since = max(deployment.timeline[-1].at, inputs.clock_jumped_at)
+            return _fail_conversion(inputs, stored, str(error)) if inputs.now - waits_since > SNAPSHOT_WAIT_S else None
+
+    step = advance_jointly(inputs, operations)
+    if step is None or operations[0].step is not OperationStep.FINALIZING:
+        return step
+    snapshots = deployment.snapshots | conversions.list_old_copies(operations)
+    converted = replace(stored, value=deployment.model_copy(update={"snapshots": snapshots}))
+    return _build_start(inputs, converted).merge(step)
+
+
+def _fail_conversion(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:
+    """Mark a deployment for rollback. The next pass cancels its other operations."""
+    reason = f"the conversion has failed, so the data is unchanged: {error}"[:REASON_CHARS_MAX]
     failed = stored.value.with_status(
         DeploymentStatus.ROLLING_BACK, inputs.now, reason=reason, snapshots={}, operations=()
     )

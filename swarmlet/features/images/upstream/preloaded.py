@@ -16,6 +16,7 @@ from swarmlet.features.images.distribution.calls import BlobCalls
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.observed import Liveness
+from swarmlet.node.runtime.interface import ImageDescription
 
 NODES_QUERIED_MAX = 32
 
@@ -24,17 +25,23 @@ class _ImageQuery(Struct, frozen=True):
     name: str
 
 
+class _ImageEnvironment(Struct, frozen=True):
+    entries: tuple[str, ...]
+
+
 HAS_IMAGE = Rpc("image.has-local", _ImageQuery, bool, TrustLevel.VOTER, timeout_s=1.5)
+READ_ENVIRONMENT = Rpc("image.read-environment", _ImageQuery, _ImageEnvironment, TrustLevel.VOTER, timeout_s=10.0)
 
 
 class PreloadedImages:
-    """The client and server of the RPC that looks for an image in a node's Podman."""
+    """The client and server of the RPCs that look at an image in a node's Podman."""
 
-    def __init__(self, calls: BlobCalls, inspect_local: Callable[[str], Awaitable[object]]) -> None:
+    def __init__(self, calls: BlobCalls, inspect_local: Callable[[str], Awaitable[ImageDescription]]) -> None:
         """`inspect_local` raises `SwarmletError` unless this node's Podman has an image, by full or short name."""
         self._calls = calls
         self.inspect_local = inspect_local
         calls.network.serve(HAS_IMAGE, self._on_has_image)
+        calls.network.serve(READ_ENVIRONMENT, self._on_read_environment)
 
     def is_advertised(self, name: str) -> bool:
         """Return whether some node's gossip lists the name, under `localhost/` or Docker Hub if it is short."""
@@ -63,6 +70,11 @@ class PreloadedImages:
             for task in queries:
                 task.cancel()
 
+    async def read_environment(self, node: NodeId, name: str) -> tuple[str, ...]:
+        """Return the `NAME=value` entries of an image in a node's Podman. Raises `SwarmletError`."""
+        environment = await self._calls.network.call(node, READ_ENVIRONMENT, _ImageQuery(name))
+        return environment.entries
+
     async def _ask(self, node: NodeId, name: str) -> bool:
         with suppress(SwarmletError):
             return await self._calls.network.call(node, HAS_IMAGE, _ImageQuery(name))
@@ -71,3 +83,7 @@ class PreloadedImages:
     async def _on_has_image(self, _caller: NodeId, query: _ImageQuery) -> bool:
         await self.inspect_local(query.name)  # raises if the image is absent, which the caller takes as "no"
         return True
+
+    async def _on_read_environment(self, _caller: NodeId, query: _ImageQuery) -> _ImageEnvironment:
+        description = await self.inspect_local(query.name)
+        return _ImageEnvironment(description.environment)

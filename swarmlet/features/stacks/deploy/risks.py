@@ -145,9 +145,8 @@ def find_moved_databases(before: ClusterState, after: ClusterState, vault: Vault
             yield Risk(kind=RiskKind.DETACHES_DATA, subject=volume_names[0], text=text)
 
 
-def _find_data_directory(template: TaskTemplate) -> str:
-    """Return the directory in which a database server keeps its files, or "" if the template runs no known one."""
-    kind = identify_server(template)
+def find_declared_directory(template: TaskTemplate, kind: DatabaseKind | None) -> str:
+    """Return the data directory that a decrypted template gives its database server, or "" if it names none."""
     directory = template.environment.get("PGDATA", "")
     # An option overrides the variable. Its value follows `=`, or else is the next argument.
     for argument, next_argument in pairwise([*list_command_arguments(template), ""]):
@@ -155,8 +154,14 @@ def _find_data_directory(template: TaskTemplate) -> str:
         is_postgres_option = kind is DatabaseKind.POSTGRES and option in ("-D", "data_directory")
         if option == "--datadir" or is_postgres_option:
             directory = value or next_argument
-    if directory:
-        return normpath(directory)
+    return normpath(directory) if directory else ""
+
+
+def _find_data_directory(template: TaskTemplate) -> str:
+    """Return the directory in which a database server keeps its files, or "" if the template runs no known one."""
+    kind = identify_server(template)
+    if directory := find_declared_directory(template, kind):
+        return directory
     if kind not in DEFAULT_DATA_DIRECTORIES:
         return ""
     # Images differ in their defaults. A mount at the usual directory shows that this image uses it.

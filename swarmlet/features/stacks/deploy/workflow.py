@@ -34,6 +34,7 @@ from swarmlet.features.ingress.certificates.imports import CertificateImporter, 
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
 from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
+from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
 from swarmlet.features.stacks.deploy.release import (
@@ -133,6 +134,8 @@ class StackUpdate:
         self._earlier_listings: EarlierListings = {}
         self._snapshot_risk: Risk | None = None
         """Why the volumes cannot have a snapshot, according to the last measurement."""
+        self._conversions = ConversionPlan()
+        """The databases that get another major version, according to the last measurement."""
         self.bundles: BundleWrites
         """The relative paths according to the transaction that was built last."""
         self.effects: UpdateEffects
@@ -231,15 +234,17 @@ class StackUpdate:
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
             build = partial(self._build_deploy, deployment, spec, context)
             self._snapshot_risk = None
+            self._conversions = ConversionPlan()
             transaction = await self._run_in_thread(partial(build, key))
             # Only the built transaction shows which volumes get a snapshot. If they cannot, it is built without one.
             self._snapshot_risk = await self._judge_snapshot()
+            self._conversions = await self._plan_conversions()
             # The cluster has no encryption key yet. Creating it is a commit, which neither a dry run nor a refused
             # deploy may cause. So the first build above had no key, and is repeated now that it was admitted.
             lacks_key = key is None and not is_dry_run
             if lacks_key:
                 key = await ensure_state_key(agent.consensus, agent.vault)
-            if lacks_key or self._snapshot_risk:
+            if lacks_key or self._snapshot_risk or self._conversions.risks:
                 transaction = await self._run_in_thread(partial(build, key))
         except AdmissionError as refused:
             raise await add_source_locations(refused, self._files) from refused
@@ -261,6 +266,13 @@ class StackUpdate:
         estimates = await estimate_snapshot(self._agent, copied_volumes)
         is_requested = self._request.snapshot is True
         return judge_snapshot(inputs, self._stack, volumes, estimates, is_time_limited=not is_requested)
+
+    async def _plan_conversions(self) -> ConversionPlan:
+        """Measure the databases whose image the transaction that was built last changes."""
+        effects = self.effects
+        if effects.activated is None or effects.is_blocked:
+            return ConversionPlan()
+        return await plan_conversions(self._agent, effects.before.state, effects.after, self._stack)
 
     def _takes_snapshot(self, state: ClusterState, deployment: Deployment | None) -> bool:
         """Return whether the stack's volumes get a snapshot, if the deploy starts a task."""
@@ -289,6 +301,7 @@ class StackUpdate:
 
         release = describe_release(state, vault, key, self._principal.name, self._request, self.parsed)
         release = replace(release, takes_snapshot=self._takes_snapshot(state, deployment))
+        release = replace(release, conversions=tuple(self._conversions.by_volume.values()))
         # While a snapshot or a restore is in progress, the transaction is built only as a plan.
         is_blocked = find_blocking_deployment(state, self._stack) is not None
         if deployment is not None:
@@ -336,8 +349,11 @@ class StackUpdate:
         if self._stack in before.clones:
             return  # a clone's data is a disposable copy
         yield from find_file_deletions(self.bundles.sent)
-        yield from find_detached_data(before, after, self._stack)
-        yield from find_moved_databases(before, after, self._agent.vault, self._stack)
+        yield from self._conversions.risks
+        detachments = [*find_detached_data(before, after, self._stack)]
+        detachments += find_moved_databases(before, after, self._agent.vault, self._stack)
+        # A conversion takes the data to the place where the new version looks for it.
+        yield from (risk for risk in detachments if risk.subject not in self._conversions.by_volume)
         if self._snapshot_risk is not None:
             yield self._snapshot_risk
         # With --no-snapshot, the user has already chosen to go without one.

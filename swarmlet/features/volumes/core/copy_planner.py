@@ -266,6 +266,8 @@ class CopyPlanner:
         if operation.kind is OperationKind.FAILOVER:
             return Action(ActionKind.STAGE_REPLICA, volume.epoch, operation.id)
 
+        if operation.converts_database and operation.step is not OperationStep.FINALIZING:
+            return None  # a task may still write to the data
         if operation.restore_from:
             has_begun = copy is not None and copy.incoming is not None and copy.incoming.operation == operation.id
             awaits_upload = has_begun and operation.restore_from.kind is RestoreSourceKind.UPLOAD
@@ -291,7 +293,7 @@ class CopyPlanner:
         assignment = facts.assignment
         copy = facts.copy
         is_target = operation.target == assignment.node
-        is_restore = operation.kind is OperationKind.RESTORE
+        is_restore = operation.kind is OperationKind.RESTORE and not operation.converts_database
         is_staged = is_target and assignment.volume is not None and _is_staged(operation, assignment.volume, copy)
 
         if operation.step in (OperationStep.FINALIZING, OperationStep.CAPTURING):

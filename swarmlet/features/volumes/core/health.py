@@ -153,6 +153,8 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
         return f"waiting for its tasks on {source} to stop"
     if operation.kind is OperationKind.FAILOVER:
         return f"promoting the copy on {target}"
+    if operation.converts_database:
+        return f"dumping, loading and comparing the database on {target}"
 
     copied_bytes, total_bytes = count_copied_bytes(inputs, operation)
     amount = ""

@@ -41,7 +41,8 @@ class NewOperation(Struct, frozen=True):
 
 def describe_operation(operation: VolumeOperation) -> str:
     """Name an operation for a message, such as `move of shop_data`."""
-    return f"{operation.kind} of {', '.join(ref.name for ref in operation.volumes)}"
+    kind = RestoreSourceKind.CONVERSION if operation.converts_database else operation.kind
+    return f"{kind} of {', '.join(ref.name for ref in operation.volumes)}"
 
 
 def new_operation(
@@ -123,7 +124,7 @@ def build_success(
     transaction = build_step(state, operation, OperationStep.DONE, now)
     for volume in volumes_of(state, operation):
         changes = _find_changes(state, operation, volume) if operation.kind in EPOCH_CHANGING_KINDS else {}
-        if operation.kind is OperationKind.RESTORE:
+        if operation.kind is OperationKind.RESTORE and not operation.converts_database:
             # Forget the last merge of deployed files. Otherwise the next merge would assume that a service had deleted
             # the files that the restored data lacks.
             changes["delivery"] = None

@@ -165,7 +165,7 @@ class _Progress:
                 # No task has to stop for volumes that have never been mounted.
                 is_new = not any(volume.is_provisioned for volume in self._volumes)
                 return self._succeed() if is_new else self._go_to(OperationStep.STOPPING)
-            case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE:
+            case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE and not operation.converts_database:
                 # The target has the restored data once it has completed PREPARING. A target that is also the source
                 # goes on to report STOPPING as completed.
                 is_ready = self._has_completed(operation.target, OperationStep.PREPARING, OperationStep.STOPPING)

@@ -146,6 +146,14 @@ def build_restore(
     return start_operation(inputs.state, OperationKind.RESTORE, [*existing, *created], inputs.now, **fields)
 
 
+def build_database_conversion(inputs: ReconcileInput, name: str) -> NewOperation:
+    """Start the joint operation that converts a volume's database. The old content is kept as a snapshot."""
+    volume = _require_data(inputs, require_volume(inputs.state, name))
+    source = RestoreSource(kind=RestoreSourceKind.CONVERSION)
+    fields = {"target": volume.node, "restore_from": source, "step": OperationStep.STOPPING, "is_joint": True}
+    return start_operation(inputs.state, OperationKind.RESTORE, [volume], inputs.now, **fields)
+
+
 def build_snapshot_restore(inputs: ReconcileInput, name: str, snapshot: str, node: NodeId = NO_NODE) -> NewOperation:
     """Restore a volume's snapshot, together with the snapshots that its placement group took at the same instant."""
     volume = require_volume(inputs.state, name)

@@ -579,6 +579,20 @@ class VolumeStore:
                 raise CopyMismatch(f"the incoming copy of volume {volume} is already complete")
             yield self._disk.path_of(volume, tree)
 
+    @asynccontextmanager
+    async def modify_copy(self, ref: VolumeRef, operation: str) -> AsyncIterator[Path]:
+        """Copy the data at `ref` into an incoming copy, and yield its directory for a container to change.
+
+        Nothing may write to the data. Call `finish_incoming` next.
+        """
+        async with self._open_for_reading(ref, None) as source, self._fill_incoming(ref.id, operation) as tree:
+            if tree is None:
+                raise CopyMismatch(f"the incoming copy of volume {ref.name} is already complete")
+            if not tree.is_btrfs:
+                await self._require_space_to_grow(ref.id, tree, await self._disk.measure(ref.id, source))
+            await self._copy_tree(ref.id, source, ref.id, tree, True, ignore_progress, completes=False)
+            yield self._disk.path_of(ref.id, tree)
+
     def _lock(self, *key: str) -> asyncio.Lock:
         """Return the lock for a key, such as a volume and a kind of tree. It exists only while it is in use."""
         return self._locks.setdefault(key, asyncio.Lock())
@@ -641,17 +655,26 @@ class VolumeStore:
             await self._disk.update(volume, lambda marker: marker.with_completed(tree, **changes))
 
     async def _copy_tree(
-        self, origin: VolumeId, source: Tree, volume: VolumeId, tree: Tree, is_final: bool, progress: Progress
+        self,
+        origin: VolumeId,
+        source: Tree,
+        volume: VolumeId,
+        tree: Tree,
+        is_final: bool,
+        progress: Progress,
+        *,
+        completes: bool = True,
     ) -> None:
         """Copy `source` of the volume `origin` into `tree` of `volume`, on this node.
 
-        A final pass completes the tree.
+        A final pass is verified, and marks the tree as complete if `completes` is set.
         """
+        completed_tree = tree if completes else None
         # A btrfs snapshot is instant, so the passes before the final one have nothing to do.
         if source.is_btrfs and tree.is_btrfs:
             if is_final:
                 await self._disk.clone(volume, source, tree, is_writable=tree.kind is TreeKind.INCOMING, origin=origin)
-                await self._mark_complete(volume, tree, is_from_replica=source.kind is TreeKind.SYNC)
+                await self._mark_complete(volume, completed_tree, is_from_replica=source.kind is TreeKind.SYNC)
             return
 
         async def send(channel: Channel) -> None:
@@ -662,7 +685,7 @@ class VolumeStore:
             async with open_link(channel, self._stall_timeout_s) as link:
                 name = self._disk.locate(volume, tree)
                 check_space = partial(self._require_space_to_grow, volume, tree)
-                complete = partial(self._mark_complete, volume, tree)
+                complete = partial(self._mark_complete, volume, completed_tree)
                 await receive_tree(link, self.helper, name, check_space, complete, ignore_progress)
 
         await self._disk.create_files(volume, tree)

@@ -207,12 +207,13 @@ class PodmanRuntime:
         return await self.puller.pulled.remove_unused(needed, cleanup)
 
     async def describe_image(self, image: str) -> ImageDescription:
-        """Return the HEALTHCHECK and the volumes of a local image."""
+        """Return the HEALTHCHECK, the volumes and the variables of a local image."""
         try:
             details = await self._engine.inspect_image(await self._image_names.resolve(image))
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
-        return ImageDescription(images.parse_image_health_check(details), tuple(details.volumes))
+        health_check = images.parse_image_health_check(details)
+        return ImageDescription(health_check, tuple(details.volumes), tuple(details.environment))
 
     async def chown_to_user(self, directory: str, template: TaskTemplate) -> None:
         """Give a directory and all its files to the user that a container of the template runs as."""

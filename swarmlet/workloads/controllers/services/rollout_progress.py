@@ -184,7 +184,7 @@ class RolloutProgress(Struct):
             return False
         deployment = self.view.state.current_deployment(self.service.value.stack)
         if deployment is not None and deployment.value.avoids_overlap and deployment.value.applied_at:
-            return False  # a rehearsal has shown that the old code fails on the new data
+            return False  # the old code is known to fail on the new data
         target = self._rollback_target()
         return target is None or not (self._may_have_upgraded_files(target) or self._may_be_restored())
 

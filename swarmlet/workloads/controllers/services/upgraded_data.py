@@ -7,10 +7,11 @@ then the only way back to a working service, and the snapshot undoes whatever it
 """
 
 from swarmlet.model.databases import DatabaseKind, identify_image, looks_like_database
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import ObservedState, Phase
 from swarmlet.model.revisions import RolloutState
-from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
 
@@ -23,6 +24,11 @@ def may_have_upgraded_files(
     if image == old_template.image:
         return False
     if not list_written_volumes(state, service):
+        return False
+    if predates_conversion(state, service, old_template):
+        return True
+    # A conversion that has not committed leaves the files as they were, whatever the rollout's record says.
+    if find_applied_spec(state, service).template.image == old_template.image:
         return False
 
     # If the current revision has finished its rollout, its image has certainly run.
@@ -50,6 +56,35 @@ def may_have_upgraded_files(
         if not (may_try_old_image and was_never_ready):
             return True
     return False
+
+
+def find_applied_spec(state: ClusterState, service: Service) -> ServiceSpec:
+    """Return the spec that last ran on a service's data, which is not its own while it awaits a conversion."""
+    name = service.spec.name
+    awaits_conversion = False
+    for deployment in reversed(state.list_activated_deployments(service.stack)):
+        # A restore has replaced the data from its activation on.
+        if deployment.applied_at or deployment.data_at:
+            return deployment.services.get(name, service.spec) if awaits_conversion else service.spec
+        awaits_conversion |= _converts(deployment, name)
+    return service.spec
+
+
+def predates_conversion(state: ClusterState, service: Service, old_template: TaskTemplate) -> bool:
+    """Return whether an image has not run since the service's data was last converted to another major version."""
+    name = service.spec.name
+    later_images = set()
+    for deployment in reversed(state.list_activated_deployments(service.stack)):
+        if not deployment.applied_at or name not in deployment.services:
+            continue
+        later_images.add(deployment.services[name].template.image)
+        if _converts(deployment, name):
+            return old_template.image not in later_images
+    return False
+
+
+def _converts(deployment: Deployment, name: str) -> bool:
+    return any(conversion.service == name for conversion in deployment.conversions)
 
 
 def _has_snapshot(state: ClusterState, service: Service) -> bool:

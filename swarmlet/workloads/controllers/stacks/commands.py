@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, Deployment, DeploymentStatus, SnapshotRef
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
@@ -64,6 +65,8 @@ class Release(Struct, frozen=True):
     """Whether the stack's volumes get a snapshot first, if the deploy starts a task."""
     database_servers: tuple[str, ...] = ()
     """See `Deployment.database_servers`."""
+    conversions: tuple[DatabaseConversion, ...] = ()
+    """See `Deployment.conversions`."""
     skipped: Collection[str] = ()
     """The names of the services that do not run, because they have already run to completion on the stack's data."""
     holds: Mapping[str, str] = {}
@@ -288,7 +291,7 @@ def _describe_deployment(
     snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{deployment.number}-{state.revision}"
     if volumes:
         status = DeploymentStatus.SNAPSHOTTING
-    elif deployment.avoids_overlap and starts_task:
+    elif release.conversions or (deployment.avoids_overlap and starts_task):
         status = DeploymentStatus.STOPPING
     else:
         status = DeploymentStatus.ROLLING_OUT
@@ -303,6 +306,7 @@ def _describe_deployment(
         inherited=tuple(inherited),
         adjusted=adjusted,
         database_servers=release.database_servers,
+        conversions=release.conversions,
         snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot_name) for volume in volumes},
     )
 

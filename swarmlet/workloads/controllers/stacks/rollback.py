@@ -34,7 +34,11 @@ from swarmlet.workloads.admission import (
 )
 from swarmlet.workloads.admission.refusals import format_name_list, require_stack
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.services.upgraded_data import may_have_started, may_have_upgraded_files
+from swarmlet.workloads.controllers.services.upgraded_data import (
+    may_have_started,
+    may_have_upgraded_files,
+    predates_conversion,
+)
 from swarmlet.workloads.controllers.stacks import deployments
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
@@ -160,7 +164,7 @@ def plan_rollback(
         data_changes = _assess_data_changes(state, observed, target, later_deployments)
         if data_changes.writers and _may_have_data(state, target.stack):
             notes.append(describe_changed_data(later_deployments[0], data_changes.writers))
-        if data_changes.writers and any(later.avoids_overlap for later in later_deployments):
+        if data_changes.writers and any(later.breaks_old_code for later in later_deployments):
             notes.append("a rehearsal has found that the old code FAILS on the migrated data")
         if data_changes.predates_target:
             completed = ()  # the data lacks what the target's init services did, so they run again
@@ -252,6 +256,9 @@ def record_service_rollback(
     after = state.after(service_rollback)
     service = after.services[id_].value
     services = deployments.list_services(after, stack)
+    if predates_conversion(state, service, service.spec.template):
+        cause = f"has converted the data of {service.spec.name}, which its earlier version cannot read"
+        raise refuse(stack, f"{cause}: go back with 'swarmlet restore {stack}'")
 
     # The rollouts that the current deployment has not completed become part of the new one.
     inherited = {}

@@ -1,0 +1,48 @@
+"""A node's side of a conversion: it turns a copy of a PostgreSQL volume into the data of a later major version.
+
+No container sees the volume's own files. Everything happens in the operation's incoming copy, which a failure discards.
+"""
+
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.errors import SwarmletError
+from swarmlet.features.backups import conversion_scripts as scripts
+from swarmlet.features.backups.calls import CONVERSION_RPC, Database, GrantRequest
+from swarmlet.features.backups.core.methods import BackupFailed
+from swarmlet.features.backups.database_commands import DatabaseCommands
+from swarmlet.features.volumes.storage.store import VolumeStore
+from swarmlet.model.volumes import VolumeOperation
+
+IDLE_SCRIPT = "trap exit TERM INT QUIT; while :; do sleep 3600 & wait; done"
+
+
+async def convert_volume(
+    consensus: Consensus, store: VolumeStore, containers: DatabaseCommands, operation: VolumeOperation
+) -> None:
+    """Fill the incoming copy of an operation whose tasks have stopped. Raises `SwarmletError`."""
+    (ref,) = operation.volumes
+    grant = await consensus.leader_calls.call(CONVERSION_RPC, GrantRequest(ref.name))
+    conversion = grant.conversion
+    start_old = scripts.build_command(scripts.START_OLD, conversion, grant.old.template)
+    load = scripts.build_command(scripts.LOAD, conversion, grant.new.template)
+    install = scripts.build_command(scripts.INSTALL, conversion, grant.new.template)
+    await_start = scripts.build_command(scripts.AWAIT_START, conversion, grant.new.template)
+
+    async with store.modify_copy(ref, operation.id) as directory:
+        async with containers.open_container(_without_server(grant.new), directory) as new:
+            async with containers.open_container(_without_server(grant.old), directory) as old:
+                await old.run("dump", start_old)
+                await new.run("load", load)
+            await new.run("install", install)
+
+        # Only the service's own entry point and command show that it will find the data.
+        try:
+            async with containers.open_container(grant.new, directory) as service:
+                await service.run("start", await_start)
+        except SwarmletError as error:
+            raise BackupFailed(f"the service does not start on the converted data: {error}") from error
+
+
+def _without_server(database: Database) -> Database:
+    """Return a service whose container only waits, so that a script can start the server with its own options."""
+    template = database.template.model_copy(update={"entrypoint": ("sh", "-c", IDLE_SCRIPT), "command": ()})
+    return database.model_copy(update={"template": template})
