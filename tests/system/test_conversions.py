@@ -50,7 +50,7 @@ class Database:
         return self.stack.deploy({"db": service}, *options, check=check, data={"x-swarmlet": self._settings})
 
     def upgrade(self, *options: str, check: bool = True) -> CompletedProcess[str]:
-        return self.deploy(postgres_images.NEW, PARENT, "--accept", RISK, *options, check=check)
+        return self.deploy(postgres_images.NEW, PARENT, "--accept-risk", RISK, *options, check=check)
 
     def version(self) -> str:
         return self.ledger.query("SHOW server_version_num")[:2]
@@ -122,8 +122,10 @@ def test_database_goes_up_under_writes_and_back_by_restore(database: Database) -
     assert "detaches-data" not in output(held)
     assert database.version() == "15"
 
+    agent = stack.cluster.agents[0]
+    number = str(max(item["number"] for item in agent.get("/v1/stacks/shop/deployments")["items"]))
     with ledger.writing():
-        print(output(stack.cli("approve", "shop", "--accept", RISK)))
+        print(output(stack.cli("approve", "shop", number, "--accept-risk", RISK)))
         ledger.wait_for_commit()
     assert (database.version(), ledger.query("SHOW work_mem")) == ("18", "9MB")
     ledger.verify()
@@ -133,10 +135,8 @@ def test_database_goes_up_under_writes_and_back_by_restore(database: Database) -
     stack.cli("rollback", "shop", check=False)
     assert database.version() == "18"
 
-    (conversion,) = (
-        item for item in stack.cluster.agents[0].get("/v1/stacks/shop/deployments")["items"] if item["approvals"]
-    )
-    restored = stack.cli("restore", "shop", "--before", str(conversion["number"]), "--yes")
+    conversion = agent.get(f"/v1/stacks/shop/deployments/{number}")
+    restored = stack.cli("restore", "shop", "--before", number, "--yes")
     print(output(restored))
     assert database.version() == "15"
     converting_at = next(change["at"] for change in conversion["timeline"] if change["status"] == "converting")
@@ -147,7 +147,7 @@ def test_btrfs_volume_keeps_its_old_path_with_pgdata(stack: Stack) -> None:
     database = Database(stack, stack.cluster.agents[2], btrfs=True)
 
     with database.ledger.writing():
-        database.deploy(postgres_images.NEW, DATA, "--accept", RISK, "--no-snapshot", PGDATA=DATA)
+        database.deploy(postgres_images.NEW, DATA, "--accept-risk", RISK, "--no-snapshot", PGDATA=DATA)
 
     assert database.version() == "18"
     database.ledger.verify()
@@ -156,11 +156,11 @@ def test_btrfs_volume_keeps_its_old_path_with_pgdata(stack: Stack) -> None:
 
 
 def test_rehearsal_converts_the_clone_and_reports_the_downtime(database: Database) -> None:
-    print(output(database.deploy(postgres_images.NEW, PARENT, "--rehearse", check=False)))
+    print(output(database.deploy(postgres_images.NEW, PARENT, "--rehearse", "--apply", check=False)))
 
     deployment = database.stack.cluster.agents[0].get("/v1/stacks/shop/deployments/2")
     assert (deployment["status"], [risk["id"] for risk in deployment["risks"]]) == ("held", [RISK])
-    report = deployment["rehearsal"]["report"]
+    report = deployment["rehearsal"]
     assert report["outcome"] == "passed"
     assert report["downtime_s"] > 0
     assert database.version() == "15"

@@ -39,9 +39,12 @@ require_version() {
 start_server() {
   directory=$1
   shift
-  as_server postgres "$@" -D "$directory" -c data_directory="$directory" -c logging_collector=off \
-    -c log_destination=stderr -c log_line_prefix= -c listen_addresses= -c port=5432 -c archive_mode=off \
-    -c max_worker_processes=0 -c autovacuum=off >"$log" 2>&1 </dev/null &
+  (
+    exec >"$log" 2>&1 </dev/null
+    as_server postgres "$@" -D "$directory" -c data_directory="$directory" -c logging_collector=off \
+      -c log_destination=stderr -c log_line_prefix= -c listen_addresses= -c port=5432 -c archive_mode=off \
+      -c max_worker_processes=0 -c autovacuum=off
+  ) &
   until is_ready "$directory"; do
     [ -d "/proc/$!" ] || fail_to_start
     sleep 0.1
@@ -149,7 +152,7 @@ PGUSER=$(cat "$work/superuser")
 export PGUSER PGPORT=5432 PGOPTIONS='-c statement_timeout=0 -c default_transaction_read_only=off'
 client() { psql -X -q -t -A -w -F "$(printf '\t')" -v ON_ERROR_STOP=1 -v VERBOSITY=terse "$@"; }
 query() {
-  printf '%s\n' 'SET search_path = pg_catalog; SET extra_float_digits = 0; SET timezone = UTC;' "$2" |
+  printf '%s\n' 'SET search_path = pg_catalog; SET extra_float_digits = 0; SET timezone = GMT;' "$2" |
     PGDATABASE=${3:-template1} client -h "$work/$1-sockets"
 }
 query_all() { while IFS= read -r database; do query "$1" "$2" "$database"; done <"$work/databases"; }

@@ -17,7 +17,7 @@ from swarmlet.model.databases import DatabaseConversion, DatabaseLayout
 from swarmlet.model.spec import TaskTemplate
 
 pytestmark = [pytest.mark.full, pytest.mark.root]
-TIMEOUT_S = 300.0
+TIMEOUT_S = 120.0
 DEBIAN = max((path.name for path in Path("/usr/lib/postgresql").glob("*")), default="")
 ADMIN = "the.admin"
 SCHEMA = r"""
