@@ -43,7 +43,7 @@ SUGGESTED_KEYS_MAX = 8
 """Maximum number of alternative keys that an error message lists. With more, it lists none."""
 _ABSENT = Mapping(SourceLocation("", 0, 0), "", ())
 """The empty mapping that is parsed in place of an absent nested section."""
-_EXTENSION_PATH = re.compile(r"(services|volumes)\..+\.x-swarmlet(\.|$)")
+_EXTENSION_PATH = re.compile(r"((services|volumes)\..+\.)?x-swarmlet(\.|$)")
 
 
 def _return_none(*_: object) -> Any:

@@ -28,6 +28,7 @@ from swarmlet.features.machines.upgrade.protocol import NodeReport
 from swarmlet.model.activity import Activity, ActivityKind
 from swarmlet.model.alerts import AlertRule, AlertSeverity, AlertSilence, Incident
 from swarmlet.model.backups import BackupRepository, VolumeBackups
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.machines import Machine, MachineOffer, MachineState, NodePool, ProviderKind
@@ -38,6 +39,7 @@ from swarmlet.model.scans import ImageScan
 from swarmlet.model.service.job import JobRun, RunTrigger
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
+from swarmlet.model.updates import ImageUpdate
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationKind, SnapshotInfo, Volume, VolumeOperation
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
@@ -222,6 +224,10 @@ async def _add_bank(cluster: PopulatedCluster) -> None:
         _a_task(FAILING_TASK, state.services["failing.web"].value),
         *(_a_task(f"{slot:012}", state.services["bank.crowded"].value, slot) for slot in (1, 2, 3)),
     )
+    first = state.deployments["bank"][1].value
+    images = {age: f"example.invalid/teller:1@{compute_digest(age.encode())}" for age in ("old", "new")}
+    updated = {"status": DeploymentStatus.HEALTHY, "updates": (ImageUpdate(service="teller", **images),)}
+    await cluster.store(first.model_copy(update=updated))
     held = await cluster.send(
         "PUT stacks/bank",
         {"compose": BANK.replace("ledger:/data", "ledger:/moved"), "contents": {"pin": "aHVudGVyMg=="}},

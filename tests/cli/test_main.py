@@ -14,7 +14,7 @@ import swarmlet
 from swarmlet.main import cli as main
 
 RUN_MAIN = sys.executable, "-c", "from swarmlet.main.cli import main; main()"
-TOP_LEVEL_COMMANDS_MAX = 39
+TOP_LEVEL_COMMANDS_MAX = 40
 
 
 def test_each_top_level_command_is_in_the_module_that_its_feature_names() -> None:

@@ -44,6 +44,7 @@ WITHOUT_DRY_RUN = {
     "only grype can tell whether the file is a database": {"image db import"},
     "it is a trial itself": {"alert receiver test"},
     "it sets up this host": {"init", "join", "agent start", "cluster ca recover"},
+    "without --apply it only tells": {"update"},
     "without --yes it only tells": {"cluster recover"},
     "it changes the user's own files": {
         "context create",

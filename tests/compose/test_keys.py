@@ -142,7 +142,7 @@ AHEAD_OF_THE_SCHEMA = "services.*.pre_start"
 def test_every_table_key_exists_in_the_schema() -> None:
     known = set(schema_paths(SCHEMA))
 
-    made_up = [row.path for row in ROWS if row.path not in known and ".x-swarmlet" not in row.path]
+    made_up = [row.path for row in ROWS if row.path not in known and "x-swarmlet" not in row.path]
 
     assert [path for path in made_up if not path.startswith(AHEAD_OF_THE_SCHEMA)] == []
 

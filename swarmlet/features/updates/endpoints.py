@@ -12,7 +12,7 @@ from swarmlet.model.access import Permission
 from swarmlet.model.image_versions import UpdateKind
 
 CHECK_S_MAX = 90.0
-TAG_PATTERN = r"^(\w[\w.-]{0,127})?$"
+TAG_PATTERN = r"^([A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?$"
 
 
 class UpdateStatus(StrEnum):

@@ -61,6 +61,7 @@ AIMED = {
     "POST /v1/image-scans": [Request(body={"image": image}) for image in ("bank/teller:1", "bank.teller")],
     "GET /v1/image-scans/report": [Request("image=bank/teller:1"), Request("image=bank.teller")],
     "GET /v1/image-scans/sbom": [Request("image=bank/teller:1"), Request("image=bank.teller")],
+    "GET /v1/updates": [UNAIMED, BY_STACK],
     "GET /v1/volumes": [UNAIMED, BY_STACK],
     "GET /v1/jobs": [UNAIMED, BY_STACK],
     "GET /v1/services": [UNAIMED, BY_STACK],

@@ -3,6 +3,7 @@
 import pytest
 import yaml
 
+from swarmlet.compose import ComposeError
 from swarmlet.compose.tree import yaml_parser
 from swarmlet.compose.tree.yaml_parser import FILE_BYTES_MAX
 from tests.compose.compose_builders import a_file, a_service, a_template, parse, parse_error
@@ -128,12 +129,14 @@ def test_extension_keys_are_ignored_at_every_level() -> None:
 
 
 def test_x_swarmlet_outside_a_service_warns() -> None:
-    (warning,) = parse(a_file(rest="x-swarmlet: {health: {}}")).warnings
+    (warning,) = parse(a_file("deploy: {x-swarmlet: {health: {}}}")).warnings
 
-    assert (
-        str(warning)
-        == "compose.yaml:5:1: x-swarmlet: has no effect here, write it inside of a service or a top-level volume"
-    )
+    assert str(warning).endswith("x-swarmlet: has no effect here, write it inside of a service or a top-level volume")
+
+
+def test_a_service_s_key_in_the_stack_s_x_swarmlet_is_refused() -> None:
+    with pytest.raises(ComposeError, match=r"x-swarmlet\.health: unknown key"):
+        parse(a_file(rest="x-swarmlet: {health: {}}"))
 
 
 def test_user_chosen_names_may_start_with_the_extension_prefix() -> None:

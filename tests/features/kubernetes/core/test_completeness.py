@@ -33,6 +33,7 @@ NOTED_AS_A_WHOLE = {
 WITHOUT_EFFECT = {
     "ServiceSpec.written_image": "only admission reads it",
     "ServiceSpec.pull_refresh_s": "only a deploy reads it",
+    "ServiceSpec.auto_update": "only the search for updates reads it",
     "Placement.architectures": "is derived from the image, which Kubernetes does not schedule by",
     "HttpPolicy.original_hosts": "only redirects and forward authentication use it, and those are noted",
     "HttpRoute.source_host": "only pairs the route of a copy with that of its original",
