@@ -31,6 +31,8 @@ class TagSighting(FrozenModel):
     """When the cluster first saw the tag with this digest. Unlike `built_at`, a registry cannot forge it."""
     built_at: float | None = None
     """The creation time in the image's configuration, 0 if it has none, or None if that has not been read."""
+    earlier_digests: tuple[PublicName, ...] = ()
+    """The last few digests that the tag was seen with before, the oldest first."""
 
 
 class RepositoryWatch(StoredModel, key=REPOSITORY_WATCHES + "{repository}"):
@@ -66,6 +68,7 @@ class UpdateAttempt(FrozenModel):
 
     deployment: int
     at: float
+    services: tuple[PublicName, ...]
     old: PublicLocation
     new: PublicLocation
 

@@ -14,13 +14,14 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.errors import SwarmletError, quote_for_message
+from swarmlet.features.stacks.deploy.only_images import refuse_update
 from swarmlet.features.updates import endpoints, registries
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Group
 from swarmlet.features.updates.core.watches import get_watch
 from swarmlet.features.updates.endpoints import CHECK_S_MAX, CheckRequest, UpdateRequest, UpdateStatus, UpdateView
 from swarmlet.features.updates.groups import load_groups
-from swarmlet.features.updates.submission import Submission, refuse_update
+from swarmlet.features.updates.submission import Submission
 from swarmlet.features.updates.views import UpdateViews
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.image_versions import UpdateKind
@@ -111,7 +112,7 @@ def _list_rows(agent: AgentContext, snapshot: ClusterSnapshot, stack: StackName)
     rows: list[UpdateView] = []
     for group in groups:
         rows += views.list_open(group)
-    return [*rows, *views.list_done()]
+    return [*rows, *views.list_unfollowed(), *views.list_done()]
 
 
 def _select_groups(agent: AgentContext, stack: StackName, services: Sequence[str]) -> list[Group]:

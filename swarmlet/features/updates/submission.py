@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema.stacks import ComposeFileText, DeployReply, DeployRequest
 from swarmlet.api.transactions import commit_change
-from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.inputs import Inputs
 from swarmlet.features.deployments.planning import Planner
+from swarmlet.features.stacks.deploy.only_images import refuse_update
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Change
 from swarmlet.features.updates.core.fixes import list_fixes
@@ -23,16 +23,12 @@ from swarmlet.model.access import Principal
 from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, Deployment, DeploymentStatus, Origin, Rehearsal
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
-from swarmlet.model.objects import STACKS
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import ImageUpdate, describe_updates
-from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.admission.refusals import format_name_list
-from swarmlet.workloads.controllers.stacks.commands import services_of_stack
+from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.deployments import create_deployment, list_services
-from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_services
 from swarmlet.workloads.encryption.sources import identify_source
 from swarmlet.workloads.encryption.variables import list_variable_names
 
@@ -58,22 +54,11 @@ class Submission:
             self._edits |= candidate.list_edits()
 
     async def require_no_drift(self) -> None:
-        """Raise `AdmissionError` if deploying the stored files would change more than the update does."""
+        """Plan the unedited files, so that an `AdmissionError` about them is not blamed on the new images."""
         planner = await self._load_planner(edits=set(), changes=())
         await planner.update.build_transaction(self._create_deployment(self._state), is_dry_run=False)
         if planner.update.bundles.missing:
             raise refuse_update(self._stack, "the cluster no longer has its mounted files: deploy it first")
-
-        effects = planner.update.effects
-        before = services_of_stack(effects.before.state, self._stack)
-        differences = []
-        for change in diff_services(before, services_of_stack(effects.after, self._stack)):
-            if change.action is not ChangeAction.UNCHANGED:
-                keys = format_name_list([field.key for field in change.fields]) or change.action.value
-                differences.append(f"{change.service.removeprefix(f'{self._stack}.')} ({keys})")
-        if differences:
-            cause = f"its stored files and variables would also change {format_name_list(differences)}"
-            raise refuse_update(self._stack, f"{cause}: deploy it first")
 
     async def commit(
         self, accepted_risks: Sequence[str], guard: Callable[[ClusterState], None], note: Callable[[Transaction], None]
@@ -161,13 +146,3 @@ class Submission:
             accepted_risks=list(accepted_risks),
         )
         return await Planner.load(self._agent, self._stack, Inputs(request, {}, self._principal))
-
-
-class UpdateRefused(AdmissionError):
-    """An update cannot begin, for a reason that says nothing about its images."""
-
-
-def refuse_update(stack: StackName, why: str) -> SwarmletError:
-    """Return the error for an update that cannot begin."""
-    message = f"{stack} cannot be updated, because {why}"
-    return UpdateRefused(AdmissionRefusal("update", STACKS + stack, message, RefusalKind.CONFLICT))

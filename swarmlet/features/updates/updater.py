@@ -14,26 +14,27 @@ from swarmlet.api.authorization import withhold_unsanitized_clones
 from swarmlet.api.transactions import commit_change
 from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
 from swarmlet.errors import SwarmletError
+from swarmlet.features.stacks.deploy.only_images import UpdateRefused, refuse_update
 from swarmlet.features.updates import registries
-from swarmlet.features.updates.core import policy, watches
+from swarmlet.features.updates.core import gaps, policy, variables, watches
 from swarmlet.features.updates.core.candidates import Candidate
 from swarmlet.features.updates.core.watches import Usage
-from swarmlet.features.updates.groups import load_groups, load_source
-from swarmlet.features.updates.submission import Submission, UpdateRefused, refuse_update
+from swarmlet.features.updates.groups import load_groups
+from swarmlet.features.updates.submission import Submission
 from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal
-from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName
 from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.scans import SCAN_PENDING
-from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import REPOSITORY_WATCHES, STACK_UPDATES
 from swarmlet.node.registries.errors import RateLimited
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
-from swarmlet.workloads.encryption.variables import build_variables_change
+from swarmlet.workloads.encryption.sources import decrypt_source
+from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables
 
 AUTHOR = "auto-update"
 RETRY_S = 3600.0
@@ -64,6 +65,7 @@ class Updater:
 
         automatic_stacks = policy.list_automatic_stacks(state)
         transactions = list(self._clean_up(usages, automatic_stacks))
+        problems = list(self._list_problems(automatic_stacks))
         faults: dict[str, Exception] = {}
         is_open = parse_window(self._agent.config.current.updates.window).contains(now)
         may_start = is_open and not policy.is_any_under_way(state)
@@ -72,9 +74,11 @@ class Updater:
                 transactions += self._store_versions(stack)
                 if may_start and stack in automatic_stacks:
                     transactions += self._consider(stack)
+                if stack in automatic_stacks:
+                    problems += self._list_stopped_problems(stack)
             except SwarmletError as error:  # it concerns only this stack
                 faults[f"stack {stack}"] = error
-        return StepResult(transactions, problems=list(self._list_problems(automatic_stacks)), faults=faults)
+        return StepResult(transactions, problems=problems, faults=faults)
 
     def _spawn(self, job: str, work: Coroutine[Any, Any, None]) -> None:
         """Run a job in the background, unless it is running already."""
@@ -119,18 +123,18 @@ class Updater:
                 yield policy.build_postponement(state, StackName(stack), "", 0.0)
 
     def _store_versions(self, stack: StackName) -> list[Transaction]:
-        """Give stored variables the versions of an update that has become healthy, unless they were changed since."""
+        """Give stored variables the versions of an update that has become healthy, or take them back after its undo."""
         state = self._term.state
+        vault = self._agent.vault
         current = state.current_deployment(stack)
-        variables = state.tables[STACK_VARIABLES].objects.get(stack)
-        if current is None or variables is None or current.value.status is not DeploymentStatus.HEALTHY:
+        if current is None or not variables.list_unsettled(state, stack):
             return []
-        names = {update.stored_variable for update in current.value.updates if update.stored_variable}
-        if not names or variables.value.changed_at >= current.value.created_at:
-            return []
-        source = load_source(self._agent, state, stack)
-        values = {name: value for name, value in source.variables.items() if name in names}
-        transaction, changed_names = build_variables_change(state, self._agent.vault, stack, values, self._term.now())
+
+        def load_variables(deployment: Deployment) -> dict[str, str]:
+            return decrypt_source(state, vault, stack, deployment.source).variables if deployment.source else {}
+
+        values = variables.settle(state, stack, decrypt_variables(state, vault, stack), load_variables)
+        transaction, changed_names = build_variables_change(state, vault, stack, values, self._term.now())
         return [transaction.with_preconditions(current.unchanged_precondition)] if changed_names else []
 
     def _consider(self, stack: StackName) -> list[Transaction]:
@@ -162,10 +166,12 @@ class Updater:
             # A refusal's text may quote the files, and every reader of the stack sees the problem.
             is_private = isinstance(error, AdmissionError) and not isinstance(error, UpdateRefused)
             problem = f"{stack} cannot be updated: see 'swarmlet update {stack} --apply'" if is_private else str(error)
-            retry_at = self._term.now() + RETRY_S
-            if stack in self._term.state.stacks:
-                postponement = policy.build_postponement(self._term.state, stack, problem[:REASON_CHARS_MAX], retry_at)
-                await self._term.commit(postponement)
+            await self._postpone(stack, problem[:REASON_CHARS_MAX])
+
+    async def _postpone(self, stack: StackName, problem: str) -> None:
+        state = self._term.state
+        if stack in state.stacks:
+            await self._term.commit(policy.build_postponement(state, stack, problem, self._term.now() + RETRY_S))
 
     async def _submit(self, stack: StackName, candidate: Candidate) -> None:
         # The image may have been withdrawn or replaced while it waited, or differ only for other platforms.
@@ -173,6 +179,8 @@ class Updater:
             if error := await registries.check_repository(self._agent, repository, is_thorough=True):
                 raise refuse_update(stack, str(error))
         if not self._is_still_chosen(stack, candidate):
+            # Without a pause, a registry that answers differently each time would be asked without end.
+            await self._postpone(stack, problem="")
             return
         for change in candidate.changes:
             await registries.inspect_change(self._agent, change)
@@ -235,6 +243,15 @@ class Updater:
             watch = watches.get_watch(state, repository)
             if watch.failure_count >= LASTING_FAILURE_COUNT:
                 yield f"{repository} cannot be checked for updates: {watch.problem}"
+        for service in policy.list_automatic_services(state):
+            if gap := gaps.describe_unfollowed(state, service) or gaps.describe_outpaced(state, service):
+                yield f"{service.id} is not kept up to date, because {gap}"
+
+    def _list_stopped_problems(self, stack: StackName) -> Iterator[str]:
+        """Yield a problem if an update is due, and waits for a service that may never be started again."""
+        names = policy.list_stopped_blockers(self._term.state, stack)
+        if names and self._choose(stack):
+            yield f"an automatic update of {stack} is postponed while {names[0]} is stopped: start it, or remove it"
 
 
 class _Overtaken(Exception):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from swarmlet.features.updates.core import policy
+from swarmlet.features.updates.core import gaps, policy
 from swarmlet.features.updates.core.candidates import Candidate, Group, find_unmatched
 from swarmlet.features.updates.core.fixes import list_fixes
 from swarmlet.features.updates.core.watches import get_watch
@@ -16,6 +16,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.config.settings import UpdateSettings
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
 from swarmlet.workloads.admission.refusals import format_name_list
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 
 
 class UpdateViews:
@@ -65,6 +66,21 @@ class UpdateViews:
                     remark=watch.problem or "its registry has not been asked yet",
                 )
                 return
+
+    def list_unfollowed(self) -> Iterator[UpdateView]:
+        """Yield a row for each service whose tag cannot be compared with its registry."""
+        for service in list_services(self._state, self._stack):
+            remark = gaps.describe_unfollowed(self._state, service)
+            image = ImageReference.parse(service.spec.template.image)
+            if remark and image:
+                yield UpdateView(
+                    stack=self._stack,
+                    services=[service.spec.name],
+                    repository=image.repository,
+                    current=image.effective_tag,
+                    status=UpdateStatus.UNKNOWN,
+                    remark=remark,
+                )
 
     def list_done(self) -> Iterator[UpdateView]:
         """Yield the updates in the stack's history that became healthy and were not undone, the latest first."""

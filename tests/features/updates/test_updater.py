@@ -4,7 +4,7 @@ import asyncio
 import json
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -226,6 +226,7 @@ class Proxy:
         self.address = ""
         self.counts = Counter[str]()
         self.tag_list: dict[str, Any] | None = None
+        self.intercept: Callable[[web.Request], web.Response | None] = lambda _: None
 
     def name(self, repository: Repository) -> str:
         return f"{self.address}/{repository.name.partition('/')[2]}"
@@ -244,6 +245,8 @@ async def proxy(served: str, settings: Path) -> AsyncIterator[Proxy]:
             return web.Response(status=401, headers={"WWW-Authenticate": f'Bearer realm="http://{request.host}/token"'})
         if request.path.endswith("/tags/list") and created.tag_list is not None:
             return web.Response(**created.tag_list)
+        if (replacement := created.intercept(request)) is not None:
+            return replacement
         async with session.request(request.method, request.raw_path, headers=request.headers) as response:
             return web.Response(status=response.status, body=await response.read(), headers=response.headers)
 
@@ -302,3 +305,125 @@ async def test_checks_cost_at_most_three_requests_a_day_for_each_service_and_no_
 
     assert days < proxy.counts.total() <= days * watches.DAILY_REQUESTS_PER_SERVICE and not proxy.counts["blobs"]
     assert [row["target"] for row in await leader.list_rows()] == ["1.0.85"]
+
+
+async def test_a_failed_version_does_not_lead_to_each_earlier_one(leader: Leader, releases: Repository) -> None:
+    await leader.check()
+    for tag in ("1.0.2", "1.0.3"):
+        releases.push(tag)
+        await leader.check()
+
+    await leader.run()
+    await leader.end(DeploymentStatus.FAILED)
+    await leader.run()
+
+    assert leader.list_messages() == ["from 1.0.0 to 1.0.3"]
+
+
+async def test_a_tag_that_its_registry_has_deleted_is_not_up_to_date(leader: Leader, proxy: Proxy, served: str) -> None:
+    await leader.deploy(f"{proxy.name(Repository(served))}:1", **PATCHES)
+    proxy.intercept = lambda request: web.Response(status=404) if "/manifests/" in request.path else None
+
+    result = await leader.run()
+
+    assert [row["status"] for row in await leader.list_rows()] == ["unknown"]
+    assert "no longer has" in result.problems[0]
+
+
+async def test_an_image_that_could_not_be_pinned_is_not_up_to_date(leader: Leader, proxy: Proxy, served: str) -> None:
+    proxy.intercept = lambda _: web.Response(status=400)
+    await leader.deploy(f"{proxy.name(Repository(served))}:1", **PATCHES)
+
+    result = await leader.run()
+
+    assert [row["status"] for row in await leader.list_rows()] == ["unknown"]
+    assert "digest" in result.problems[0]
+
+
+async def test_tags_are_read_from_a_registry_with_small_pages_and_opaque_links(
+    leader: Leader, proxy: Proxy, served: str
+) -> None:
+    def list_tags(request: web.Request) -> web.Response | None:
+        if not request.path.endswith("/tags/list"):
+            return None
+        if int(request.query["n"]) > 1000:  # as at Amazon ECR
+            return web.Response(status=405)
+        if request.query.get("next_page") == "a+b==":
+            return web.json_response({"tags": ["2"]})
+        return web.json_response({"tags": ["1"]}, headers={"Link": '<?next_page=a%2Bb%3D%3D&n=50>; rel="next"'})
+
+    repository = Repository(served)
+    repository.push("2")
+    await leader.deploy(f"{proxy.name(repository)}:1")
+    proxy.intercept = list_tags
+
+    await leader.check()
+
+    assert [row["target"] for row in await leader.list_rows()] == ["2"]
+
+
+async def test_a_tag_that_moves_at_every_request_is_not_asked_for_in_a_loop(
+    leader: Leader, proxy: Proxy, served: str
+) -> None:
+    def invent_digest(request: web.Request) -> web.Response | None:
+        headers = {"Docker-Content-Digest": f"sha256:{proxy.counts.total():064}"}
+        return web.Response(headers=headers) if request.method == "HEAD" else None
+
+    await leader.deploy(f"{proxy.name(Repository(served))}:1", **PATCHES)
+    proxy.intercept = invent_digest
+    await leader.run()
+    request_count = proxy.counts.total()
+
+    await leader.run()
+
+    assert (proxy.counts.total(), leader.list_updates()) == (request_count, [])
+
+
+async def test_a_rate_limit_on_head_causes_no_pull(leader: Leader, proxy: Proxy, served: str) -> None:
+    await leader.deploy(f"{proxy.name(Repository(served))}:1", **PATCHES)
+    limit = {"Retry-After": "600"}
+    proxy.intercept = lambda request: web.Response(status=429, headers=limit) if request.method == "HEAD" else None
+    proxy.counts.clear()
+
+    await leader.run()
+
+    assert ([row["status"] for row in await leader.list_rows()], proxy.counts["manifests"]) == (["unknown"], 1)
+
+
+async def test_a_tag_that_moves_faster_than_the_delay_is_a_problem(leader: Leader, repository: Repository) -> None:
+    await leader.configure(delay="3d")
+    await leader.deploy(f"{repository.name}:1", **PATCHES)
+
+    problem_counts = []
+    for day in range(0, 12, 2):
+        repository.push("1", f"rebuilt on day {day}")
+        leader.skipped_s = day * 1.01 * DAY_S
+        await leader.check()
+        problem_counts.append(len((await leader.run(rounds=1)).problems))
+
+    assert (problem_counts[:2], problem_counts[-1], leader.list_updates()) == ([0, 0], 1, [])
+
+
+async def test_an_index_that_has_changed_only_for_other_platforms_is_no_update(
+    leader: Leader, repository: Repository
+) -> None:
+    image = repository.image
+    repository.wrap_in_index()
+    await leader.deploy(f"{repository.name}:1", **PATCHES)
+    repository.image = image
+    repository.wrap_in_index(("amd64", "arm64", "s390x"))
+
+    result = await leader.run()
+
+    assert (leader.list_updates(), await leader.list_rows(), list(result.problems)) == ([], [], [])
+
+
+async def test_a_registry_that_mishandles_head_is_still_followed(leader: Leader, proxy: Proxy, served: str) -> None:
+    repository = Repository(served)
+    await leader.deploy(f"{proxy.name(repository)}:1", **PATCHES)
+    repository.push("1", "rebuilt")
+    proxy.intercept = lambda request: web.Response(status=404) if request.method == "HEAD" else None
+
+    await leader.run()
+
+    assert leader.list_messages() == ["to the newest 1"]

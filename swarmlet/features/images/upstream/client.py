@@ -33,7 +33,8 @@ SHARED_S = 60.0
 """How long the downloads of a repository's layers share its settings and its token."""
 RECHECK_LIMIT_S = 60.0
 """How long no request is sent after a rate limit. The registry may lift the limit earlier than it announced."""
-TAGS_PER_PAGE = 10_000
+TAGS_PER_PAGE = 1_000
+"""Amazon ECR refuses a request for more."""
 TAG_PAGES_MAX = 300
 """Some registries return only 100 tags at a time."""
 TAGS_MAX = 200_000

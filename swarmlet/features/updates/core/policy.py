@@ -41,14 +41,17 @@ def find_obstacle(state: ClusterState, stack: StackName, candidate: Candidate) -
 
 def find_attempt(state: ClusterState, stack: StackName, candidate: Candidate) -> int | None:
     """Return the number of the last deployment that has had one of a candidate's images, if any has."""
-    numbers = [number for number, image in _list_earlier_images(state, stack) if _has_image(candidate, image)]
+    earlier_images = _list_earlier_images(state, stack, {change.member.name for change in candidate.changes})
+    numbers = [number for number, image in earlier_images if _has_image(candidate, image)]
     return max(numbers, default=None)
 
 
-def _list_earlier_images(state: ClusterState, stack: StackName) -> Iterator[tuple[int, str]]:
-    """Yield the images that a stack has tried or left, each with the number of that deployment."""
+def _list_earlier_images(state: ClusterState, stack: StackName, names: set[str]) -> Iterator[tuple[int, str]]:
+    """Yield the images that some services have tried or left, each with the number of that deployment."""
     history = state.deployments.get(stack, {})
     for attempt in get_stack_updates(state, stack).attempts:
+        if names.isdisjoint(attempt.services):
+            continue
         stored = history.get(attempt.deployment)
         # An update that another deployment has displaced before it began has shown nothing.
         if stored and stored.value.status is DeploymentStatus.SUPERSEDED and not stored.value.position:
@@ -57,7 +60,7 @@ def _list_earlier_images(state: ClusterState, stack: StackName) -> Iterator[tupl
         yield from ((attempt.deployment, attempt.old), (attempt.deployment, attempt.new))
     # A user may also have deployed an image, and rolled it back.
     for number, stored in history.items():
-        yield from ((number, spec.template.image) for spec in stored.value.services.values())
+        yield from ((number, spec.template.image) for name, spec in stored.value.services.items() if name in names)
 
 
 def _has_image(candidate: Candidate, name: str) -> bool:
@@ -78,7 +81,10 @@ def list_automatic(state: ClusterState, stack: StackName, group: Group) -> list[
     for candidate in group.candidates:
         if limit is None or candidate.kind.rank > limit.rank:
             continue
-        if find_attempt(state, stack, candidate) is None and not find_obstacle(state, stack, candidate):
+        if find_attempt(state, stack, candidate) is not None:
+            # Working back from a failed version would cost a deployment and a notification for each earlier one.
+            candidates = [earlier for earlier in candidates if earlier.kind is not candidate.kind]
+        elif not find_obstacle(state, stack, candidate):
             candidates.append(candidate)
     return candidates
 
@@ -117,16 +123,17 @@ def choose_requested(state: ClusterState, stack: StackName, group: Group, to: st
 
 def list_automatic_stacks(state: ClusterState) -> set[StackName]:
     """Return the stacks that have a service with automatic updates."""
-    return {service.stack for service in _list_automatic_services(state)}
+    return {service.stack for service in list_automatic_services(state)}
 
 
 def list_automatic_repositories(state: ClusterState) -> set[str]:
     """Return the upstream repositories of the services with automatic updates."""
-    images = (find_upstream_image(state, service) for service in _list_automatic_services(state))
+    images = (find_upstream_image(state, service) for service in list_automatic_services(state))
     return {image.repository for image in images if image}
 
 
-def _list_automatic_services(state: ClusterState) -> list[Service]:
+def list_automatic_services(state: ClusterState) -> list[Service]:
+    """Return the services with automatic updates. Clones have none."""
     services = (stored.value for stored in state.services.values())
     return [service for service in services if service.spec.auto_update and not state.is_copy(service.stack)]
 
@@ -144,6 +151,13 @@ def find_reason_to_wait(state: ClusterState, stack: StackName) -> str:
     return ""
 
 
+def list_stopped_blockers(state: ClusterState, stack: StackName) -> list[str]:
+    """Return the stopped services that keep the running ones from being updated. A wholly stopped stack has none."""
+    services = list_services(state, stack)
+    names = [service.spec.name for service in services if service.is_stopped]
+    return sorted(names) if len(names) < len(services) else []
+
+
 def is_any_under_way(state: ClusterState) -> bool:
     """Return whether an automatic update of any stack is under way. One that waits for a person is not."""
     for stored in state.tables[DEPLOYMENTS].objects.values():
@@ -157,7 +171,11 @@ def build_attempt(state: ClusterState, deployment: Deployment) -> Transaction:
     """Return the write that records the images of a new deployment as tried."""
     attempts = list(get_stack_updates(state, deployment.stack).attempts)
     for old, new in sorted({(update.old, update.new) for update in deployment.updates}):
-        attempts.append(UpdateAttempt(deployment=deployment.number, at=deployment.created_at, old=old, new=new))
+        names = tuple(update.service for update in deployment.updates if (update.old, update.new) == (old, new))
+        attempt = UpdateAttempt(
+            deployment=deployment.number, at=deployment.created_at, services=names, old=old, new=new
+        )
+        attempts.append(attempt)
     record = StackUpdates(stack=deployment.stack, attempts=tuple(attempts[-ATTEMPTS_MAX:]))
     return build_write(record, state.tables[STACK_UPDATES].objects.get(deployment.stack))
 

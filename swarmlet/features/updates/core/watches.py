@@ -25,6 +25,7 @@ CHECK_INTERVAL_S_MAX = 7 * DAY_S
 RETRY = Backoff(initial_s=HOUR_S, max_s=DAY_S)
 EARLIER_VERSIONS_MAX = 10
 """For each followed tag, how many versions are remembered besides the newest ones, so that they can come of age."""
+EARLIER_DIGESTS_MAX = 5
 SIBLING_VERSIONS_MAX = 4
 """How many of the newest versions of each kind are remembered for an image that may move together with another."""
 
@@ -120,11 +121,14 @@ def record_check(
         digests: The digest of each tag to remember.
         request_count: How many requests the check has sent.
     """
-    earlier_sightings = {(sighting.tag, sighting.digest): sighting for sighting in watch.sightings}
+    earlier_sightings = {sighting.tag: sighting for sighting in watch.sightings}
     sightings = []
     for tag, digest in sorted(digests.items()):
-        new_sighting = TagSighting(tag=tag, digest=digest, seen_at=began_at)
-        sightings.append(earlier_sightings.get((tag, digest), new_sighting))
+        sighting = earlier_sightings.get(tag) or TagSighting(tag=tag, digest=digest, seen_at=began_at)
+        if sighting.digest != digest:
+            earlier_digests = (*sighting.earlier_digests, sighting.digest)[-EARLIER_DIGESTS_MAX:]
+            sighting = TagSighting(tag=tag, digest=digest, seen_at=began_at, earlier_digests=earlier_digests)
+        sightings.append(sighting)
 
     affordable_s = DAY_S * request_count / (DAILY_REQUESTS_PER_SERVICE * usage.service_count)
     interval_s = min(max(affordable_s, DAY_S), CHECK_INTERVAL_S_MAX)
