@@ -270,6 +270,42 @@ def test_an_update_changes_nothing_but_images(lab: Lab) -> None:
     assert lab.fetch() == "rebuilt" and len(lab.list_deployments("drifting")) == 2
 
 
+def test_an_update_keeps_mounted_files_and_built_images(lab: Lab, tmp_path: Path) -> None:
+    lab.publish("mixed:1.0")
+    lab.publish("mixed:1.1")
+    common = {"command": ["sh", "/bin/start"], "tmpfs": ["/data"], "stop_signal": "SIGKILL"}
+    mounts = ["./site:/tmp/site:ro", "./robots.txt:/tmp/robots.txt:ro"]
+    services = {
+        "web": {"image": "docker.io/acme/mixed:1.0", "volumes": mounts, "ports": ["8000:8080"], **common},
+        "own": {"build": "own", **common},
+    }
+    files = {
+        "compose.yaml": json.dumps({"services": services}),
+        "own/Dockerfile": "FROM docker.io/acme/mixed:1.0\nENV OWN=1\n",
+        "site/page": "page",
+        "robots.txt": "robots",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    lab.cli("deploy", "mixed", "--file", str(tmp_path / "compose.yaml"))
+
+    lab.cli("update", "mixed", "--apply")
+
+    assert [lab.fetch(path) for path in ("/", "/site/page", "/robots.txt")] == ["mixed:1.1", "page", "robots"]
+
+
+def test_a_data_directory_that_follows_the_version_holds_the_update(lab: Lab) -> None:
+    lab.publish("moving:1.0")
+    lab.publish("moving:1.1")
+    lab.cli("stack", "env", "set", "moving", "V=1.0")
+    lab.deploy("moving", "moving:${V}", environment={"PGDATA": "/data/${V}"})
+
+    held = lab.cli("update", "moving", "--apply", check=False)
+
+    assert "detaches-data" in held and lab.fetch() == "moving:1.0"
+
+
 def test_a_vulnerability_is_named_as_fixed_and_is_gone_after_the_update(lab: Lab, tmp_path: Path) -> None:
     advisory = scanners.Advisory("GHSA-462w-v97r-4m45", "CVE-2019-10906", "python", "jinja2", "2.10.1", "high")
     scanners.install_scanner_images(host_of(lab.agent))

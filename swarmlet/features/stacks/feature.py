@@ -44,6 +44,7 @@ STACKS = Feature(
         "commands.one_off",
         "commands.task_tables",
         "commands.variables",
+        "deploy.only_images",
         "deploy.release",
         "deploy.workflow",
         "endpoints",

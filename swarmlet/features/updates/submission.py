@@ -12,7 +12,7 @@ from swarmlet.api.transactions import commit_change
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.inputs import Inputs
 from swarmlet.features.deployments.planning import Planner
-from swarmlet.features.stacks.deploy.only_images import refuse_update
+from swarmlet.features.stacks.deploy.only_images import refuse_update, require_only_images
 from swarmlet.features.updates.core import policy
 from swarmlet.features.updates.core.candidates import Candidate, Change
 from swarmlet.features.updates.core.fixes import list_fixes
@@ -54,11 +54,14 @@ class Submission:
             self._edits |= candidate.list_edits()
 
     async def require_no_drift(self) -> None:
-        """Plan the unedited files, so that an `AdmissionError` about them is not blamed on the new images."""
+        """Raise `AdmissionError` if deploying the stored files would change more than the update does."""
         planner = await self._load_planner(edits=set(), changes=())
-        await planner.update.build_transaction(self._create_deployment(self._state), is_dry_run=False)
+        deployment = self._create_deployment(self._state)
+        await planner.update.build_transaction(deployment, is_dry_run=False)
         if planner.update.bundles.missing:
             raise refuse_update(self._stack, "the cluster no longer has its mounted files: deploy it first")
+        effects = planner.update.effects
+        require_only_images(effects.before.state, effects.after, deployment)
 
     async def commit(
         self, accepted_risks: Sequence[str], guard: Callable[[ClusterState], None], note: Callable[[Transaction], None]

@@ -89,18 +89,6 @@ async def test_an_update_keeps_everything_but_the_images(leader: Leader, name: s
     assert changes == {"web": ["image"], "extra": ["image"], "job": ["image"]}
 
 
-@pytest.mark.parametrize("keys", [{"environment": {"RELEASE": "$V"}}, {"command": ["serve", "/data/$V"]}])
-async def test_a_version_variable_that_sets_more_than_images_refuses_the_update(
-    leader: Leader, name: str, keys: dict[str, Any]
-) -> None:
-    await deploy(leader, {"web": {"image": f"{name}:$V", **keys}}, variables={"V": "1.0.0"})
-
-    result = await leader.run()
-
-    assert leader.list_updates() == []
-    assert f"would also change web ({next(iter(keys))}" in result.problems[0]
-
-
 async def test_a_variable_that_is_set_while_an_update_waits_is_not_deployed_with_it(leader: Leader, name: str) -> None:
     await set_variables(leader, MODE="old")
     await deploy(leader, {"web": {"image": f"{name}:1.0.0", "environment": {"MODE": "$MODE"}}})

@@ -1,7 +1,4 @@
-"""Verifies that an update changes nothing but its images.
-
-Each plan of an update is verified, because a stored variable may be set while it is rehearsed or held.
-"""
+"""Verifies that an update deploys no change of the stored files and variables but its own."""
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.deployments import Deployment
@@ -9,6 +6,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import STACKS
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.refusals import format_name_list
@@ -24,6 +22,14 @@ def refuse_update(stack: StackName, why: str) -> SwarmletError:
     """Return the error for an update that cannot begin."""
     message = f"{stack} cannot be updated, because {why}"
     return UpdateRefused(AdmissionRefusal("update", STACKS + stack, message, RefusalKind.CONFLICT))
+
+
+def require_no_later_change(before: ClusterState, after: ClusterState, deployment: Deployment) -> None:
+    """Raise `UpdateRefused` if an update would deploy a stored variable that was set while it was rehearsed or held."""
+    # Otherwise any further difference comes from a version's variable, which the files may use elsewhere too.
+    variables = before.tables[STACK_VARIABLES].objects.get(deployment.stack)
+    if variables is not None and variables.value.changed_at > deployment.created_at:
+        require_only_images(before, after, deployment)
 
 
 def require_only_images(before: ClusterState, after: ClusterState, deployment: Deployment) -> None:
@@ -44,7 +50,7 @@ def require_only_images(before: ClusterState, after: ClusterState, deployment: D
             differences.append(f"{name} ({format_name_list([field.key for field in fields])})")
     if differences:
         cause = f"its stored files and variables would also change {format_name_list(differences)}"
-        raise refuse_update(deployment.stack, f"{cause}: deploy that change yourself")
+        raise refuse_update(deployment.stack, f"{cause}: deploy it first")
 
 
 def _has_image(spec: ServiceSpec, name: str) -> bool:

@@ -36,7 +36,7 @@ from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
-from swarmlet.features.stacks.deploy.only_images import UpdateRefused, require_only_images
+from swarmlet.features.stacks.deploy.only_images import require_no_later_change
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
     isolate_if_clone,
@@ -244,8 +244,6 @@ class StackUpdate:
                 key = await ensure_state_key(agent.consensus, agent.vault)
             if lacks_key or self._snapshot_risk:
                 transaction = await self._run_in_thread(partial(build, key))
-        except UpdateRefused:
-            raise  # it has no place in the files, and callers need its type
         except AdmissionError as refused:
             raise await add_source_locations(refused, self._files) from refused
         if self.bundles.missing and not is_dry_run:
@@ -308,7 +306,7 @@ class StackUpdate:
         # Compare the states before and after the transaction.
         after = state.after(transaction)
         if deployment is not None and deployment.updates and not self.bundles.missing:
-            require_only_images(state, after, deployment)
+            require_no_later_change(state, after, deployment)
         current = after.current_deployment(self._stack)
         assert current is not None, "the first deploy activates a deployment"
         previous = state.current_deployment(self._stack)

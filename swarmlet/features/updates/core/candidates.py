@@ -115,7 +115,9 @@ def list_groups(
 
 def find_unmatched(state: ClusterState, group: Group) -> Change | None:
     """Return a member's newest version if the group cannot take it, because another of its images lacks it."""
-    offered_changes = [change for candidate in group.candidates for change in candidate.changes]
+    offered_changes: list[Change] = []
+    for candidate in group.candidates:
+        offered_changes += candidate.changes
     for member in group.members:
         changes = list(_map_newer_versions(state, member).values())
         if changes and changes[-1] not in offered_changes:

@@ -77,7 +77,7 @@ def _has_image(candidate: Candidate, name: str) -> bool:
 def list_automatic(state: ClusterState, stack: StackName, group: Group) -> list[Candidate]:
     """Return the candidates that a group would take by itself once they are old enough, the smallest first."""
     limit = group.auto_update
-    candidates = []
+    candidates: list[Candidate] = []
     for candidate in group.candidates:
         if limit is None or candidate.kind.rank > limit.rank:
             continue
