@@ -25,7 +25,7 @@ def list_unsettled(state: ClusterState, stack: StackName) -> list[Deployment]:
         activated = state.list_activated_deployments(stack)
         undone_numbers = find_undone(activated)
         deployments = [deployment for deployment in reversed(activated) if deployment.number in undone_numbers]
-    return [deployment for deployment in deployments if any(update.stored_variable for update in deployment.updates)]
+    return [deployment for deployment in deployments if _sets_stored_variable(deployment)]
 
 
 def settle(
@@ -53,6 +53,10 @@ def settle(
             if settled.get(name) == stale_value:
                 settled[name] = value
     return settled
+
+
+def _sets_stored_variable(deployment: Deployment) -> bool:
+    return any(update.stored_variable for update in deployment.updates)
 
 
 def _derive_old_value(update: ImageUpdate, new_value: str) -> str:
