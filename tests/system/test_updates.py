@@ -277,17 +277,18 @@ def test_an_update_keeps_mounted_files_and_built_images(lab: Lab, tmp_path: Path
     mounts = ["./site:/tmp/site:ro", "./robots.txt:/tmp/robots.txt:ro"]
     services = {
         "web": {"image": "docker.io/acme/mixed:1.0", "volumes": mounts, "ports": ["8000:8080"], **common},
-        "own": {"build": "own", **common},
+        "own": {"build": "own", **common, "command": ["/busybox", "sleep", "3600"]},
     }
     files = {
         "compose.yaml": json.dumps({"services": services}),
-        "own/Dockerfile": "FROM docker.io/acme/mixed:1.0\nENV OWN=1\n",
+        "own/Dockerfile": "FROM scratch\nCOPY busybox /\n",
         "site/page": "page",
         "robots.txt": "robots",
     }
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
+    shutil.copy(str(shutil.which("busybox")), tmp_path / "own")
     lab.cli("deploy", "mixed", "--file", str(tmp_path / "compose.yaml"))
 
     lab.cli("update", "mixed", "--apply")
