@@ -37,6 +37,7 @@ from swarmlet.features.stacks.deploy.compose_files import add_source_locations, 
 from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
+from swarmlet.features.stacks.deploy.only_images import require_no_later_change
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
     isolate_if_clone,
@@ -317,6 +318,8 @@ class StackUpdate:
 
         # Compare the states before and after the transaction.
         after = state.after(transaction)
+        if deployment is not None and deployment.updates and not self.bundles.missing:
+            require_no_later_change(state, after, deployment)
         current = after.current_deployment(self._stack)
         assert current is not None, "the first deploy activates a deployment"
         previous = state.current_deployment(self._stack)
