@@ -17,7 +17,7 @@ from lab.ledger import DATA, Ledger
 from lab.volumes import boot, read_marker, volume_cluster, volumes_directory
 from tests.system.databases import WITHIN_S, Stack, a_stack, only_on, output
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 RISK = "converts-data:shop_data"
 PARENT = "/var/lib/postgresql"
 # The load builds the index again, and so stays in its function for as long as the file exists in the container.
@@ -43,11 +43,11 @@ class Database:
         self.ledger.create()
 
     def deploy(
-        self, image: str, target: str, *options: str, check: bool = True, **variables: str
+        self, image: str, target: str, *options: str, check: bool = True, verb: str = "deploy", **variables: str
     ) -> CompletedProcess[str]:
         service = self.ledger.service(f"data:{target}", image=image, deploy=only_on(self.home))
         service["environment"] |= variables
-        return self.stack.deploy({"db": service}, *options, check=check, data={"x-swarmlet": self._settings})
+        return self.stack.deploy({"db": service}, *options, check=check, verb=verb, data={"x-swarmlet": self._settings})
 
     def upgrade(self, *options: str, check: bool = True) -> CompletedProcess[str]:
         return self.deploy(postgres_images.NEW, PARENT, "--accept-risk", RISK, *options, check=check)
@@ -117,6 +117,7 @@ def test_database_goes_up_under_writes_and_back_by_restore(database: Database) -
 
     refused = database.deploy(postgres_images.NEW, DATA, check=False)
     assert f"replace ':{DATA}' with ':{PARENT}'" in output(refused)
+    assert RISK in output(database.deploy(postgres_images.NEW, PARENT, verb="plan", check=False))
     held = database.deploy(postgres_images.NEW, PARENT, check=False)
     assert RISK in output(held)
     assert "detaches-data" not in output(held)
@@ -186,12 +187,13 @@ def test_full_disk_leaves_the_old_version_running(stack: Stack) -> None:
         print(output(database.upgrade(check=False)))
 
     database.check_is_unchanged("space|free")
+    print(stack.cli("logs", "shop.db", "--since", "10m", check=False).stdout)  # DEBUG
     assert database.ledger.query("SELECT count(*) FROM pages") == "500000"
 
 
 def test_power_cut_leaves_the_old_version_running(database: Database) -> None:
     with database.paused_in_load():
-        database.home.host.power_off()
+        database.home.lose_host()
         boot(database.stack.cluster, database.home)
 
     database.check_is_unchanged("interrupted|was lost")

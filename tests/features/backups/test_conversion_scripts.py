@@ -60,6 +60,7 @@ class Volume:
         self.root.mkdir()
         for directory in (path, self.root):
             shutil.chown(directory, "nobody")
+        self.tools = os.defpath
         self.version = ""
         self.directory = self.root
 
@@ -99,7 +100,7 @@ class Volume:
         programs = (
             f"/usr/lib/postgresql/{DEBIAN}/bin" if is_debian else conda_tools.install(f"postgresql{version}").parent
         )
-        environment = {"PATH": f"{programs}:{os.defpath}", **variables}
+        environment = {"PATH": f"{programs}:{self.tools}", **variables}
         done = subprocess.run(
             (*AS_NOBODY, *argv),
             input=stdin,
@@ -162,6 +163,20 @@ def test_everything_carries_over(volume: Volume, old: str, old_directory: str, n
     assert volume.query("SHOW server_encoding", "old latin") == "LATIN1"
     may_create = volume.query("SELECT has_schema_privilege('app', 'public', 'CREATE')", "shop")
     assert may_create == ("t" if old == "11" else "f")
+
+
+@pytest.mark.needs("busybox-static")
+def test_tools_of_an_alpine_image_suffice(volume: Volume) -> None:
+    volume.create("11", SCHEMA)
+    applets = volume.path / "applets"
+    applets.mkdir()
+    subprocess.run(("/bin/busybox", "--install", "-s", applets), check=True)
+    (applets / "setpriv").unlink(missing_ok=True)  # it lacks the options that `AS_NOBODY` needs
+    volume.tools = f"{applets}:{os.defpath}"
+
+    volume.convert("18", "18/docker")
+
+    assert volume.query("SELECT count(*) FROM orders", "shop") == "1001"
 
 
 def test_settings_of_the_command_apply_to_both_servers(volume: Volume) -> None:

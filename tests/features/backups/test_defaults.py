@@ -4,6 +4,8 @@ import pytest
 
 from swarmlet.features.backups.core.recovery import build_backups_import
 from swarmlet.features.backups.core.requests import build_backup_request, build_repository_removal
+from swarmlet.features.volumes.core.operations import build_success
+from swarmlet.features.volumes.core.requests import build_database_conversion
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import BackupPolicy, BackupRequest, Retention
 from swarmlet.model.ids import service_id
@@ -171,6 +173,18 @@ def test_another_database_is_expected_after_a_restore() -> None:
     sim = default_cluster()
     back_up_databases(sim, "first")
     sim.commit(records_of(sim.state)[DATA].build_update(restored_at=sim.now + 1))
+
+    back_up_databases(sim, "second")
+
+    assert problems(sim) == ""
+
+
+def test_another_database_is_expected_after_a_conversion() -> None:
+    sim = default_cluster()
+    back_up_databases(sim, "first")
+    conversion = build_database_conversion(sim.inputs, DATA)
+    sim.commit(conversion.transaction)
+    sim.commit(build_success(sim.state, conversion.operation, sim.now + 1))
 
     back_up_databases(sim, "second")
 

@@ -8,6 +8,7 @@ from pydantic import Field
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.restore_tests import build_test_start
 from swarmlet.features.backups.core.retention import find_suspect_since, merge_retentions, select_expired_sets
+from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.features.volumes.protection.records import (
     BackupSet,
     build_state_outdated,
@@ -139,12 +140,15 @@ def build_success(state: ClusterState, parts: RunParts, now: float) -> Transacti
     records = {record.name: record for record in list_stack_records(state, stack)}
     volumes = [state.volumes[name].value for name in backups]
     has_policy = declares_policy(volumes)
+    origins = find_origins(state)
     # Only a declared `keep` shortens the retention. Otherwise a rollback to an older file would delete backups.
     keep = policy_of_set(volumes).keep or merge_retentions(stored.value.keep for stored, _ in parts)
     for stored, part in parts:
         name = stored.value.name
         record = stored.value.model_copy(update={"keep": keep})
-        warning = _check_content(record, part, backups[name], empty_volumes, has_policy=has_policy)
+        origin = origins.get(backups[name].volume_id)
+        converted_at = origin.step_since if origin and origin.converts_database else 0.0
+        warning = _check_content(record, part, backups[name], empty_volumes, converted_at, has_policy=has_policy)
         records[name] = _add_backup(record, part, backups[name], warning, now)
 
     expired_ids = _select_expired_ids(state, records, BackupSet(run.id, stack, taken_at, backups), volumes)
@@ -235,6 +239,7 @@ def _check_content(
     run: BackupRun,
     new_backup: Backup,
     empty_volumes: Mapping[VolumeId, ServiceId],
+    converted_at: float,
     *,
     has_policy: bool,
 ) -> str:
@@ -254,7 +259,8 @@ def _check_content(
     writer = empty_volumes.get(new_backup.volume_id)
     if writer and has_policy:
         return f"it is empty, although {writer} runs: if that has written any data, check where"
-    if previous is None:
+    # A conversion makes a new, compact database, and has compared it with the old one.
+    if previous is None or previous.created_at < converted_at:
         return ""
 
     confirmation = f"if that is right, confirm it with 'swarmlet backup run {record.stack}'"

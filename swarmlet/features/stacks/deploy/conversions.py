@@ -180,15 +180,21 @@ async def _examine_files(
         return
 
     try:
-        # The user may have converted the data already, or have restored that of the new version.
-        if old and await _read_version(agent, new) == new.layout.version:
-            return
         files_version = await _read_version(agent, writer)
+        has_new_files = old is not None and await _read_version(agent, new) == new.layout.version
     except SwarmletError as error:
         if old is None:
             return  # nothing suggests a change of the version, and a lost volume must not block its stack
         raise _refuse(service, f"The version of the data in {volume.name} cannot be read: {error}") from error
-    judge_versions(old, new, volume, files_version, plan)
+    if not has_new_files:
+        judge_versions(old, new, volume, files_version, plan)
+    elif files_version not in ("", new.layout.version):
+        # The user may have converted the data already, but perhaps long ago.
+        text = (
+            f"{service.id} starts on the files that {new.layout.directory} already has, WITHOUT THE DATA of PostgreSQL "
+            f"{files_version} in {writer.layout.directory}. To have that converted, remove those files first"
+        )
+        plan.risks.append(Risk(kind=RiskKind.DETACHES_DATA, subject=volume.name, text=text))
 
 
 async def _read_version(agent: AgentContext, server: Server) -> str:
