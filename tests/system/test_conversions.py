@@ -1,8 +1,8 @@
 """PostgreSQL goes from version 15 to 18 under writes, and back. Any failure leaves version 15 running on its data."""
 
+import json
 import re
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -15,7 +15,8 @@ from lab.cluster import Agent, Cluster, eventually
 from lab.distribution import CantBeHad
 from lab.ledger import DATA, Ledger
 from lab.volumes import boot, read_marker, volume_cluster, volumes_directory
-from tests.system.databases import WITHIN_S, Stack, a_stack, only_on, output
+from lab.workspace import run
+from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, only_on, output
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 RISK = "converts-data:shop_data"
@@ -67,9 +68,9 @@ class Database:
         """Begin the upgrade, and yield the new cluster's directory while it is being loaded."""
         self.ledger.query(CREATE_GATE)
         copies = volumes_directory(self.home) / self.stack.volume().inspect()["id"]
-        with self.ledger.writing(), ThreadPoolExecutor() as threads:
-            threads.submit(self.upgrade, check=False)
-            pattern = "*/.swarmlet-conversion/available"
+        with self.ledger.writing():
+            self.upgrade("--detach")
+            pattern = "*/data/.swarmlet-conversion/available"
             (available,) = eventually("the load has begun", lambda: list(copies.glob(pattern)), WITHIN_S, 0.1)
             yield available.with_name("new")
 
@@ -126,7 +127,7 @@ def test_database_goes_up_under_writes_and_back_by_restore(database: Database) -
     agent = stack.cluster.agents[0]
     number = str(max(item["number"] for item in agent.get("/v1/stacks/shop/deployments")["items"]))
     with ledger.writing():
-        print(output(stack.cli("approve", "shop", number, "--accept-risk", RISK)))
+        stack.cli("approve", "shop", number, "--accept-risk", RISK)
         ledger.wait_for_commit()
     assert (database.version(), ledger.query("SHOW work_mem")) == ("18", "9MB")
     ledger.verify()
@@ -137,8 +138,7 @@ def test_database_goes_up_under_writes_and_back_by_restore(database: Database) -
     assert database.version() == "18"
 
     conversion = agent.get(f"/v1/stacks/shop/deployments/{number}")
-    restored = stack.cli("restore", "shop", "--before", number, "--yes")
-    print(output(restored))
+    stack.cli("restore", "shop", "--before", number, "--yes")
     assert database.version() == "15"
     converting_at = next(change["at"] for change in conversion["timeline"] if change["status"] == "converting")
     assert ledger.verify([(converting_at, float("inf"))]), "only the commits of version 18 are lost"
@@ -156,8 +156,38 @@ def test_btrfs_volume_keeps_its_old_path_with_pgdata(stack: Stack) -> None:
     assert database.version() == "15"
 
 
+def test_moved_tag_of_a_replicated_database_with_a_secret_and_a_client(stack: Stack, tmp_path: Path) -> None:
+    ledger, volume = stack.ledger(), stack.volume()
+    (tmp_path / "setting").write_text("work_mem = 9MB")
+    data = {"x-swarmlet": {"replicas": 2}}
+
+    def deploy(image: str, *options: str, check: bool = True) -> CompletedProcess[str]:
+        archive = tmp_path / "image.tar"
+        archive.unlink(missing_ok=True)
+        run(*host_of(stack.cluster.agents[0]).podman(), "save", f"--output={archive}", image, timeout_s=WITHIN_S)
+        stack.cli("image", "push", str(archive), "shop/store:latest")
+        database = ledger.service(f"data:{DATA}", image="swarmlet.internal/shop/store:latest", secrets=["setting"])
+        database["environment"]["PGDATA"] = f"{DATA}/cluster"
+        services = {"db": database, "app": {**IDLE, "depends_on": ["db"]}}
+        compose = {"services": services, "volumes": {"data": data}, "secrets": {"setting": {"file": "./setting"}}}
+        (tmp_path / "compose.yaml").write_text(json.dumps(compose))
+        return stack.cli("deploy", "shop", "-f", str(tmp_path / "compose.yaml"), *options, check=check)
+
+    deploy(postgres_images.OLD)
+    ledger.create()
+    stack.shell("db", "echo \"include '/run/secrets/setting'\" >>$PGDATA/postgresql.conf")
+
+    assert RISK in output(deploy(postgres_images.NEW, check=False))
+    with ledger.writing():
+        stack.cli("approve", "shop", "2", "--accept-risk", RISK)
+
+    assert (ledger.query("SHOW server_version_num")[:2], ledger.query("SHOW work_mem")) == ("18", "9MB")
+    ledger.verify()
+    volume.wait_until_settled(replicas=1)
+
+
 def test_rehearsal_converts_the_clone_and_reports_the_downtime(database: Database) -> None:
-    print(output(database.deploy(postgres_images.NEW, PARENT, "--rehearse", "--apply", check=False)))
+    database.deploy(postgres_images.NEW, PARENT, "--rehearse", "--apply", check=False)
 
     deployment = database.stack.cluster.agents[0].get("/v1/stacks/shop/deployments/2")
     assert (deployment["status"], [risk["id"] for risk in deployment["risks"]]) == ("held", [RISK])
@@ -171,7 +201,7 @@ def test_missing_extension_leaves_the_old_version_running(database: Database) ->
     database.ledger.query("CREATE EXTENSION IF NOT EXISTS adminpack")
 
     with database.ledger.writing():
-        print(output(database.upgrade(check=False)))
+        database.upgrade(check=False)
 
     database.check_is_unchanged("lacks the extension adminpack")
 
@@ -184,11 +214,10 @@ def test_full_disk_leaves_the_old_version_running(stack: Stack) -> None:
     )
 
     with database.ledger.writing():
-        print(output(database.upgrade(check=False)))
+        database.upgrade(check=False)
 
     database.check_is_unchanged("space|free")
-    print(stack.cli("logs", "shop.db", "--since", "10m", check=False).stdout)  # DEBUG
-    assert database.ledger.query("SELECT count(*) FROM pages") == "500000"
+    assert database.ledger.query("SELECT count(*) FROM pages") == "500000", output(stack.cli("logs", "shop.db"))
 
 
 def test_power_cut_leaves_the_old_version_running(database: Database) -> None:

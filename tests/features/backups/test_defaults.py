@@ -4,12 +4,12 @@ import pytest
 
 from swarmlet.features.backups.core.recovery import build_backups_import
 from swarmlet.features.backups.core.requests import build_backup_request, build_repository_removal
-from swarmlet.features.volumes.core.operations import build_success
 from swarmlet.features.volumes.core.requests import build_database_conversion
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import BackupPolicy, BackupRequest, Retention
 from swarmlet.model.ids import service_id
-from swarmlet.model.volumes import VolumeOptions
+from swarmlet.model.transaction import build_write
+from swarmlet.model.volumes import OperationStep, VolumeOptions
 from tests.features.backups.support import (
     DATA,
     B,
@@ -182,9 +182,11 @@ def test_another_database_is_expected_after_a_restore() -> None:
 def test_another_database_is_expected_after_a_conversion() -> None:
     sim = default_cluster()
     back_up_databases(sim, "first")
-    conversion = build_database_conversion(sim.inputs, DATA)
-    sim.commit(conversion.transaction)
-    sim.commit(build_success(sim.state, conversion.operation, sim.now + 1))
+    # The simulated disks cannot convert, so this only records that a conversion has begun the present epoch.
+    operation = build_database_conversion(sim.inputs, DATA).operation
+    earlier = tuple(ref.model_copy(update={"epoch": ref.epoch - 1}) for ref in operation.volumes)
+    origin = operation.model_copy(update={"volumes": earlier, "step": OperationStep.DONE, "step_since": sim.now + 1})
+    sim.state = sim.state.after(build_write(origin, None))
 
     back_up_databases(sim, "second")
 
