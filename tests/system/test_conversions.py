@@ -228,6 +228,16 @@ def test_power_cut_leaves_the_old_version_running(database: Database) -> None:
     database.check_is_unchanged("interrupted|was lost")
 
 
+def test_removal_of_the_stack_ends_the_conversion_and_keeps_the_data(database: Database) -> None:
+    with database.paused_in_load():
+        database.stack.remove()
+        database.stack.volume().wait_until_settled()
+
+    assert "with version 15 first" in output(database.deploy(postgres_images.NEW, DATA, check=False, PGDATA=DATA))
+    database.deploy(postgres_images.OLD, DATA)
+    database.ledger.verify()
+
+
 def test_conversion_outlasts_its_leader(stack: Stack) -> None:
     leader = stack.cluster.leader()
     database = Database(stack, next(agent for agent in stack.cluster.agents if agent is not leader))

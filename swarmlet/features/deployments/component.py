@@ -9,6 +9,7 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.deployments.driver import Driver
 from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.model.state import ClusterState
 
 PAUSE_S = 0.05
 INTERVAL_S = 60.0
@@ -33,8 +34,17 @@ class DeploymentsComponent(AgentComponent):
             name="deployments",
             purpose="drive deployments",
             begin=lambda term: Driver(self._agent, self._network, self._logs, term).step,
-            has_work=lambda state: state.deployments and not state.unreadable,
+            has_work=_has_work,
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
         )
         return [duty]
+
+
+def _has_work(state: ClusterState) -> bool:
+    # The removal of the last stack can leave an operation of its deployment, which only this duty cancels.
+    operations = (stored.value for stored in state.volume_operations.values())
+    is_needed = bool(state.deployments) or any(
+        operation.is_joint and not operation.is_finished for operation in operations
+    )
+    return is_needed and not state.unreadable
