@@ -217,7 +217,8 @@ def test_full_disk_leaves_the_old_version_running(stack: Stack) -> None:
         database.upgrade(check=False)
 
     database.check_is_unchanged("space|free")
-    assert database.ledger.query("SELECT count(*) FROM pages") == "500000", output(stack.cli("logs", "shop.db"))
+    # A scan would write hint bits to every page that the snapshot shares, and so fill the pool itself.
+    assert database.ledger.query("SELECT pg_relation_size('pages') > 500e6") == "t"
 
 
 def test_power_cut_leaves_the_old_version_running(database: Database) -> None:

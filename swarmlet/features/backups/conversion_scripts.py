@@ -188,7 +188,7 @@ role=$(printf %s "$PGUSER" | sed 's/[].[*^$/\\]/\\&/g')
 { pg_dumpall -w -h "$work/old-sockets" --clean --if-exists --quote-all-identifiers && : >"$work/is-dumped"; } |
   LC_ALL=C sed -e '1,/^\\connect /{' \
     -e "/^DROP ROLE IF EXISTS \"$role\";\$/d" -e "/^CREATE ROLE \"$role\";\$/d" -e '}' |
-  PGOPTIONS="$PGOPTIONS -c client_min_messages=error" client -h "$work/new-sockets" -d postgres >/dev/null
+  client -h "$work/new-sockets" -d postgres >/dev/null
 [ -e "$work/is-dumped" ] || fail "the dump is incomplete"
 
 for side in old new; do

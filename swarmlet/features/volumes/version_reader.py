@@ -7,6 +7,7 @@ import re
 import sys
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper.jail import DATA
 
 CONTENT_BYTES_MAX = 16
@@ -14,7 +15,7 @@ CONTENT_BYTES_MAX = 16
 
 def _main() -> None:
     path = Path(DATA, sys.stdin.read(), "PG_VERSION")
-    if not path.is_file():
+    if not strict_paths.is_file(path):
         return
     with path.open("rb") as file:
         version = file.read(CONTENT_BYTES_MAX).strip()
