@@ -152,7 +152,8 @@ def test_btrfs_volume_keeps_its_old_path_with_pgdata(stack: Stack) -> None:
 
     assert database.version() == "18"
     database.ledger.verify()
-    stack.cli("restore", "shop", "--before", "2", "--yes")
+    restored = output(stack.cli("restore", "shop", "--before", "2", "--yes"))
+    assert "NOT restored" not in restored and f"stays mounted at {PARENT}," in restored
     assert database.version() == "15"
 
 

@@ -197,7 +197,7 @@ def test_a_harmful_update_leaves_production_untouched_and_is_not_tried_again(
     # A rebuild of that version is not tried either, but the next version is.
     lab.cli("cancel", stack, check=False)
     lab.publish(f"{stack}:1.0.1", f"{first}; true")
-    assert [row["status"] for row in lab.list_updates(stack)] == ["failed"]
+    assert [row["status"] for row in lab.list_updates(stack)] == ["skipped" if risk else "failed"]
     lab.publish(f"{stack}:1.0.2")
     lab.list_updates(stack)
     assert lab.wait_for_update(stack, 3)["message"] == "Update web from 1.0.0 to 1.0.2"

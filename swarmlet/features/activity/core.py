@@ -152,6 +152,8 @@ def _summarize_update(deployment: Deployment) -> str:
     report = deployment.binding_report
     if report is not None and report.outcome is not RehearsalOutcome.FAILED:
         sentences.append(f"Rehearsal: {report.outcome}.")
+    if deployment.status.is_failure and not deployment.position:
+        sentences.append("Production is untouched.")
     fixes = list(dict.fromkeys(chain.from_iterable(update.fixes for update in deployment.updates)))
     if fixes and deployment.status is DeploymentStatus.HEALTHY:
         sentences.append(f"Fixed: {format_name_list(fixes)}.")

@@ -133,6 +133,7 @@ class _Rehearsal:
         self._new_specs = planner.update.parsed.services
         self._check = planner.inputs.request.check
         risk_kinds = {risk.kind for risk in background.deployment.risks}
+        self._is_update = bool(background.deployment.updates)
         self._converts_data = RiskKind.CONVERTS_DATA in risk_kinds
         self.evidence = Evidence(detaches_data=RiskKind.DETACHES_DATA in risk_kinds)
 
@@ -395,7 +396,8 @@ class _Rehearsal:
                 return await self._blame_old_code(f"{finding.subject}: {finding.change}.")
 
         if not self._check:
-            return RollbackResult(reason="The old code starts, but no write was tried. Add one with --check.")
+            advice = "" if self._is_update else " Add one with --check."  # an update takes no check
+            return RollbackResult(reason=f"The old code starts, but no write was tried.{advice}")
         if not baseline.passes_check:
             return RollbackResult(reason="The old code starts, but it fails the check even on its own data.")
         if service_id(self._clone.name, self._check[0]) in baseline.first.servers and len(baseline.specs) > 1:

@@ -97,16 +97,17 @@ def _list_updates(client: ApiClient, target: str | None) -> None:
     else:
         for view in client.call(LIST_STACKS):
             _check(client, view.name, CheckRequest(age_s_max=CLUSTER_CHECK_AGE_S))
+        if not is_machine_readable():
+            print("note: this reuses the checks of the last hour; name a stack to check it now", file=sys.stderr)
 
     views = _fetch_updates(client, stack, service)
     show_table(
         views,
-        "services current available=target kind age=built_at fixes status remark | repository seen=seen_at",
+        "services current available=target kind age=built_at fixes status remark",
         empty="all upstream images are up to date",
         services=_name_services,
         available=lambda view: view.target or "-",
         age=lambda view: format_age(view.built_at),
-        seen=lambda view: format_age(view.seen_at),
         fixes=_format_fixes,
     )
     if any(view.can_apply and view.status is UpdateStatus.AVAILABLE for view in views) and not is_machine_readable():

@@ -26,7 +26,9 @@ class UpdateStatus(StrEnum):
     DEPLOYING = "deploying"
     HELD = "held"
     FAILED = "failed"
-    """It was refused, has failed, or was cancelled or undone. It is not tried again by itself."""
+    """It was refused or has failed. It is not tried again by itself."""
+    SKIPPED = "skipped"
+    """It was cancelled, or was undone after it had become healthy. It is not tried again by itself."""
     DONE = "done"
 
 

@@ -11,6 +11,7 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import classify_update
+from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.settings import UpdateSettings
@@ -36,6 +37,7 @@ class UpdateViews:
         newest = group.list_newest()
         for candidate in group.candidates:
             view = self._describe(candidate, is_automatic=candidate in automatic, is_next=candidate == scheduled)
+            view.remark = view.remark or _describe_opt_out(group, candidate)
             is_under_way = view.status in (UpdateStatus.DEPLOYING, UpdateStatus.HELD)
             if candidate in newest or candidate == scheduled or is_under_way:
                 yield view
@@ -162,15 +164,27 @@ class UpdateViews:
             view.status = UpdateStatus.DEPLOYING
             view.remark = f"deployment {number} is {status}"
         else:
-            view.status = UpdateStatus.FAILED
-            outcome = "undone" if status in (None, DeploymentStatus.HEALTHY) else status
+            view.status = UpdateStatus.FAILED if status and status.is_failure else UpdateStatus.SKIPPED
+            outcome = "undone" if status is DeploymentStatus.HEALTHY else status or "not kept"
             view.remark = f"deployment {number}: {outcome}; it is not tried again by itself"
 
     def _describe_wait(self, candidate: Candidate) -> str:
         remaining_s = candidate.seen_at + self._settings.delay - self._now
-        window = f"in the window {self._settings.window}"
+        zone = parse_window(self._settings.window).zone.key
+        window = f"in the window {self._settings.window.removesuffix(f' {zone}')} {zone}"
         if remaining_s > 0:
             return f"after {format_duration(round(remaining_s))}, {window}"
         problem = policy.get_stack_updates(self._state, self._stack).problem
         reason = problem or policy.find_reason_to_wait(self._state, self._stack)
         return f"postponed: {reason}" if reason else window
+
+
+def _describe_opt_out(group: Group, candidate: Candidate) -> str:
+    """Return a remark if some services of a group would take an update by themselves, but others keep them back."""
+    names = []
+    for member in group.members:
+        if member.auto_update is None or member.auto_update.rank < candidate.kind.rank:
+            names.append(member.name)
+    if len(names) in (0, len(group.members)):
+        return ""
+    return f"not automatic, because of the auto_update of {format_name_list(names)}"

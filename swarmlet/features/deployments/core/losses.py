@@ -28,6 +28,8 @@ class UncoveredData(NamedTuple):
     """The lost volumes that were empty or have opted out. They get an empty copy, so that their services can start."""
     lost: list[Volume]
     """The other lost volumes, for which their services will wait."""
+    later: list[Volume]
+    """The anonymous volumes that a later image has declared. They stay with their services."""
     names: list[str]
     """The names of all these volumes, including those of the host paths."""
 
@@ -48,7 +50,7 @@ def find_uncovered_data(inputs: ReconcileInput, after: ClusterState, point: Rest
             if not (claim.mount.read_only or is_scratch or claim.name in point.volumes):
                 written_claims[claim.name] = claim
 
-    uncovered = UncoveredData([], [], [], [], sorted(written_claims))
+    uncovered = UncoveredData([], [], [], [], [], sorted(written_claims))
     for name, claim in sorted(written_claims.items()):
         volume = state.volumes[name].value if name in state.volumes else None
         if claim.host_path or claim.mount.is_shared:
@@ -57,6 +59,8 @@ def find_uncovered_data(inputs: ReconcileInput, after: ClusterState, point: Rest
             # A present service may never have run, as a scheduled job. Its volume has then lost nothing.
             if name not in present_names:
                 uncovered.absent.append(name)
+        elif claim.is_anonymous and volume.created_at > point.taken_at and not is_data_lost(inputs, volume):
+            uncovered.later.append(volume)
         elif volume.stack != point.stack or not is_data_lost(inputs, volume):
             uncovered.unchanged.append(name)
         elif _was_removed_empty(state, volume) or _has_opted_out(volume, point.kind):
@@ -79,6 +83,8 @@ def describe_losses(
     if uncovered.unchanged:
         names = ", ".join(uncovered.unchanged)
         yield f"This data is NOT restored, and may not fit the restored data: {names}."
+    for volume in uncovered.later:
+        yield f"The volume {volume.name} did not exist then. It stays mounted at {volume.target}, with what it has now."
     if empty_names := [*uncovered.absent, *(volume.name for volume in uncovered.emptied)]:
         yield f"These volumes were not saved, and start EMPTY: {', '.join(empty_names)}."
     for volume in uncovered.lost:

@@ -218,14 +218,17 @@ def _find_data(state: ClusterState, name: str) -> Volume | None:
 
 
 def _suggest_location(old: Server, new: Server) -> str:
-    """Return the line of the Compose file with which the new version keeps its data on the old one's volume."""
+    """Return the change of the Compose file with which the new version keeps its data on the old one's volume."""
     parent = str(PurePosixPath(old.layout.target).parent)
     mounts = new.service.spec.template.mounts
     is_named = any(mount.source and normpath(mount.target) == old.layout.target for mount in mounts)
     is_parent_free = all(normpath(mount.target) != parent for mount in mounts)
     if is_named and is_parent_free and parent != "/" and PurePosixPath(new.layout.directory).is_relative_to(parent):
-        return f"Under 'volumes', replace ':{old.layout.target}' with ':{parent}'."
-    return f"Under 'environment', write 'PGDATA: {old.layout.directory}', and leave 'volumes' as it was."
+        change = f"under 'volumes', replace ':{old.layout.target}' with ':{parent}'"
+    else:
+        change = f"under 'environment', write 'PGDATA: {old.layout.directory}', and leave 'volumes' as it was"
+    # The old version would not find its data after a change of the mount alone, and an update changes only images.
+    return f"Write the new image into your Compose file, and {change}. Then run 'swarmlet deploy --rehearse'."
 
 
 def _build_unconverted_risk(old: Server, new: Server, volume: Volume) -> Risk:

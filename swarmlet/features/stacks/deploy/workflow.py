@@ -307,6 +307,9 @@ class StackUpdate:
         release = describe_release(state, vault, key, self._principal.name, self._request, self.parsed)
         release = replace(release, takes_snapshot=self._takes_snapshot(state, deployment))
         release = replace(release, conversions=tuple(self._conversions.by_volume.values()))
+        if deployment is not None and deployment.updates and (updated := state.current_deployment(self._stack)):
+            # Files that lack an update are held by the risk `downgrades`, and those that have it need no warning.
+            release = replace(release, is_edit=updated.value.is_edit)
         # While a snapshot or a restore is in progress, the transaction is built only as a plan.
         is_blocked = find_blocking_deployment(state, self._stack) is not None
         if deployment is not None:

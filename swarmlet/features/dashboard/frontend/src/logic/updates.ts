@@ -9,6 +9,7 @@ const RANKS: Record<UpdateStatus, number> = {
   available: 2,
   scheduled: 2,
   failed: 3,
+  skipped: 3,
   unknown: 3,
   done: 4,
 };
