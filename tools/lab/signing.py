@@ -45,10 +45,11 @@ class Repository:
     def pinned(self) -> str:
         return f"{self.name}:1@{self.image['digest']}"
 
-    def push(self, tag: str, version: str = "", **fields: object) -> Descriptor:
+    def push(self, tag: str, version: str = "", environment: Sequence[str] = (), **fields: object) -> Descriptor:
         """Push an image. `fields` are set in its manifest."""
         layer = self._blob(f"{OCI}.layer.v1.tar", self._root)
-        return self._manifest(tag, [layer], {"Env": [f"VERSION={version or tag}", f"OF={self._path}"]}, **fields)
+        variables = [f"VERSION={version or tag}", f"OF={self._path}", *environment]
+        return self._manifest(tag, [layer], {"Env": variables}, **fields)
 
     def wrap_in_index(self, architectures: Sequence[str] = ("amd64", "arm64")) -> None:
         platforms = [
