@@ -17,6 +17,7 @@ from swarmlet.api.transactions import commit_change
 from swarmlet.features.images.catalog.manifests import compute_digest, config_of
 from swarmlet.features.images.catalog.queries import find_manifest
 from swarmlet.features.images.services import ImageServices
+from swarmlet.features.images.signing.signatures import ImageUnverified
 from swarmlet.features.images.upstream.client import UpstreamClient
 from swarmlet.features.updates.core import watches
 from swarmlet.features.updates.core.candidates import Change
@@ -30,6 +31,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.updates import REPOSITORY_WATCHES, RepositoryWatch
 from swarmlet.node.registries.errors import ImageNotFound, UpstreamError, UpstreamUnavailable
+from swarmlet.workloads.admission.policies.enforcement import effective_policy
+from swarmlet.workloads.admission.policies.requirements import signers_for_image
 from swarmlet.workloads.admission.policies.vulnerabilities import assess_image, get_vulnerability_policy
 
 CHECK_TIMEOUT_S = 60.0
@@ -101,6 +104,19 @@ async def inspect_change(agent: AgentContext, change: Change) -> None:
         return _build_watch_write(state, watch.model_copy(update={"sightings": tuple(sightings)}))
 
     await commit_change(agent, build, on_submit=lambda _: None)
+
+
+async def fetch_signatures(agent: AgentContext, stack: StackName, change: Change) -> None:
+    """Record the signatures that admission will need, so that an outage does not count against the image.
+
+    Raises:
+        UpstreamError: If the registry does not deliver them. A missing or false signature is left to admission.
+    """
+    image = change.image
+    signers = signers_for_image(image, effective_policy(agent.consensus.replica.state, stack).signers)
+    keys = [signer.public_key for signer in signers]
+    with suppress(ImageUnverified):
+        await agent.get(ImageServices).resolver.resolve(image.pinned_to(image.digest), keys)
 
 
 async def request_scan(agent: AgentContext, stack: StackName, change: Change) -> None:

@@ -184,6 +184,7 @@ class Updater:
             return
         for change in candidate.changes:
             await registries.inspect_change(self._agent, change)
+            await registries.fetch_signatures(self._agent, stack, change)
             await registries.request_scan(self._agent, stack, change)
         await self._wait_for_scans(candidate)
         if not self._is_still_chosen(stack, candidate):

@@ -381,6 +381,27 @@ async def test_a_tag_that_moves_at_every_request_is_not_asked_for_in_a_loop(
     assert (proxy.counts.total(), leader.list_updates()) == (request_count, [])
 
 
+async def test_a_signature_that_cannot_be_fetched_postpones_the_update(
+    leader: Leader, proxy: Proxy, served: str
+) -> None:
+    repository = Repository(served)
+    name = proxy.name(repository)
+    repository.sign(repository.payload(name))
+    await leader.deployer.change("PUT /v1/policies/shop/signers/ci", public_key=public_pem())
+    await leader.deploy(f"{name}:1", **PATCHES)
+    repository.image = repository.push("1", "rebuilt")
+    repository.sign(repository.payload(name))
+    proxy.intercept = lambda request: web.Response(status=400) if request.path.endswith(".sig") else None
+    await leader.run()
+    assert leader.list_updates() == []
+
+    proxy.intercept = lambda _: None
+    leader.skipped_s = DAY_S
+    await leader.run()
+
+    assert [update.status for update in leader.list_updates()] == [DeploymentStatus.REHEARSING]
+
+
 async def test_a_rate_limit_on_head_causes_no_pull(leader: Leader, proxy: Proxy, served: str) -> None:
     await leader.deploy(f"{proxy.name(Repository(served))}:1", **PATCHES)
     limit = {"Retry-After": "600"}
