@@ -266,7 +266,7 @@ def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> N
     shop.cli("stack", "stop", "shop")
     commit = shop.push({"compose.yaml": compose(2)})
     shop.wait_for_remark("services are stopped")
-    shop.cli("stack", "start", "shop")
+    shop.cli("stack", "start", "shop", "--detach")  # the waiting commit may supersede this rollout
     shop.wait_for(commit, "healthy")
 
 
