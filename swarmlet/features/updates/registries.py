@@ -89,7 +89,7 @@ async def inspect_change(agent: AgentContext, change: Change) -> None:
     """Put a new image's manifests into the cluster's cache, and record when it was built. Raises `SwarmletError`."""
     images = agent.get(ImageServices)
     image = change.image
-    resolved = await images.resolver.resolve(image.pinned_to(image.digest))
+    resolved = await images.resolver.resolve(change.new_name)
     if change.sighting.built_at is not None:
         return
     built_at = await _read_creation_time(agent, resolved.manifest)
@@ -116,20 +116,19 @@ async def fetch_signatures(agent: AgentContext, stack: StackName, change: Change
     signers = signers_for_image(image, effective_policy(agent.consensus.replica.state, stack).signers)
     keys = [signer.public_key for signer in signers]
     with suppress(ImageUnverified):
-        await agent.get(ImageServices).resolver.resolve(image.pinned_to(image.digest), keys)
+        await agent.get(ImageServices).resolver.resolve(change.new_name, keys)
 
 
 async def request_scan(agent: AgentContext, stack: StackName, change: Change) -> None:
     """Have an inspected image scanned, if admission needs that or the running image has something to fix."""
-    old = change.member.image
     new = change.image
 
     def build(state: ClusterState) -> Transaction:
         now = agent.clocks.now()
         action = get_vulnerability_policy(state, stack).action
-        is_vulnerable = assess_image(state, old.pinned_to(old.digest), now).status is ScanStatus.VULNERABLE
+        is_vulnerable = assess_image(state, change.old_name, now).status is ScanStatus.VULNERABLE
         is_useful = action is VulnerabilityAction.BLOCK or (is_vulnerable and action is not VulnerabilityAction.IGNORE)
-        assessment = assess_image(state, new.pinned_to(new.digest), now)
+        assessment = assess_image(state, change.new_name, now)
         scan = assessment.scan
         if not is_useful or scan is None or scan.requested_by or assessment.status is not ScanStatus.PENDING:
             return Transaction((), ())

@@ -115,8 +115,8 @@ class Submission:
         variable = member.place.variable if member.place and is_edited else ""
         return ImageUpdate(
             service=member.name,
-            old=member.image.pinned_to(member.image.digest),
-            new=change.image.pinned_to(change.image.digest),
+            old=change.old_name,
+            new=change.new_name,
             fixes=tuple(list_fixes(state, change, now) or ())[:FIXES_MAX],
             stored_variable=variable if variable in list_variable_names(state, self._stack) else "",
         )

@@ -224,7 +224,7 @@ class Updater:
 
     async def _wait_for_scans(self, candidate: Candidate) -> None:
         """Wait for requested scans, so that the deployment can name its fixes. Admission decides if it needs them."""
-        names = [change.image.pinned_to(change.image.digest) for change in candidate.changes]
+        names = [change.new_name for change in candidate.changes]
 
         def have_ended() -> bool:
             scans = (get_scan(self._term.state, name) for name in names)

@@ -116,7 +116,7 @@ class UpdateViews:
     def _describe(self, candidate: Candidate, *, is_automatic: bool, is_next: bool) -> UpdateView:
         state = self._state
         first_change = candidate.changes[0]
-        images = {change.member.name: change.image.pinned_to(change.image.digest) for change in candidate.changes}
+        images = {change.member.name: change.new_name for change in candidate.changes}
         scans = [get_scan(state, image) for image in images.values()]
         obstacle = policy.find_obstacle(state, self._stack, candidate)
         view = UpdateView(

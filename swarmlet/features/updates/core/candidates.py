@@ -43,6 +43,16 @@ class Change(NamedTuple):
         """The new image, with its tag and digest."""
         return replace(self.member.image, tag=self.sighting.tag, digest=self.sighting.digest)
 
+    @property
+    def old_name(self) -> str:
+        """The running image, as `REPOSITORY:TAG@DIGEST`."""
+        return self.member.image.pinned_to(self.member.image.digest)
+
+    @property
+    def new_name(self) -> str:
+        """The new image, as `REPOSITORY:TAG@DIGEST`."""
+        return self.image.pinned_to(self.sighting.digest)
+
 
 class Candidate(NamedTuple):
     """An update of one group."""

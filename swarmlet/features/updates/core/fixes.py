@@ -12,11 +12,11 @@ COMPLETE_STATUSES = (ScanStatus.CLEAN, ScanStatus.VULNERABLE)
 
 def list_fixes(state: ClusterState, change: Change, now: float) -> list[str] | None:
     """Return the vulnerabilities that a change removes, the most severe first, or None if that is unknown."""
-    old = assess_image(state, change.member.image.pinned_to(change.member.image.digest), now)
+    old = assess_image(state, change.old_name, now)
     if old.status is ScanStatus.CLEAN:
         return []
     # An incomplete scan of the new image would make everything look fixed.
-    new = assess_image(state, change.image.pinned_to(change.image.digest), now)
+    new = assess_image(state, change.new_name, now)
     if old.scan is None or new.scan is None or not {old.status, new.status} <= set(COMPLETE_STATUSES):
         return None
 
