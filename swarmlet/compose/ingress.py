@@ -149,27 +149,9 @@ class _RouteCollector:
                     if (owner := self._claim_route(route, name)) is not None:
                         message = f"services.{owner} already serves {_host_and_path(route)}, write another host or path"
                         raise compose_error_at(route_fields.node, message)
-                    resolved = self._with_auth_services(route, route_fields.node)
-                    self._add_route(name, self._with_canary(resolved, name, route_fields.node))
+                    self._add_route(name, self._with_auth_services(route, route_fields.node))
         if len(self._routes[name]) > ROUTES_MAX and node is not None:
             self._context.report_error(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
-
-    def _with_canary(self, route: HttpRoute, name: str, node: Node) -> HttpRoute:
-        """Validate the route's canary service and replace its name with its full id. Raises `ComposeError`."""
-        policy = route.policy
-        if policy is None or policy.canary is None:
-            return route
-        canary_service = policy.canary.service
-        if canary_service not in self._services or canary_service == name:
-            remedy = suggest_closest(
-                canary_service, [candidate for candidate in self._services if candidate != name], "the name of one"
-            )
-            raise compose_error_at(node, f"canary: {canary_service} is not another service of this stack, {remedy}")
-        if reason := _find_ingress_blocker(self._services[canary_service].spec):
-            raise compose_error_at(node, f"canary: {canary_service} {reason}")
-        self._ports[canary_service].add(route.port)
-        canary = policy.canary.model_copy(update={"service": f"{self._context.stack}.{canary_service}"})
-        return route.model_copy(update={"policy": policy.model_copy(update={"canary": canary})})
 
     # Routes from proxy labels
 

@@ -29,6 +29,7 @@ from tests.compose.compose_rows import ROWS, Row
 
 SCHEMA: Mapping[str, Any] = json.loads((Path(__file__).parent / "data" / "compose-spec.json").read_text())
 PAGE = Path(__file__).parents[2] / "docs/reference/compose.md"
+EXTENSION_KEYS = Path(__file__).parent / "data" / "x-swarmlet-keys.txt"
 BY_PATH = {row.path: row for row in ROWS}
 NAMES = {
     "services": "web",
@@ -65,11 +66,10 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
         for key, siblings in {
             "rate_limit": {"requests": 1},
             "forward_auth[]": {"url": "http://db"},
-            "redirect_regex[]": {"pattern": "a", "replacement": "b"},
-            "rewrite[]": {"pattern": "a", "replacement": "b"},
         }.items()
     },
-    "services.*.x-swarmlet.ingress[].canary": {"service": "db", "percent": 1},
+    "services.*.x-swarmlet.ingress[].redirect_regex[]": {"pattern": "a", "replacement": "b"},
+    "services.*.x-swarmlet.ingress[].rewrite[]": {"pattern": "a", "replacement": "b"},
     "services.*.x-swarmlet.placement.affinity[]": {"service": "db"},
     "services.*.x-swarmlet.placement.anti_affinity[]": {"service": "db"},
     "services.*.deploy.resources.reservations.devices[]": {"capabilities": ["gpu"]},
@@ -83,8 +83,6 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
         "max": 2,
         "metrics": {"0": {"prometheus": {"port": 1, "name": "x", "target_average": 1}}},
     },
-    "services.*.x-swarmlet.autoscale.scale_up.policies[]": {"tasks": 1},
-    "services.*.x-swarmlet.autoscale.scale_down.policies[]": {"tasks": 1},
 }
 """Sibling keys that make a mapping valid, by the mapping's path pattern."""
 DECLARED: Mapping[str, Any] = {
@@ -147,6 +145,13 @@ def test_every_table_key_exists_in_the_schema() -> None:
     assert [path for path in made_up if not path.startswith(AHEAD_OF_THE_SCHEMA)] == []
 
 
+def test_x_swarmlet_keys_are_the_listed_ones() -> None:
+    """Users must learn every key, and a released key cannot be removed. So adding one is a visible decision."""
+    declared_paths = sorted(path for path in KEYS if "x-swarmlet." in path)
+
+    assert declared_paths == EXTENSION_KEYS.read_text().splitlines(), f"if this is intended, edit {EXTENSION_KEYS.name}"
+
+
 def test_no_key_has_two_rows() -> None:
     assert len(BY_PATH) == len(ROWS)
 
@@ -192,8 +197,6 @@ def test_every_supported_key_is_read(row: Row) -> None:
         text = text.replace('"environment": "SET", ', "")
     if ".readiness.http" in row.path:
         text = text.replace('"tcp": {"port": 1}, ', "")
-    if row.path.endswith("policies[].percent"):
-        text = text.replace('"tasks": 1, ', "")
     if row.path.endswith(("allow_from[].service", "allow_from[].addresses")):
         text = text.replace('"network": "net", ', "")
 

@@ -164,7 +164,7 @@ async def a_site(host: DataPlaneHost, *, is_remote: bool = False) -> AsyncIterat
         rules = [
             a_rule(plain="serve"),
             a_rule("/large/gzip", compresses=True),
-            a_rule("/asleep", backends=(("shop.asleep", 80),)),
+            a_rule("/asleep", backend=("shop.asleep", 80)),
             a_rule("/moved", redirect="https://example.org"),
         ]
         write_message(agent, ControlKind.ROUTING_UPDATE, RoutingUpdate(STAMP, True, True, routes).pack())

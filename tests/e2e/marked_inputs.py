@@ -45,8 +45,6 @@ def describe_middleware(prefix: str) -> dict[str, Any]:
             "request_headers": [public(f"{prefix}authrequest")],
             "response_headers": [public(f"{prefix}authresponse")],
         },
-        "redirect_regex": [{"pattern": public(f"{prefix}from"), "replacement": f"https://{public(f'{prefix}to')}/"}],
-        "rewrite": [{"pattern": f"^/{public(f'{prefix}old')}", "replacement": f"/{private(f'{prefix}new')}"}],
     }
 
 
@@ -116,7 +114,6 @@ EVERYTHING = {
         },
         "placement": {"affinity": [{"service": HELPER, "per": f"node.labels.{public('per')}", "required": False}]},
         "tolerations": [{"key": public("toleration"), "value": public("tolerationvalue")}],
-        "balance": {"weight_label": public("weight")},
         "allow_from": [HELPER, {"network": NETWORK}, {"addresses": "0.0.0.0/0"}],
         "middlewares": {public("middleware"): describe_middleware("shared")},
         "ingress": [
@@ -126,7 +123,8 @@ EVERYTHING = {
                 "port": 80,
                 "protocol": "https",
                 "backend_tls": {"server_name": public("servername")},
-                "canary": {"service": HELPER, "percent": 1},
+                "redirect_regex": [{"pattern": public("routefrom"), "replacement": f"https://{public('routeto')}/"}],
+                "rewrite": [{"pattern": f"^/{public('routeold')}", "replacement": f"/{private('routenew')}"}],
                 **describe_middleware("route"),
             },
             {"host": "moved.test", "redirect": f"https://{public('redirect')}.test"},

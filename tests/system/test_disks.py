@@ -23,7 +23,8 @@ services:
   work:
     image: scratch
     command: [sleep, "1"]
-    x-swarmlet: {job: {completions: 6, parallelism: 6, retries: 0}}
+    restart: "no"
+    deploy: {mode: replicated-job, replicas: 6}
 """
 
 

@@ -221,7 +221,7 @@ def test_job_interrupted_by_a_quick_reboot_runs_again(three_hosts: Cluster, tmp_
     notes.chmod(0o777)
     work = "echo begun >>/notes/$$SWARMLET_TASK; sleep 6; echo done >>/notes/$$SWARMLET_TASK"
     service = {"command": ["sh", "-c", work], "volumes": [f"{notes}:/notes"], "deploy": pinned(agent)}
-    deploy(entry_agent, tmp_path, detach=True, **service, **{"x-swarmlet": {"job": {"retries": 0}}})
+    deploy(entry_agent, tmp_path, detach=True, restart="no", **service, **{"x-swarmlet": {"job": {}}})
     eventually("the job has begun", lambda: list(notes.iterdir()), 20)
 
     agent.kill()

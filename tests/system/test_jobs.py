@@ -40,12 +40,21 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
 
 
 def deploy(
-    agent: Agent, folder: Path, script: str, job: dict[str, Any], *, check: bool = True, detach: bool = False
+    agent: Agent,
+    folder: Path,
+    script: str,
+    job: dict[str, Any],
+    *,
+    replicas: int = 1,
+    restart: str = "on-failure",
+    check: bool = True,
+    detach: bool = False,
 ) -> Any:
     """A stack `batch` with a job `work` that runs a shell script."""
     compose = folder / "compose.yaml"
     command = json.dumps(["sh", "-c", script.replace("$", "$$")])
-    compose.write_text(f"{HEAD}    command: {command}\n    x-swarmlet: {{job: {json.dumps(job)}}}\n")
+    keys = f"    command: {command}\n    restart: '{restart}'\n    deploy: {{replicas: {replicas}}}\n"
+    compose.write_text(f"{HEAD}{keys}    x-swarmlet: {{job: {json.dumps(job)}}}\n")
     return agent.cli("deploy", *(["--detach"] if detach else []), "batch", "-f", str(compose), check=check)
 
 
@@ -72,7 +81,7 @@ def containers(cluster: Cluster) -> list[str]:
 def test_completions_are_reached_in_parallel_and_their_logs_outlive_them(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, other, _ = three_hosts.agents
 
-    done = deploy(agent, tmp_path, "echo did $SWARMLET_SLOT; sleep 2", {"completions": 6, "parallelism": 3})
+    done = deploy(agent, tmp_path, "echo did $SWARMLET_SLOT; sleep 2", {"parallelism": 3}, replicas=6)
 
     assert "healthy after" in done.stdout
     (finished,) = the_job(other)["runs"]
@@ -92,14 +101,14 @@ def test_failed_completion_is_retried_until_the_run_fails(three_hosts: Cluster, 
     agent = three_hosts.agents[0]
     for failing_s in (6, 20, 60):  # on a busy machine, the first attempt may start too late to fail
         late = int(time.time()) + failing_s
-        deploy(agent, tmp_path, f"[ $(date +%s) -ge {late} ]", {"backoff": "1s", "retries": 7})
+        deploy(agent, tmp_path, f"[ $(date +%s) -ge {late} ]", {"backoff": "1s"}, restart="on-failure:7")
         runs = the_job(agent)["runs"]
         if any(finished["failed"] for finished in runs):
             break
     assert {finished["state"] for finished in runs} == {"succeeded"}
     assert any(finished["failed"] for finished in runs)
 
-    failing = deploy(agent, tmp_path, "echo no >&2; exit 3", {"backoff": "100ms", "retries": 1}, check=False)
+    failing = deploy(agent, tmp_path, "echo no >&2; exit 3", {"backoff": "100ms"}, restart="on-failure:1", check=False)
     assert failing.returncode == 1
     assert "completion 1 failed 2 times, most recently: exit status 3 on " in failing.stderr
     by_hand = agent.cli("job", "run", "--wait", "batch.work", check=False)
@@ -110,7 +119,7 @@ def test_failed_completion_is_retried_until_the_run_fails(three_hosts: Cluster, 
 
 
 def test_a_run_is_stopped_at_its_deadline(three_hosts: Cluster, tmp_path: Path) -> None:
-    failing = deploy(three_hosts.agents[0], tmp_path, "sleep 600", {"completions": 3, "deadline": "3s"}, check=False)
+    failing = deploy(three_hosts.agents[0], tmp_path, "sleep 600", {"deadline": "3s"}, replicas=3, check=False)
 
     assert failing.returncode == 1 and "deadline: not finished after 3 s" in failing.stderr
     eventually("its tasks are stopped", lambda: containers(three_hosts) == [])
@@ -118,7 +127,7 @@ def test_a_run_is_stopped_at_its_deadline(three_hosts: Cluster, tmp_path: Path) 
 
 def test_cancelled_run_stops_all_its_containers(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, other, _ = three_hosts.agents
-    deploy(agent, tmp_path, "sleep 600", {"completions": 2}, detach=True)
+    deploy(agent, tmp_path, "sleep 600", {}, replicas=2, detach=True)
     eventually("both run", lambda: len(containers(three_hosts)) == 2)
     busy = agent.cli("job", "run", "batch.work", check=False)
     assert busy.returncode == 1 and "its concurrency policy forbids another run" in busy.stderr
@@ -176,7 +185,7 @@ def test_concurrency_policy_applies_to_overlapping_runs(
 def test_a_run_ends_although_its_leaders_host_is_lost(three_hosts: Cluster, tmp_path: Path) -> None:
     leader = three_hosts.leader()
     other = next(agent for agent in three_hosts.agents if agent is not leader)
-    deploy(other, tmp_path, "sleep 8; echo done", {"completions": 3, "retries": 0}, detach=True)
+    deploy(other, tmp_path, "sleep 8; echo done", {}, replicas=3, restart="no", detach=True)
     eventually("each host has its task", lambda: len(containers(three_hosts)) == 3)
 
     leader.lose_host()

@@ -227,10 +227,10 @@ def test_preempted_job_completes_later(three_hosts: Cluster, tmp_path: Path) -> 
     agent = three_hosts.agents[2]
     share = round(min(node["cpus"] for node in agent.get("/v1/nodes")["items"]) * 0.6, 2)
     reserved = f"{{cpus: '{share}'}}"
-    extension = "{job: {completions: 3, parallelism: 3, retries: 0}, pin_to_data: false}"  # one volume on each node
-    job = a_service("work", reserved=reserved, extension=extension)
-    job = job.replace("while :; do", "while ! [ -e /go/on ]; do").replace("replicas: 1, ", "")
-    job = job.replace("    deploy:", "    volumes: ['go:/go']\n    deploy:")
+    extension = "{job: {}, pin_to_data: false}"  # one volume on each node
+    job = a_service("work", 3, reserved=reserved, extension=extension)
+    job = job.replace("while :; do", "while ! [ -e /go/on ]; do")
+    job = job.replace("    deploy:", "    restart: 'no'\n    volumes: ['go:/go']\n    deploy:")
     agent.cli("deploy", "--detach", "batch", "-f", a_file(tmp_path, job, "volumes: {go: {name: go}}\n"))
 
     def its_run() -> dict[str, Any]:

@@ -120,7 +120,7 @@ class Ingress(Proxy):
         endpoint = RoutedEndpoint(NODE, TaskId("task"), BEHIND.port, BEHIND)
         table = {backend_route_key(SERVICE, 80): Route(SERVICE, (endpoint,))}
         write_message(self.writer, ControlKind.ROUTING_UPDATE, RoutingUpdate(STAMP, True, True, table).pack())
-        rules = [Rule("*", path, (Backend(SERVICE, 80),), plain="serve") for path in ("/", *ROUTE_PATHS)]
+        rules = [Rule("*", path, Backend(SERVICE, 80), plain="serve") for path in ("/", *ROUTE_PATHS)]
         write_message(self.writer, ControlKind.INGRESS, STAMP, True, [trim_default_fields(rule) for rule in rules])
         write_message(self.writer, ControlKind.HOST_CERTIFICATES, {"*": (pem, False)}, True)
         await self.writer.drain()

@@ -7,7 +7,7 @@ from swarmlet.compose.keys import ConvertibleMapping, key, list_reader
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.scalars import port_number, string
 from swarmlet.compose.service.network import full_network_name
-from swarmlet.compose.service.placement import read_service_reference
+from swarmlet.compose.service.placement import qualify_service, read_service_reference
 from swarmlet.compose.yaml_nodes import Node
 from swarmlet.errors import quote_for_message
 from swarmlet.model.service.callers import AllowedSource
@@ -31,8 +31,7 @@ def read_cidr(node: Node) -> str:
 
 def _read_service_id(node: Node, context: ParseContext) -> str:
     """Parse `NAME` or `STACK.NAME` into the latter form, defaulting to the stack being parsed."""
-    name = read_service_reference(node)
-    return name if "." in name else f"{context.stack}.{name}"
+    return qualify_service(read_service_reference(node), context)
 
 
 def read_allowed_caller(node: Node, context: ParseContext) -> AllowedSource:

@@ -4,8 +4,8 @@ If `update_config` is present, Compose's defaults apply: stop-first, one task at
 service is updated start-first, a third at a time, and rolled back on failure.
 
 A service is a job if it has `job:` or its `deploy.mode` is `replicated-job` or `global-job`. As in Docker Swarm,
-`deploy.replicas` sets the number of completions and `restart_policy` the number of retries, unless `job:` sets them. A
-node never restarts a job's task itself.
+`deploy.replicas` sets the number of completions and `restart_policy` the number of retries. A node never restarts a
+job's task itself.
 """
 
 import re
@@ -33,15 +33,15 @@ from swarmlet.compose.service.ingress import (
     read_shared_middlewares,
 )
 from swarmlet.compose.service.placement import ExtensionPlacementFields, TolerationFields
-from swarmlet.compose.yaml_nodes import Mapping, Node
+from swarmlet.compose.yaml_nodes import Node
 from swarmlet.errors import quote_for_message
 from swarmlet.model.exclusive import LEASE_S
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.image_versions import UpdateKind
 from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service import autoscale
-from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules, SelectPolicy
-from swarmlet.model.service.balancing import Balancing, BalancingMethod, Locality
+from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric
+from swarmlet.model.service.balancing import Balancing, Locality
 from swarmlet.model.service.job import COMPLETIONS_MAX, HISTORY_MAX, RETRIES_MAX, ConcurrencyPolicy, JobPolicy
 from swarmlet.model.service.placement import PRIORITY_MAX
 from swarmlet.model.service.rollout import (
@@ -60,13 +60,11 @@ from swarmlet.model.spec import (
     MaxUnavailable,
     RestartCondition,
     RestartPolicy,
-    ServiceMode,
     VolumeMode,
 )
 
 TARGET_MAX = 1e9
 IDLE_S_MIN = 5.0
-SLOW_START_S_MAX = 3600.0
 DRAIN_S_MAX = 3600.0
 CONNECTIONS_MAX = 1_000_000
 _read_step_percent = read.percentage(1, 100, "a percentage of the tasks from 1% to 100%, like 10%")
@@ -80,7 +78,6 @@ _read_pod_name = read.pattern_reader(
 _DEFAULT_ROLLOUT = RolloutPolicy()
 _DEFAULT_ANALYSIS = CanaryAnalysis()
 _DEFAULT_JOB = JobPolicy()
-_read_history_length = read.integer(0, HISTORY_MAX)
 
 
 class UpdateConfig(ConvertibleMapping[UpdatePolicy]):
@@ -130,11 +127,6 @@ def _read_error_rate(node: Node) -> float:
     return float(percentage.removesuffix("%"))
 
 
-def _read_percentile(node: Node) -> float:
-    remedy = "is not a valid percentile, write one from 50 to 100, like 99.9"
-    return float(read.check_pattern(node, read.scalar_as_text(node), r"100|[5-9][0-9](\.[0-9]{1,4})?", remedy))
-
-
 class CanaryAnalysisFields(ConvertibleMapping[CanaryAnalysis]):
     """The error rate and latency thresholds under `x-swarmlet.rollout.canary.analysis`."""
 
@@ -142,18 +134,9 @@ class CanaryAnalysisFields(ConvertibleMapping[CanaryAnalysis]):
     error_percent_max = key(_read_error_rate, _DEFAULT_ANALYSIS.error_percent_max, name="max_error_rate")
     """The percentage of requests that may fail, such as 0.5%. Default: 1%."""
     latency_s_max = key(read.positive_duration, _DEFAULT_ANALYSIS.latency_s_max, name="max_latency")
-    """The maximum time until a response starts. Default: no limit."""
-    percentile = key(_read_percentile, _DEFAULT_ANALYSIS.percentile)
-    """The percentage of requests that must meet `max_latency`. Default: 99."""
+    """The time within which 99% of the responses must start. Default: no limit."""
     requests_min = key(read.integer(1, REQUESTS_MAX), _DEFAULT_ANALYSIS.requests_min, name="min_requests")
     """A step with fewer requests neither passes nor fails. Default: 100."""
-
-    def check(self) -> None:
-        """Reject a latency percentile without a latency limit."""
-        if not self.has_key("max_latency"):
-            self.report_error(
-                "percentile", "only applies together with a limit, write 'max_latency: 500ms' or remove this"
-            )
 
 
 class CanaryFields(ConvertibleMapping[Canary]):
@@ -198,23 +181,6 @@ class RolloutFields(ComposeMapping):
         return self.build_model(RolloutPolicy, update=update or _DEFAULT_ROLLOUT.update, rollback=rollback)
 
 
-class JobHistoryFields(ComposeMapping):
-    """The numbers of succeeded and failed job runs to keep (`x-swarmlet.job.history`)."""
-
-    succeeded = key(_read_history_length, _DEFAULT_JOB.history_succeeded)
-    """Successful runs. Default: 10."""
-    failed = key(_read_history_length, _DEFAULT_JOB.history_failed)
-    """Failed or cancelled runs. Default: 10."""
-
-
-def _read_history(node: Node, context: ParseContext) -> tuple[int, int]:
-    """Parse the numbers of succeeded and failed runs to keep. A single number applies to both."""
-    if not isinstance(node, Mapping):
-        return _read_history_length(node), _read_history_length(node)
-    history = JobHistoryFields(node, context)
-    return history.succeeded, history.failed
-
-
 def read_schedule(node: Node) -> str:
     """Read a cron expression."""
     read.parse_or_raise_at(node, parse_schedule, read.string(node), "UTC")  # any zone, to validate the expression
@@ -236,12 +202,8 @@ def read_time_zone(node: Node) -> str:
 class JobFields(ComposeMapping):
     """The keys of `x-swarmlet.job`."""
 
-    completions = key(read.integer(1, COMPLETIONS_MAX), None)
-    """The number of successful tasks that a run needs. Default: `deploy.replicas`, or 1."""
     parallelism = key(read.integer(1, COMPLETIONS_MAX), 0)
     """The maximum number of concurrent tasks. Default: all."""
-    retries = key(read.integer(0, RETRIES_MAX), None)
-    """Retries per completion. Default: 3."""
     backoff_s = key(read.duration, _DEFAULT_JOB.backoff_s, name="backoff")
     """The delay before the first retry. It doubles with each retry, up to 6m. Default: 10s."""
     deadline_s = key(read.positive_duration, 0.0, name="deadline")
@@ -257,10 +219,8 @@ class JobFields(ComposeMapping):
     """What to do if a run is due while another is active: `forbid` (the default) skips it, `replace` cancels the active
     run, and `allow` runs both.
     """
-    history = key(
-        _read_history, (_DEFAULT_JOB.history_succeeded, _DEFAULT_JOB.history_failed), nested_fields=JobHistoryFields
-    )
-    """How many finished runs to keep, with their logs: a number, or a mapping by outcome."""
+    history = key(read.integer(0, HISTORY_MAX), _DEFAULT_JOB.history)
+    """How many successful runs to keep with their logs, and how many others. Default: 10 each."""
 
     def check(self) -> None:
         """Reject keys that only apply to scheduled jobs if there is no schedule."""
@@ -269,21 +229,9 @@ class JobFields(ComposeMapping):
                 message = "only applies together with a schedule, write 'schedule: \"30 2 * * *\"' or remove this"
                 self.report_error(name, message)
 
-    def policy(self, mode: ServiceMode, replicas: int | None, restart: RestartPolicy | None) -> JobPolicy:
-        """Build the job policy, taking defaults from the service's `replicas` and `restart` (None if unset)."""
-        if self.completions is not None and mode is ServiceMode.GLOBAL:
-            message = "a global job runs once on every node, remove this or write 'mode: replicated-job'"
-            self.report_error("completions", message)
-        elif self.completions is not None and replicas not in (None, self.completions):
-            self.report_error("completions", "conflicts with replicas, remove one of the two")
-        succeeded, failed = self.history
-        return self.build_model(
-            JobPolicy,
-            completions=self.completions or replicas or 1,
-            retries=_retries_from_restart_policy(restart) if self.retries is None else self.retries,
-            history_succeeded=succeeded,
-            history_failed=failed,
-        )
+    def policy(self, replicas: int | None, restart: RestartPolicy | None) -> JobPolicy:
+        """Build the job policy from these keys and the service's `replicas` and `restart` (None if unset)."""
+        return self.build_model(JobPolicy, completions=replicas or 1, retries=_retries_from_restart_policy(restart))
 
 
 def _retries_from_restart_policy(restart: RestartPolicy | None) -> int:
@@ -350,47 +298,15 @@ def _read_metrics(node: Node, context: ParseContext) -> tuple[PrometheusMetric, 
     return list_reader(AutoscaleMetricFields.read)(node, context)
 
 
-class ScalePolicyFields(ConvertibleMapping[ScalePolicy]):
-    """The keys of a scaling policy, which limits the change in replicas per period."""
-
-    percent = key(read.integer(1, 10_000), 0)
-    """A percentage of the replica count at the start of the period. Set either this or `tasks`."""
-    tasks = key(read.integer(1, REPLICAS_MAX), 0)
-    """A number of tasks."""
-    period_s = key(read.duration_at_most(read.positive_duration, autoscale.PERIOD_S_MAX), 15.0, name="period")
-    """Default: 15s."""
-
-    def to_value(self) -> ScalePolicy:
-        """Build the scaling policy, which must set either `percent` or `tasks`."""
-        if self.has_key("percent") == self.has_key("tasks"):
-            raise self.missing_key_error("must specify exactly one of the two, write 'percent: 100' or 'tasks: 4'")
-        return self.build_model(ScalePolicy)
-
-
-def _read_scale_policies(node: Node, context: ParseContext) -> tuple[ScalePolicy, ...]:
-    count = len(read.expect_sequence(node).items)
-    if not 1 <= count <= autoscale.POLICIES_MAX:
-        remedy = f"write 1 to {autoscale.POLICIES_MAX}, like '- {{tasks: 4, period: 15s}}'"
-        raise compose_error_at(node, f"has {count} policies, {remedy}")
-    return list_reader(ScalePolicyFields.read)(node, context)
-
-
-class ScalingRulesFields(ComposeMapping):
-    """The keys of `scale_up` or `scale_down`, which control how fast the autoscaler acts."""
+class ScaleDownFields(ComposeMapping):
+    """The keys of `x-swarmlet.autoscale.scale_down`."""
 
     stabilization_s = key(
-        read.duration_at_most(read.duration, autoscale.STABILIZATION_S_MAX), None, name="stabilization"
+        read.duration_at_most(read.duration, autoscale.STABILIZATION_S_MAX),
+        autoscale.STABILIZATION_S,
+        name="stabilization",
     )
-    """How long a change must be recommended before it is applied. Default: 0s up, 300s down."""
-    policies = key(_read_scale_policies, None, nested_fields=ScalePolicyFields, path_suffix="[]")
-    """The maximum change per period. Default: 100 percent in 15 s, or 4 tasks if that is more when scaling up."""
-    select = key(read.one_of(*SelectPolicy), SelectPolicy.MAX)
-    """Which policy applies: `max` (the largest change, the default), `min`, or `disabled` (no change)."""
-
-    def rules(self, defaults: ScalingRules) -> ScalingRules:
-        """Build the scaling rules, taking unset values from `defaults`."""
-        overrides = {"stabilization_s": self.stabilization_s, "policies": self.policies, "select": self.select}
-        return defaults.model_copy(update={name: value for name, value in overrides.items() if value is not None})
+    """How long the load must stay low before tasks are removed. Default: 300s."""
 
 
 class AutoscaleFields(ConvertibleMapping[Autoscale]):
@@ -408,11 +324,7 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
     """The same for memory."""
     metrics = key(_read_metrics, (), nested_fields=AutoscaleMetricFields, path_suffix="[]")
     """Targets for custom metrics."""
-    tolerance = key(read.decimal(1), 0.1)
-    """The relative deviation from the target that causes no scaling. Default: `0.1`."""
-    scale_up = nested_key(ScalingRulesFields)
-    """Limits on scaling up."""
-    scale_down = nested_key(ScalingRulesFields)
+    scale_down = nested_key(ScaleDownFields)
     """Limits on scaling down."""
 
     def to_value(self) -> Autoscale:
@@ -422,9 +334,7 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
             raise compose_error_at(self.node, f"{problem}, write a max that is at least min")
         if not any(map(self.has_key, ("cpu", "memory", "metrics"))):
             raise self.missing_key_error("has no metric to scale on, write 'cpu: 70%', 'memory: 80%' or 'metrics:'")
-        scale_up = self.scale_up.rules(autoscale.SCALE_UP)
-        scale_down = self.scale_down.rules(autoscale.SCALE_DOWN)
-        return self.build_model(Autoscale, scale_up=scale_up, scale_down=scale_down)
+        return self.build_model(Autoscale, stabilization_s=self.scale_down.stabilization_s)
 
 
 def _read_max_unavailable(node: Node) -> MaxUnavailable:
@@ -449,24 +359,10 @@ class LoadBalancingFields(ConvertibleMapping[Balancing]):
     prefer = key(read.one_of(*Locality), None)
     """Prefer tasks on the `node` that the client connected to, in its `zone`, or `near` it, while one of them responds.
 
-    `any` ignores where tasks run. Default: `near` if no other key of `balance` is set.
+    `any` ignores where tasks run. Default: `near`, or `any` with `sticky`.
     """
     sticky = key(read.boolean, False)
     """Send all connections and UDP flows from one address to the same task, until tasks are added or removed."""
-    slow_start_s = key(read.duration_at_most(read.duration, SLOW_START_S_MAX), 0.0, name="slow_start")
-    """The period over which a new task's share of traffic grows from almost zero to full."""
-    method = key(read.one_of(*BalancingMethod), BalancingMethod.LEAST_CONNECTIONS)
-    """`least-connections` (the default) or `round-robin`."""
-    weight_label = key(read.string, "")
-    """A node label whose numeric value is the weight of each task on that node.
-
-    Without a positive number, the weight is 1.
-    """
-
-    def check(self) -> None:
-        """Reject a balancing method if sessions are sticky by client address."""
-        if self.sticky:
-            self.report_error("method", "does not apply when the client IP selects the task, remove this or 'sticky'")
 
 
 class ConnectionFields(ComposeMapping):
@@ -576,7 +472,7 @@ class SwarmletExtensionFields(ComposeMapping):
     `deploy.replicas` is the initial count. See [Autoscaling](../guides/autoscaling.md).
     """
     job = nested_key(JobFields)
-    """Run the service to completion, as a [job](../guides/jobs.md)."""
+    """Run as a [job](../guides/jobs.md). `deploy.replicas` sets its completions, and `restart` its retries (3)."""
     priority = key(read.integer(-PRIORITY_MAX, PRIORITY_MAX), 0)
     """-1000 to 1000. Default: 0.
 

@@ -34,7 +34,6 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
-    IngressCanary,
     PathRewrite,
     PlainHttpMode,
     RegexRedirect,
@@ -212,25 +211,13 @@ class RateLimitFields(ConvertibleMapping[RequestRateLimit]):
     """The keys of a route's `rate_limit`."""
 
     requests = required_key(read.integer(1, REQUESTS_MAX), "100")
-    """Requests per period. Required."""
+    """Requests per period, all of which may come at once. Required."""
     per_s = key(read.positive_duration, 1.0, name="per")
     """The period. Default: 1s."""
-    burst = key(read.integer(1, REQUESTS_MAX), None)
-    """The maximum burst. Default: the same as `requests`."""
 
     def to_value(self) -> RequestRateLimit:
-        """Build the rate limit. The burst defaults to the number of requests per period."""
-        return RequestRateLimit(requests_per_s=self.requests / self.per_s, burst=self.burst or self.requests)
-
-
-class RouteCanaryFields(ConvertibleMapping[IngressCanary]):
-    """The keys of a route's `canary`, which sends a percentage of requests to another service."""
-
-    model = IngressCanary
-    service = required_key(read.string, "web-next")
-    """That service's name. Required."""
-    percent = required_key(read.integer(1, 100), "10")
-    """The percentage of clients. Required."""
+        """Build the rate limit."""
+        return RequestRateLimit(requests_per_s=self.requests / self.per_s, burst=self.requests)
 
 
 @dataclass(frozen=True, slots=True)
@@ -423,17 +410,13 @@ class MiddlewareFields(ComposeMapping):
     """A request rate limit per client address. Clients that exceed it are told to retry later."""
     forward_auth = list_key(ForwardAuthFields.read, short="url", allow_single=True)
     """Services that must approve each request, such as Authelia: a URL, a mapping, or a list of these."""
-    regex_redirects = list_key(RegexRedirectFields.read, allow_single=True, name="redirect_regex")
-    """Redirects by a pattern in the whole URL, such as `^https://old.example.com/(.*)`."""
-    rewrites = list_key(RewriteFields.read, allow_single=True, name="rewrite")
-    """Replacements in the path before forwarding."""
     compresses = key(read.boolean, False, name="compress")
     """`true` compresses text responses with gzip."""
 
     def check(self) -> None:
         """Reject lists with more than `STEPS_MAX` items, since the ingress evaluates each item per request."""
         for name in ("forward_auth", "redirect_regex", "rewrite", "middlewares"):
-            # Only routes have the key `middlewares`.
+            # Shared middlewares have only `forward_auth`.
             if name in self.keys and len(self.value_of(self.keys[name])) > STEPS_MAX:
                 self.report_error(name, f"has too many items, write at most {STEPS_MAX}")
 
@@ -480,6 +463,10 @@ class RouteFields(MiddlewareFields):
     """`true` removes the matched path before forwarding."""
     redirect = key(_read_redirect_url, "")
     """Redirect clients to this URL, such as `https://new.example.com`, appending the rest of their path."""
+    regex_redirects = list_key(RegexRedirectFields.read, allow_single=True, name="redirect_regex")
+    """Redirects by a pattern in the whole URL, such as `^https://old.example.com/(.*)`."""
+    rewrites = list_key(RewriteFields.read, allow_single=True, name="rewrite")
+    """Replacements in the path before forwarding."""
     plain = key(read.one_of(*PlainHttpMode), PlainHttpMode.AUTO, name="http")
     """How to handle plain HTTP: `redirect` to HTTPS, `serve` it, or `auto` (the default), which redirects if the
     certificate is one that clients trust.
@@ -490,8 +477,6 @@ class RouteFields(MiddlewareFields):
     """Names of [shared middlewares](../guides/ingress.md#share-middlewares) to apply."""
     is_sticky = key(read.boolean, False, name="sticky")
     """`true` uses a cookie to keep each client on one task while that task responds."""
-    canary = key(RouteCanaryFields.read, None)
-    """Send a share of the clients to another service of the stack."""
     secrets = key(CertificateSecrets, None, name="certificate")
     """Your own certificate for these hosts, from `secrets`.
 
@@ -522,7 +507,7 @@ class RouteFields(MiddlewareFields):
             )
         if not self.has_key("redirect"):
             return
-        for name in ("port", "protocol", "strip_path", "timeout", "sticky", "canary", "rewrite", "forward_auth"):
+        for name in ("port", "protocol", "strip_path", "timeout", "sticky", "rewrite", "forward_auth"):
             self.report_error(
                 name, "only applies to proxied requests, and 'redirect' proxies none: remove one of the two"
             )

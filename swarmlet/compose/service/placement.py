@@ -3,7 +3,7 @@
 import re
 
 from swarmlet.compose.keys import ComposeMapping, ConvertibleMapping, key, list_key, list_reader, required_key
-from swarmlet.compose.parse_context import compose_error_at
+from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.scalars import (
     boolean,
     integer,
@@ -82,26 +82,26 @@ def read_service_reference(node: Node) -> str:
     return reference
 
 
+def qualify_service(reference: str, context: ParseContext) -> str:
+    """Return a service reference as `STACK.NAME`, defaulting to the stack being parsed."""
+    return reference if "." in reference else f"{context.stack}.{reference}"
+
+
+def _read_topology_key(node: Node) -> str:
+    return model.NODE_ID if string(node) == "node" else _read_node_label(node)
+
+
 class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePreference]):
     """The keys of an affinity to a service or to matching nodes."""
 
-    anti = False
     service = key(read_service_reference, "")
-    """The other service: NAME in this stack, or STACK.NAME. A NAME that contains a dot needs the second form."""
+    """The other service: NAME in this stack, or STACK.NAME. A NAME with a dot needs the second form."""
     node_constraint = key(_read_constraint, None, name="node")
-    """In place of a service: a constraint that selects nodes to prefer (`affinity`) or avoid (`anti_affinity`).
-
-    Never a hard requirement.
-    """
-    per = key(lambda node: model.NODE_ID if string(node) == "node" else _read_node_label(node), model.NODE_ID)
+    """In place of a service: a constraint that selects nodes to prefer. Never a requirement."""
+    per = key(_read_topology_key, model.NODE_ID)
     """The topology domain: `node` (the default), or a label such as `node.labels.zone`."""
     required = key(boolean, None)
-    """`true` (the default for services) keeps a task pending until the rule can be met.
-
-    `false` makes it a preference.
-    """
-    weight = key(integer(1, model.WEIGHT_MAX), 1)
-    """The preference's weight, from 1 (the default) to 100."""
+    """`true` (the default for services) keeps a task pending until the rule can be met. `false` only prefers it."""
 
     def to_value(self) -> model.ServiceAffinity | model.NodePreference:
         """Build a service affinity (required by default) or a node preference (never required)."""
@@ -119,18 +119,28 @@ class AffinityFields(ConvertibleMapping[model.ServiceAffinity | model.NodePrefer
             # such a rule is not required by default.
             has_valid_service = self.service != ""
             required = has_valid_service if self.required is None else self.required
-            service = self.service if "." in self.service else f"{self.parse_context.stack}.{self.service}"
-            return self.build_model(model.ServiceAffinity, service=service, anti=self.anti, required=required)
+            service = qualify_service(self.service, self.parse_context)
+            return self.build_model(model.ServiceAffinity, service=service, required=required)
         if self.required:
             message = "a required node affinity is a constraint, write it in deploy.placement.constraints"
             raise compose_error_at(self.node, message)
-        return model.NodePreference(constraint=self.node_constraint, anti=self.anti, weight=self.weight)
+        return model.NodePreference(constraint=self.node_constraint)
 
 
-class AntiAffinityFields(AffinityFields):
-    """The keys of an anti-affinity to a service or to matching nodes."""
+class AntiAffinityFields(ConvertibleMapping[model.ServiceAffinity]):
+    """The keys of an anti-affinity to a service."""
 
-    anti = True
+    service = required_key(read_service_reference, "db")
+    """The other service: NAME in this stack, or STACK.NAME. A NAME with a dot needs the second form. Required."""
+    per = key(_read_topology_key, model.NODE_ID)
+    """The topology domain: `node` (the default), or a label such as `node.labels.zone`."""
+    required = key(boolean, True)
+    """`true` (the default) keeps a task pending until the rule can be met. `false` makes it a preference."""
+
+    def to_value(self) -> model.ServiceAffinity:
+        """Build the anti-affinity."""
+        service = qualify_service(self.service, self.parse_context)
+        return self.build_model(model.ServiceAffinity, service=service, anti=True)
 
 
 class ExtensionPlacementFields(ComposeMapping):
@@ -141,7 +151,7 @@ class ExtensionPlacementFields(ComposeMapping):
     affinity = list_key(AffinityFields.read)
     """Place tasks near another service's tasks, or on certain nodes."""
     anti_affinity = list_key(AntiAffinityFields.read)
-    """Keep tasks away from another service's tasks, or from certain nodes."""
+    """Keep tasks away from another service's tasks."""
 
 
 class TolerationFields(ConvertibleMapping[model.Toleration]):

@@ -144,7 +144,7 @@ class ServiceFields(
         if deploy.is_job or extension.has_key("job"):
             # Reject the key `on_crash_loop`, if the service has it.
             extension.report_error("on_crash_loop", "a job has retries instead of crash loops, remove this")
-            job = extension.job.policy(deploy.mode, replicas, restart)
+            job = extension.job.policy(replicas, restart)
             # The cluster's leader retries a job's failed task, so the node must not restart it.
             restart = _NEVER_RESTART
 

@@ -285,8 +285,8 @@ def _identify_route(rule: Rule) -> tuple[object, ...]:
 def decode_rule(fields: tuple[Any, ...]) -> Rule:
     """Decode an ingress rule from its wire format."""
     rule = Rule(*fields)
-    backends = tuple(Backend(*packed) for packed in rule.backends)
+    backend = None if rule.backend is None else Backend(*rule.backend)
     auth_services = tuple(AuthService(*packed) for packed in rule.auth_services)
     rate = None if rule.rate is None else RateLimit(*rule.rate)
     tls = None if rule.tls is None else TaskTls(*rule.tls)
-    return rule._replace(backends=backends, auth_services=auth_services, rate=rate, tls=tls)
+    return rule._replace(backend=backend, auth_services=auth_services, rate=rate, tls=tls)

@@ -118,7 +118,7 @@ class Upstream(ExchangeSide, Protocol):
 
 
 class Dispatcher(Protocol):
-    """A matched rule with its auth services and backends."""
+    """A matched rule with its auth services and backend."""
 
     active: ActiveRule
     authorizers: Sequence[Authorizer]
@@ -127,8 +127,8 @@ class Dispatcher(Protocol):
     def is_sticky(self) -> bool:
         """True if clients are tied to their tasks."""
 
-    def has_usable_task(self, client: str) -> bool:
-        """Return whether a client's backend has a task that is not being avoided."""
+    def has_usable_task(self) -> bool:
+        """Return whether the backend has a task that is not being avoided."""
 
     def dispatch(self, exchange: "HttpExchange", tried: Collection[EndpointLoad]) -> None:
         """Select a task, avoiding those in `tried`, and call the exchange's `send` or `send_local_reply`."""
@@ -412,12 +412,7 @@ class HttpExchange:
         is_task_unresponsive = self._avoid_silent_task(now, wait_s=0.0)  # this also penalizes such a task
         is_first_attempt = not self._tried_endpoints
         is_repeatable = self.request.method in SAFE_METHODS and not self._has_sent_body and is_first_attempt
-        if (
-            upstream is not None
-            and is_task_unresponsive
-            and is_repeatable
-            and self._dispatcher.has_usable_task(self.client.address)
-        ):
+        if upstream is not None and is_task_unresponsive and is_repeatable and self._dispatcher.has_usable_task():
             # Canary analysis counts the timeout against this task now, because the retry would hide it.
             self._context.canaries.count(self.task, 504, now - self._sent_at)
             self._upstream = None

@@ -1,12 +1,10 @@
-"""Ingress rule policies: IP allowlists, rate and size limits, redirects, traffic splitting and header edits.
+"""Ingress rule policies: IP allowlists, rate and size limits, redirects and header edits.
 
 The caller supplies the current time.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from ipaddress import ip_network
-from typing import TypeVar
-from zlib import crc32
 
 from swarmlet.dataplane.ingress.cpu_budget import CpuBudget
 from swarmlet.dataplane.ingress.forwarding import ClientInfo, Networks, is_in_networks
@@ -25,8 +23,6 @@ from swarmlet.dataplane.ingress.targets import strip_path_prefix
 CLIENTS_MAX = 65_536
 """Number of clients tracked by a rate limiter, which takes a few megabytes per rule."""
 HTTPS_PORT = 443
-
-T = TypeVar("T")
 
 
 class RequestPolicies:
@@ -114,17 +110,6 @@ def _rate_limit_key(address: str) -> str:
     if ":" not in address:
         return address
     return str(ip_network((address.partition("%")[0], 64), strict=False))
-
-
-def order_backends_for_client(backends: Sequence[T], shares: Sequence[int], client: str) -> list[T]:
-    """Order backends with the client's weighted choice first. The choice is stable while the shares are unchanged."""
-    # Hash the client to a point within the sum of all shares, and find the backend whose share contains it.
-    ticket = crc32(client.encode()) % sum(shares)
-    index = 0
-    while ticket >= shares[index]:
-        ticket -= shares[index]
-        index += 1
-    return [backends[index], *backends[:index], *backends[index + 1 :]]
 
 
 class HeaderEdits:

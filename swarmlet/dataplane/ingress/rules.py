@@ -20,8 +20,6 @@ class Backend(NamedTuple):
     service: ServiceId
     port: int
     """The container port."""
-    share: int = 100
-    """Percentage of clients that this backend receives."""
 
 
 class RateLimit(NamedTuple):
@@ -60,8 +58,8 @@ class Rule(NamedTuple):
     """Lowercase, as in certificates: `shop.example.org`, `*.example.org` for one extra label, or `*` for any host."""
     path: str
     """Starts with a slash. Prefixes match whole segments: `/a` matches `/a` and `/a/b`, but not `/ab`."""
-    backends: tuple[Backend, ...]
-    """The shares add up to 100. Empty if the rule redirects or denies."""
+    backend: Backend | None
+    """None if the rule redirects or denies."""
     is_exact: bool = False
     """Match `path` exactly instead of as a prefix."""
     strips_path: bool = False
@@ -105,7 +103,7 @@ class Rule(NamedTuple):
     middlewares: tuple[str, ...] = ()
     """Names of shared middlewares. The agent merges their settings into the other fields."""
     owner: str = ""
-    """The service that declares a rule without backends."""
+    """The service that declares a rule without a backend."""
     original_hosts: tuple[str, ...] = ()
     """If the stack is a copy of another stack: the original's host names.
 
@@ -128,9 +126,10 @@ class Rule(NamedTuple):
     @property
     def all_backends(self) -> tuple[Backend, ...]:
         """The service ports that the rule connects to, including those of auth services."""
-        return (*self.backends, *(Backend(auth.service, auth.port) for auth in self.auth_services))
+        auth_backends = tuple(Backend(auth.service, auth.port) for auth in self.auth_services)
+        return (self.backend, *auth_backends) if self.backend else auth_backends
 
     @property
     def service(self) -> str:
         """The service that owns the rule, or empty if it has no backend."""
-        return self.backends[0].service if self.backends else ""
+        return self.backend.service if self.backend else ""

@@ -53,7 +53,6 @@ class RoutedEndpoint(NamedTuple):
     """The ports on which the task expects a PROXY protocol header."""
     ready_at: int = 0
     """When it became ready, in seconds by its node's clock. 0 if unready, and for published ports."""
-    weight: float = 1.0
     hostname: str = ""
     """The task's lowercase host name, unless all tasks of its service share one."""
     distance_ms: int = 0
@@ -65,9 +64,6 @@ class BalancingOptions(NamedTuple):
 
     is_sticky: bool = False
     """Select the endpoint by client IP."""
-    slow_start_s: float = 0.0
-    is_round_robin: bool = False
-    is_weighted: bool = False
     connections_max: int = 0
     """Limit on TCP connections or UDP flows, or 0 for none."""
     idle_s: float = 0.0

@@ -5,13 +5,9 @@
   unreachable, and distant endpoints, are used only as a last resort.
 - A port that all endpoints refuse counts as closed, unless one of them has accepted a connection there or may still be
   starting.
-- Sticky routes select by client address (weighted rendezvous hashing: Schindelhauer and Schomaker 2005, section 3).
-  With slow start, a new endpoint's weight grows over time.
-- Round robin ignores connection counts, and endpoints with a lower weight skip turns (deficit round robin: Shreedhar
-  and Varghese 1995).
+- Sticky routes select by client address (rendezvous hashing: Thaler and Ravishankar 1998).
 """
 
-import math
 from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b
 
@@ -28,9 +24,6 @@ SILENCE_BACKOFF = Backoff(initial_s=15.0, max_s=120.0)
 EWMA_WEIGHT = 0.1
 """Weight of the latest sample in the moving average of connect times."""
 
-WEIGHT_MIN = 0.05
-"""The fraction of its full weight with which an endpoint begins its slow start."""
-
 REFUSED_S = 1.0
 """How long all endpoints must refuse a port before it counts as closed. A task's exit is reported within this time."""
 OPEN_AFTER_S = 30.0
@@ -44,10 +37,8 @@ class EndpointLoad:
 
     __slots__ = (
         "active",
-        "added_at",
         "connected",
         "consecutive_failures",
-        "credit",
         "endpoint",
         "failed",
         "key",
@@ -73,10 +64,6 @@ class EndpointLoad:
         self.penalized_until = float("-inf")
         self.refused_since = float("inf")
         """When the current series of refused connections began, or infinity if there is none."""
-        self.added_at = float("-inf")
-        """When the endpoint joined an existing route, for slow start."""
-        self.credit = 0.0
-        """Deficit counter: grows by the relative weight on each turn, and a connection costs 1."""
         self.last_selected = 0
         """Sequence number of the last selection."""
         self.responded_at = float("-inf")
@@ -113,8 +100,6 @@ class Balancer:
         self._connected_to_removed = 0
         """The total of successful connections to endpoints that have since been removed."""
         self._options = DEFAULT_BALANCING
-        # `_is_initialized` is set by the first update. Endpoints that appear later get slow start.
-        self._is_initialized = False
 
     def __len__(self) -> int:
         return len(self._loads)
@@ -133,9 +118,7 @@ class Balancer:
         """True if a ready endpoint is on a node whose agent is reachable."""
         return any(not (load.endpoint.is_unconfirmed or load.endpoint.is_unready) for load in self._loads.values())
 
-    def update(
-        self, endpoints: Sequence[RoutedEndpoint], now: float = 0.0, options: BalancingOptions = DEFAULT_BALANCING
-    ) -> None:
+    def update(self, endpoints: Sequence[RoutedEndpoint], options: BalancingOptions = DEFAULT_BALANCING) -> None:
         """Replace the endpoints and balancing options, keeping the state of unchanged endpoints."""
         self._options = options
         loads = {load.key: load for load in map(EndpointLoad, endpoints)}
@@ -147,7 +130,6 @@ class Balancer:
                     # Failures from before it was ready are irrelevant.
                     existing.penalized_until = float("-inf")
                     existing.consecutive_failures = 0
-                    existing.added_at = now
                 existing.endpoint = load.endpoint
                 loads[key] = existing
             elif self._selections == 0:
@@ -159,14 +141,10 @@ class Balancer:
                 # A new endpoint goes last among equally loaded ones. It has no connections, so it still gets its share
                 # immediately.
                 load.last_selected = self._selections
-            # Begin slow start for a new endpoint, unless this is the route's first update.
-            if existing is None and self._is_initialized:
-                load.added_at = now
 
         # `self.connected` still counts the old endpoints, so the difference belongs to the removed ones.
         self._connected_to_removed = self.connected - sum(load.connected for load in loads.values())
         self._loads = loads
-        self._is_initialized = True
 
     def endpoint_loads(self) -> Collection[EndpointLoad]:
         """Return the state of all endpoints."""
@@ -196,51 +174,13 @@ class Balancer:
         if not candidates:
             return None
         self._selections += 1
-        if self._options == DEFAULT_BALANCING:
+        if self._options.is_sticky and client:
+            chosen = min(candidates, key=lambda load: (*_drawbacks(load, now), _rendezvous_score(client, load)))
+        else:
             # Among the endpoints with the fewest drawbacks: least connections, then least recently selected.
             chosen = min(candidates, key=lambda load: (*_drawbacks(load, now), load.active, load.last_selected))
-        else:
-            chosen = self._select_with_options(candidates, now, client if self._options.is_sticky else "")
         chosen.last_selected = self._selections
         return chosen
-
-    def _select_with_options(self, candidates: Collection[EndpointLoad], now: float, client: str) -> EndpointLoad:
-        """Select an endpoint under non-default options. If `client` is an address, it always gets the same endpoint."""
-        fewest_drawbacks = min(_drawbacks(load, now) for load in candidates)
-        preferred_loads = [load for load in candidates if _drawbacks(load, now) == fewest_drawbacks]
-        if not client:  # the route is not sticky
-            return self._least_loaded(preferred_loads, now)
-        return min(preferred_loads, key=lambda load: _rendezvous_score(client, load) / self._weight(load, now))
-
-    def _least_loaded(self, loads: Collection[EndpointLoad], now: float) -> EndpointLoad:
-        """Select the next endpoint, ordered by active connections per weight or, in round robin, by last selection.
-
-        An endpoint whose weight is below the highest skips some of its turns: at half that weight, every second turn.
-        """
-        weights = {load: self._weight(load, now) for load in loads}
-        max_weight = max(weights.values())
-        uses_connection_counts = not self._options.is_round_robin
-        least_loaded_first = sorted(
-            loads, key=lambda load: (load.active / weights[load] if uses_connection_counts else 0, load.last_selected)
-        )
-
-        # Deficit round robin: on its turn, an endpoint earns credit by its weight, and a connection costs one credit.
-        # The loop always ends with a `break`, because the endpoint with `max_weight` earns a whole credit per turn.
-        for chosen in least_loaded_first:
-            chosen.credit += weights[chosen] / max_weight
-            if chosen.credit >= 1:
-                break
-            # This endpoint skips its turn, and goes to the back of the queue.
-            chosen.last_selected = self._selections
-            self._selections += 1
-        chosen.credit -= 1
-        return chosen
-
-    def _weight(self, load: EndpointLoad, now: float) -> float:
-        """Return an endpoint's weight, which grows linearly from `WEIGHT_MIN` of its full value during slow start."""
-        age_s = now - load.added_at
-        slow_start_s = self._options.slow_start_s
-        return load.endpoint.weight * (1.0 if age_s >= slow_start_s else max(age_s / slow_start_s, WEIGHT_MIN))
 
     def is_port_closed(self, now: float, wall_time: float) -> bool:
         """Return whether all endpoints refuse the port and are expected to keep refusing it."""
@@ -307,11 +247,6 @@ def _avoidance_reason(load: EndpointLoad, now: float) -> str:
     return "unready" if load.endpoint.is_unready else ""
 
 
-def _rendezvous_score(client: str, load: EndpointLoad) -> float:
-    """Hash a client and an endpoint to an exponentially distributed score. The lowest score gets the client.
-
-    With this distribution, dividing the scores by the weights gives each endpoint its proportional share of clients.
-    """
-    digest = int.from_bytes(blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest())
-    uniform = (digest + 1) / (1 << 64)  # in (0, 1], so that the logarithm is defined
-    return -math.log(uniform)
+def _rendezvous_score(client: str, load: EndpointLoad) -> bytes:
+    """Hash a client and an endpoint to a score. The lowest score gets the client."""
+    return blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest()

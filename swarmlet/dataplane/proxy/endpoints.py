@@ -62,7 +62,7 @@ class EndpointConnector:
     def update(self, route: Route) -> None:
         """Apply a new route and wake the clients that are waiting for an endpoint."""
         self.route = route
-        self.balancer.update(route.endpoints, self._loop.time(), route.choice)
+        self.balancer.update(route.endpoints, route.choice)
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 

@@ -141,7 +141,7 @@ class UdpForwarder:
         """Apply a new route and retry the clients that are waiting for a task."""
         self.route = route
         self._clients.idle_s = route.choice.udp_idle_s
-        self._balancer.update(route.endpoints, self._loop.time(), route.choice)
+        self._balancer.update(route.endpoints, route.choice)
         waiting, self._waiting = self._waiting, {}
         for client in waiting:
             self._send(client)

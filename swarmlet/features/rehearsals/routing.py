@@ -113,7 +113,8 @@ class ReleaseRouter:
             return Response(401)
         active.edit_request(head, resolve_forwarding(client, head.authority, {}, ()), [])
         service = rule.service.partition(".")[2]
-        target = rule.backends[0].port
+        assert rule.backend is not None, "a rule without a backend has responded above"
+        target = rule.backend.port
         data = self._encode(service, target, head, client)
         return Delivery(service, target, data, RESPONSE_TIMEOUT_S, is_guarded=bool(rule.users or rule.auth_services))
 

@@ -4,7 +4,6 @@ Source: https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscal
 """
 
 import hashlib
-from enum import StrEnum
 
 from pydantic import Field
 
@@ -14,43 +13,11 @@ from swarmlet.model.texts import EncryptedSpecText, EncryptedText, PublicName, P
 
 METRICS_MAX = 8
 """Per service. Each metric is scraped from every task."""
-POLICIES_MAX = 8
+STABILIZATION_S = 300.0
 STABILIZATION_S_MAX = 3_600.0
-PERIOD_S_MAX = 1_800.0
-"""This limit and `STABILIZATION_S_MAX` are the same as in Kubernetes."""
+"""This limit and the default are the same as in Kubernetes."""
 
 AUTOSCALING = "autoscaling/"
-
-
-class SelectPolicy(StrEnum):
-    """The choice among several scaling policies, like the HPA's `selectPolicy`."""
-
-    MAX = "max"
-    """Use the policy that allows the largest change."""
-    MIN = "min"
-    DISABLED = "disabled"
-    """No change in this direction at all."""
-
-
-class ScalePolicy(FrozenModel):
-    """The maximum change in replicas per period, as a percentage or a number of tasks."""
-
-    percent: int = Field(default=0, ge=0)
-    tasks: int = Field(default=0, ge=0)
-    period_s: float = Field(default=15.0, gt=0)
-
-
-class ScalingRules(FrozenModel):
-    """Rate limits and stabilization window for scaling in one direction."""
-
-    stabilization_s: float = Field(default=0.0, ge=0)
-    """How long a change must be recommended before it is applied."""
-    policies: tuple[ScalePolicy, ...]
-    select: SelectPolicy = SelectPolicy.MAX
-
-
-SCALE_UP = ScalingRules(policies=(ScalePolicy(percent=100), ScalePolicy(tasks=4)))
-SCALE_DOWN = ScalingRules(stabilization_s=300.0, policies=(ScalePolicy(percent=100),))
 
 
 class PrometheusMetric(FrozenModel):
@@ -82,10 +49,8 @@ class Autoscale(FrozenModel):
     """Target average over all tasks, relative to the reservation, or to the limit if there is no reservation."""
     memory_percent: int = Field(default=0, ge=0)
     metrics: tuple[PrometheusMetric, ...] = ()
-    tolerance: float = Field(default=0.1, ge=0, le=1)
-    """Relative deviation from the target that triggers no scaling."""
-    scale_up: ScalingRules = SCALE_UP
-    scale_down: ScalingRules = SCALE_DOWN
+    stabilization_s: float = Field(default=STABILIZATION_S, ge=0)
+    """How long a lower count must be recommended before it is applied."""
 
     def clamp_replicas(self, replicas: int) -> int:
         """Clamp a replica count to the configured minimum and maximum."""
@@ -96,9 +61,8 @@ class ReplicaRecommendation(FrozenModel):
     """The recommended replica count from a point in time until the next recommendation."""
 
     since: float
-    low: int
-    high: int
-    """Differs from `low` only if several recommendations were merged."""
+    replicas: int
+    """The highest count, if several recommendations were merged."""
 
 
 class ScaleChange(FrozenModel):
@@ -118,10 +82,10 @@ class AutoscalerState(StoredModel, key=AUTOSCALING + "{service}"):
 
     service: ServiceId
     levels: tuple[ReplicaRecommendation, ...]
-    """The past recommendations, oldest first, covering the longest stabilization window."""
+    """The past recommendations, oldest first, covering the stabilization window."""
     seen_at: float = 0.0
     """Time of the last recorded evaluation. Written on each change, and periodically while a scale-down is pending."""
     moves: tuple[tuple[float, int], ...] = ()
-    """(timestamp, replica delta) of each scaling event within the longest policy period."""
+    """(timestamp, replica delta) of each scaling event that still counts against the rate limit."""
     changes: tuple[ScaleChange, ...] = ()
     """Recent scaling events, for display."""

@@ -5,7 +5,6 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.texts import PublicName
 
 
 class Locality(StrEnum):
@@ -17,25 +16,13 @@ class Locality(StrEnum):
     ANY = "any"
 
 
-class BalancingMethod(StrEnum):
-    """A load balancing algorithm."""
-
-    LEAST_CONNECTIONS = "least-connections"
-    ROUND_ROBIN = "round-robin"
-
-
 class Balancing(FrozenModel):
     """A service's load balancing settings. The default is least connections among the nearest tasks."""
 
     prefer: Locality | None = None
-    """The tasks to prefer while any of them responds. None means `NEAR` if nothing else is set, or else `ANY`."""
+    """The tasks to prefer while any of them responds. None means `NEAR`, or `ANY` with `sticky`."""
     sticky: bool = False
     """Choose the task by client IP address, as long as that task responds."""
-    slow_start_s: float = Field(default=0.0, ge=0)
-    """Time over which a new task's share of traffic ramps up to its full weight."""
-    method: BalancingMethod = BalancingMethod.LEAST_CONNECTIONS
-    weight_label: PublicName = ""
-    """Node label whose numeric value is the weight of tasks on that node. Empty means equal weights."""
 
 
 class ConnectionLimits(FrozenModel):

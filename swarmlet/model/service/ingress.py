@@ -29,14 +29,6 @@ class RequestRateLimit(FrozenModel):
     """Number of requests allowed at once after an idle period."""
 
 
-class IngressCanary(FrozenModel):
-    """A second service that receives a percentage of a route's clients."""
-
-    service: PublicName
-    """A service ID."""
-    percent: int = Field(ge=1, le=100)
-
-
 class ForwardAuth(FrozenModel):
     """A service that approves each request with a 2xx status. Any other response goes to the client."""
 
@@ -80,7 +72,7 @@ class RegexRedirect(FrozenModel):
 
 
 class HttpMiddleware(FrozenModel):
-    """Access control, limits and rewriting for requests. The defaults allow all clients and change nothing."""
+    """Access control, limits and header changes for requests. The defaults allow all clients and change nothing."""
 
     is_denied: bool = False
     """Respond to every request with status 403."""
@@ -91,14 +83,10 @@ class HttpMiddleware(FrozenModel):
     rate: RequestRateLimit | None = None
     body_bytes_max: int = Field(default=0, ge=0)
     """0: no limit."""
-    regex_redirects: tuple[RegexRedirect, ...] = ()
-    """The first redirect that changes the URL applies, before authentication."""
     users: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Allowed users and their bcrypt password hashes. Empty disables authentication."""
     forward_auth: tuple[ForwardAuth, ...] = ()
     """The auth services that must all approve a request, in this order. They see the path before any rewrite."""
-    rewrites: tuple[PathRewrite, ...] = ()
-    """Applied in this order, after authentication and `strips_path`."""
     request_headers: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Headers to override in requests. An empty value removes the header."""
     response_headers: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
@@ -126,6 +114,10 @@ class HttpPolicy(HttpMiddleware):
     """Remove the route's path prefix from a request before forwarding it."""
     redirect: PublicLocation = ""
     """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
+    regex_redirects: tuple[RegexRedirect, ...] = ()
+    """The first redirect that changes the URL applies, before authentication."""
+    rewrites: tuple[PathRewrite, ...] = ()
+    """Applied in this order, after authentication and `strips_path`."""
     plain: PlainHttpMode = PlainHttpMode.AUTO
     response_timeout_s: float = Field(default=60.0, ge=0)
     """Timeout until the response begins. 0: no limit."""
@@ -139,7 +131,6 @@ class HttpPolicy(HttpMiddleware):
     """Applies with `is_https`. None verifies the request's host against the node's system CAs."""
     is_passthrough: bool = False
     """Select the route by SNI, and let the tasks terminate TLS."""
-    canary: IngressCanary | None = None
     original_hosts: tuple[PublicLocation, ...] = ()
     """In a copy of a stack: a request must also pass `regex_redirects` and `forward_auth` under these host names."""
 

@@ -55,10 +55,8 @@ class JobPolicy(FrozenModel):
     """A cron expression with five fields, or six with seconds first. Empty runs once per deployed revision."""
     time_zone: PublicSetting = "UTC"
     concurrency: ConcurrencyPolicy = ConcurrencyPolicy.FORBID
-    history_succeeded: int = Field(default=10, ge=0, le=HISTORY_MAX)
-    """Number of most recent successful runs to keep."""
-    history_failed: int = Field(default=10, ge=0, le=HISTORY_MAX)
-    """Number of most recent failed or cancelled runs to keep."""
+    history: int = Field(default=10, ge=0, le=HISTORY_MAX)
+    """Number of most recent successful runs to keep, and likewise of failed or cancelled runs."""
 
     def max_parallel_tasks(self, completions: int) -> int:
         """Return how many tasks of a run may be active at the same time."""

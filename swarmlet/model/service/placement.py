@@ -21,7 +21,6 @@ ZONE = LABEL_PREFIX + "zone"
 """Defaults to the zone in the node's configuration if the node has no such label."""
 
 PRIORITY_MAX = 1_000
-WEIGHT_MAX = 100
 
 _MACHINES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386", "i386": "386"}
 
@@ -116,16 +115,12 @@ class ServiceAffinity(FrozenModel):
     per: PublicName = NODE_ID
     """Topology key: nodes with the same value of this attribute count as one location."""
     required: bool = True
-    weight: int = Field(default=1, ge=1, le=WEIGHT_MAX)
-    """Weight of the preference if it is not required."""
 
 
 class NodePreference(FrozenModel):
-    """A soft constraint that favors or avoids matching nodes."""
+    """A soft constraint that favors matching nodes."""
 
     constraint: Constraint
-    anti: bool = False
-    weight: int = Field(default=1, ge=1, le=WEIGHT_MAX)
 
 
 class PlacementStrategy(StrEnum):

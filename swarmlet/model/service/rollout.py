@@ -72,9 +72,7 @@ class CanaryAnalysis(FrozenModel):
 
     error_percent_max: float = Field(default=1.0, ge=0, le=100)
     latency_s_max: Seconds = 0.0
-    """Maximum time until the response begins. 0 means no limit."""
-    percentile: float = Field(default=99.0, ge=0, le=100)
-    """The latency percentile that `latency_s_max` applies to."""
+    """Maximum time until a response begins, at the 99th percentile. 0 means no limit."""
     requests_min: int = Field(default=100, ge=1)
     """With fewer requests a step neither passes nor fails."""
 

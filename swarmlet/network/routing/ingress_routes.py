@@ -4,10 +4,9 @@
 - A service with `allow_from` serves only clients with those addresses.
 - Shared middlewares are merged into each rule that uses them. All restrictions apply together, and a rule denies if a
   middleware is undefined or cannot be enforced.
-- A canary service that no longer exists gets no traffic.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
@@ -18,7 +17,6 @@ from swarmlet.model.service.callers import intersect_ranges
 from swarmlet.model.service.ingress import BackendTls, HttpMiddleware, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec
 
-FULL_SHARE_PERCENT = 100
 NO_COMMON_USER = "the route's lists of users have no entry in common"
 NO_CLIENT_ALLOWED = "client address not allowed"
 
@@ -38,7 +36,7 @@ class MiddlewareConflict(Struct, frozen=True):
 
 
 def ingress_ports(spec: ServiceSpec) -> list[int]:
-    """Return the ports on which a service receives ingress requests, also as a canary or an auth service."""
+    """Return the ports on which a service receives ingress requests, also as an auth service."""
     route_ports = {route.port for route, policy in spec.served_routes if policy.is_proxied}
     return sorted(route_ports.union(spec.template.ingress_ports))
 
@@ -84,10 +82,12 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
     rule = Rule(
         route.host or ANY_HOST,
         route.path,
-        tuple(_backends(service, route, policy)) if policy.is_proxied else (),
+        Backend(service, route.port) if policy.is_proxied else None,
         is_exact=policy.is_exact,
         strips_path=policy.strips_path,
         redirect=policy.redirect,
+        regex_redirects=tuple((step.pattern, step.replacement, step.is_permanent) for step in policy.regex_redirects),
+        rewrites=tuple((step.pattern, step.replacement) for step in policy.rewrites),
         plain="redirect" if policy.is_passthrough else policy.plain,  # how to handle requests without TLS
         response_timeout_s=policy.response_timeout_s,
         is_sticky=policy.is_sticky,
@@ -96,7 +96,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         tls=TaskTls(tls.ca_pem, tls.server_name, tls.skips_verification) if policy.is_https else None,
         is_passthrough=policy.is_passthrough,
         middlewares=policy.middlewares,
-        owner="" if policy.is_proxied else service,  # a proxied rule names its service in its backends
+        owner="" if policy.is_proxied else service,  # a proxied rule names its service in its backend
         original_hosts=policy.original_hosts,
     )
     # With a network policy, only the client addresses that it allows on the route's port are served.
@@ -158,8 +158,6 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)
         for auth in middleware.forward_auth
     )
-    rewrites = ((step.pattern, step.replacement) for step in middleware.rewrites)
-    redirects = ((step.pattern, step.replacement, step.is_permanent) for step in middleware.regex_redirects)
     return rule._replace(
         denial=denial,
         is_internal=rule.is_internal or middleware.is_internal,
@@ -168,25 +166,7 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         rate=strictest_rate,
         body_bytes_max=min(body_limits_bytes, default=0),
         auth_services=(*auth_services, *rule.auth_services),
-        regex_redirects=(*redirects, *rule.regex_redirects),
-        rewrites=(*rewrites, *rule.rewrites),
         request_headers=(*middleware.request_headers.items(), *rule.request_headers),
         response_headers=(*middleware.response_headers.items(), *rule.response_headers),
         compresses=rule.compresses or middleware.compresses,
     )
-
-
-def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Iterator[Backend]:
-    """Yield the route's service and its canary service, if any, each with its percentage of the requests."""
-    canary_percent = policy.canary.percent if policy.canary else 0
-    yield Backend(service, route.port, FULL_SHARE_PERCENT - canary_percent)
-    if policy.canary is not None:
-        yield Backend(ServiceId(policy.canary.service), route.port, canary_percent)
-
-
-def drop_missing_canary(rule: Rule, existing: Collection[ServiceId]) -> Rule:
-    """Return the rule without its canary backend if that service no longer exists."""
-    if all(backend.service in existing for backend in rule.backends):
-        return rule
-    main_backend = rule.backends[0]
-    return rule._replace(backends=(main_backend._replace(share=FULL_SHARE_PERCENT),))

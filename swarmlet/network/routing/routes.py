@@ -20,7 +20,6 @@ Pure: no clock and no I/O. The same states give the same table on every node (ex
 distances), regardless of history. Unchanged services are not derived again (see `model.change_tracking`).
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -47,7 +46,7 @@ from swarmlet.model.objects import ADDRESSES, SUBNETS, DesiredTaskState, Task
 from swarmlet.model.observed import DISTANT_MS, ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
 from swarmlet.model.placeholders import build_task_variables, expand_placeholders
 from swarmlet.model.revisions import NO_REVISION
-from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Locality
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import SharedMiddleware
 from swarmlet.model.spec import ServiceMode, ServiceSpec, TaskTemplate
@@ -56,12 +55,10 @@ from swarmlet.network.routing.ingress_routes import (
     MiddlewareConflict,
     apply_shared_middlewares,
     build_ingress_rules,
-    drop_missing_canary,
     find_middleware_conflicts,
     ingress_ports,
 )
 
-DEFAULT_BALANCING = Balancing()
 NEAR_DISTANCE_RATIO_MAX = 1.5
 """A task counts as near up to this multiple of the nearest task's round-trip time, which is only an estimate."""
 
@@ -234,10 +231,7 @@ class RouteTableBuilder:
         records = tuple(routing.service_record for _, routing in by_service_id if routing.service_record is not None)
         faults = tuple(fault for _, fault in sorted(self._faults.items()))
         conflicts += find_middleware_conflicts(rules.values(), shared_middlewares)
-        served_rules = tuple(
-            apply_shared_middlewares(drop_missing_canary(rule, self._routing_by_service), shared_middlewares)
-            for _, rule in rules.values()
-        )
+        served_rules = tuple(apply_shared_middlewares(rule, shared_middlewares) for _, rule in rules.values())
         return RouteTable(routes, records, served_rules, tuple(conflicts), faults)
 
 
@@ -330,13 +324,13 @@ def _build_allowed_callers(spec: ServiceSpec) -> tuple[AllowedCaller, ...] | Non
 def _choose_locality(spec: ServiceSpec, running: list[Task]) -> Locality:
     """Return which tasks to prefer: as the service declares, and by default the nearest ones.
 
-    Preferring near tasks would distort the traffic shares of a canary rollout or of custom balancing settings. In those
-    cases the default is to prefer no task.
+    Preferring near tasks would distort the traffic shares of a canary rollout, and make a sticky client's task depend
+    on the node that it connects to. In those cases the default is to prefer no task.
     """
     if spec.balancing.prefer is not None:
         return spec.balancing.prefer
     has_canaries = spec.rollout.canary is not None and len({task.revision for task in running}) > 1
-    return Locality.NEAR if spec.balancing == DEFAULT_BALANCING and not has_canaries else Locality.ANY
+    return Locality.ANY if spec.balancing.sticky or has_canaries else Locality.NEAR
 
 
 def _mark_far_endpoints(
@@ -377,19 +371,9 @@ def _mark_far_endpoints(
 def _apply_balancing(
     route: Route, balancing: Balancing, locality: Locality, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> Route:
-    """Apply a service's load balancing settings to a route: locality, node weights and balancing method."""
+    """Apply a service's load balancing settings to a route: locality and stickiness."""
     route = _mark_far_endpoints(route, locality, state, observed, local)
-    # With a weight label, each endpoint's weight is the value of that label on its node.
-    if label := balancing.weight_label:
-        weights = {}
-        for endpoint in route.endpoints:
-            node_labels = _get_node_labels(endpoint.node, state, observed)
-            weights[endpoint.node] = _parse_weight(node_labels.get(label, ""))
-        weighted = tuple(endpoint._replace(weight=weights[endpoint.node]) for endpoint in route.endpoints)
-        route = route._replace(endpoints=weighted)
-    is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
-    is_weighted = label != ""
-    options = BalancingOptions(balancing.sticky, balancing.slow_start_s, is_round_robin, is_weighted)
+    options = BalancingOptions(is_sticky=balancing.sticky)
     return route._replace(choice=options)  # `choice` holds the options for choosing an endpoint
 
 
@@ -397,12 +381,6 @@ def _apply_limits(route: Route, limits: ConnectionLimits) -> Route:
     """Apply connection limits to a route. Not used for the ingress, which has its own limits."""
     choice = route.choice._replace(connections_max=limits.count_max, idle_s=limits.idle_s, udp_idle_s=limits.udp_idle_s)
     return route._replace(choice=choice)
-
-
-def _parse_weight(label: str) -> float:
-    """Parse a weight label. Anything but a positive number counts as 1, since labels are arbitrary text."""
-    is_number = re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", label)
-    return float(label) if is_number and float(label) > 0 else 1.0
 
 
 def _get_zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:

@@ -65,16 +65,15 @@ def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> N
 
 
 def _score_node_preference(preference: NodePreference) -> NodeScorer:
-    """Build a score that subtracts the weight on matching nodes, or adds it if such nodes are to be avoided."""
+    """Build a score that subtracts 1 on matching nodes."""
     constraint = preference.constraint
-    weight = preference.weight if preference.anti else -preference.weight
-    description = f"{'avoided' if preference.anti else 'preferred'}: {preference.constraint}"
+    description = f"preferred: {constraint}"
 
     def is_met(node: SchedulerNode) -> bool:
         return constraint.is_satisfied_by(node.attribute(constraint.attribute))
 
     return NodeScorer(
-        value=lambda node: weight if is_met(node) else 0,
+        value=lambda node: -1 if is_met(node) else 0,
         explain=lambda node: description if is_met(node) else "",
     )
 
@@ -82,16 +81,16 @@ def _score_node_preference(preference: NodePreference) -> NodeScorer:
 def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology) -> NodeScorer:
     """Build the score of a preferred affinity or anti-affinity to another service.
 
-    An affinity earns its weight once if any task of that service is in the node's topology domain. An anti-affinity
-    costs its weight for each such task.
+    An affinity earns 1 if any task of that service is in the node's topology domain. An anti-affinity costs 1 for
+    each such task.
     """
     count = build_affinity_counter(affinity, cluster)
     relation = "away" if affinity.anti else "beside"
 
     def value(node: SchedulerNode) -> float:
         if affinity.anti:
-            return affinity.weight * count(node)
-        return -affinity.weight if count(node) > 0 else 0
+            return count(node)
+        return -1 if count(node) > 0 else 0
 
     def explain(node: SchedulerNode) -> str:
         return f"{count(node)} of {affinity.service} {describe_domain(affinity.per, node)}, to be {relation}"

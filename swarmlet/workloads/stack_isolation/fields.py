@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from swarmlet.model.backups import BackupPolicy, Retention
 from swarmlet.model.frozen import FrozenModel, ModelT
-from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules
+from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import ContainerOptions, Device, FileMount, Logging, SecurityOptions, Ulimit
@@ -20,7 +20,6 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
-    IngressCanary,
     PathRewrite,
     RegexRedirect,
     RequestRateLimit,
@@ -89,7 +88,6 @@ _RENAMED = "The name is replaced by that of the copy's corresponding object."
 _COPIED_SERVICES = "Services that are not part of the copy are removed from the list."
 _CLUSTER_WIDE = "The original defines the middleware cluster-wide. Without it, routes that use it deny all requests."
 _NESTED = "The value is a model, which has its own entry in this table."
-_CANARY = "Without a canary, all requests go to the route's own service, after the same checks."
 
 FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     ServiceSpec: {
@@ -188,7 +186,6 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
         **_rewrite("forward_auth", "The copy asks its own auth service, which also checks the original's host name."),
         **_rewrite("redirect", "A redirect must stay within the copy. Otherwise its path is denied."),
         **_rewrite("backend_tls", "The ingress verifies the same certificate name as for the original."),
-        **_drop("canary", _CANARY),
     },
     ForwardAuth: {
         **_keep("port target request_headers response_headers"),
@@ -201,10 +198,9 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     RegexRedirect: _keep("pattern replacement is_permanent"),
     PathRewrite: _keep("pattern replacement"),
     RequestRateLimit: _keep("requests_per_s burst"),
-    IngressCanary: _drop("service percent", _CANARY),
     SharedMiddleware: {
         **_drop("is_default is_denied is_internal allow_from users rate body_bytes_max forward_auth", _CLUSTER_WIDE),
-        **_drop("regex_redirects rewrites request_headers response_headers compresses", _CLUSTER_WIDE),
+        **_drop("request_headers response_headers compresses", _CLUSTER_WIDE),
     },
     Placement: {
         **_keep("constraints platform architectures spread per_node_max tolerations preferences strategy"),
@@ -214,27 +210,20 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     },
     Constraint: _keep("attribute value equal"),
     Toleration: _keep("key value effect"),
-    ServiceAffinity: _keep("service anti per required weight"),
-    NodePreference: _keep("constraint anti weight"),
+    ServiceAffinity: _keep("service anti per required"),
+    NodePreference: _keep("constraint"),
     RolloutPolicy: {
         **_keep("failure_grace_period_s deadline_s"),
         **_drop("update rollback canary blue_green", _ROLLOUT_PACE),
     },
     UpdatePolicy: _drop("order parallelism delay_s monitor_s failure_ratio_max failure_action", _ROLLOUT_PACE),
     Canary: _drop("steps hold_s analysis", _ROLLOUT_PACE),
-    CanaryAnalysis: _drop("error_percent_max latency_s_max percentile requests_min", _ROLLOUT_PACE),
+    CanaryAnalysis: _drop("error_percent_max latency_s_max requests_min", _ROLLOUT_PACE),
     MaxUnavailable: _drop("count percent", _ONE_REPLICA),
-    Balancing: _drop("prefer sticky slow_start_s method weight_label", _ONE_REPLICA),
-    Autoscale: _drop(
-        "replicas_min replicas_max cpu_percent memory_percent metrics tolerance scale_up scale_down", _ONE_REPLICA
-    ),
+    Balancing: _drop("prefer sticky", _ONE_REPLICA),
+    Autoscale: _drop("replicas_min replicas_max cpu_percent memory_percent metrics stabilization_s", _ONE_REPLICA),
     PrometheusMetric: _drop("port path name labels target_average", _ONE_REPLICA),
-    ScalingRules: _drop("stabilization_s policies select", _ONE_REPLICA),
-    ScalePolicy: _drop("percent tasks period_s", _ONE_REPLICA),
-    JobPolicy: {
-        **_keep("completions parallelism retries backoff_s deadline_s schedule time_zone concurrency"),
-        **_keep("history_succeeded history_failed"),
-    },
+    JobPolicy: _keep("completions parallelism retries backoff_s deadline_s schedule time_zone concurrency history"),
     HealthCheck: _keep("probe interval_s timeout_s retries start_period_s start_interval_s"),
     ImageHealthCheck: _keep("enabled interval_s timeout_s retries start_period_s start_interval_s"),
     CommandProbe: _keep("kind argv"),

@@ -122,7 +122,7 @@ class RouteRecorder:
         depends_on_host = bool(policy.regex_redirects or policy.forward_auth)
         for name in (*default_middlewares, *policy.middlewares):
             middleware = self._middlewares.get(name)
-            if middleware is not None and (middleware.regex_redirects or middleware.forward_auth):
+            if middleware is not None and middleware.forward_auth:
                 depends_on_host = True
         original_hosts = policy.original_hosts
         copy_has_other_host = self._hosts.get(route.host) != route.host

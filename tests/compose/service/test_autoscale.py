@@ -3,13 +3,8 @@
 import pytest
 
 from swarmlet.model.service.autoscale import (
-    SCALE_DOWN,
-    SCALE_UP,
     Autoscale,
     PrometheusMetric,
-    ScalePolicy,
-    ScalingRules,
-    SelectPolicy,
 )
 from tests.compose.compose_builders import a_file, a_service, parse_error
 
@@ -20,14 +15,7 @@ def test_the_shortest_form_has_the_defaults_of_kubernetes() -> None:
     service = a_service(RESERVED + "x-swarmlet: {autoscale: {max: 10, cpu: 70%}}")
 
     assert service.autoscale == Autoscale(replicas_min=1, replicas_max=10, cpu_percent=70)
-    assert (
-        service.autoscale.scale_up
-        == SCALE_UP
-        == ScalingRules(
-            stabilization_s=0, policies=(ScalePolicy(percent=100, period_s=15), ScalePolicy(tasks=4, period_s=15))
-        )
-    )
-    assert ScalingRules(stabilization_s=300, policies=(ScalePolicy(percent=100, period_s=15),)) == SCALE_DOWN
+    assert service.autoscale.stabilization_s == 300
     assert service.replicas == 1
 
 
@@ -41,11 +29,9 @@ x-swarmlet:
     max: 10
     cpu: 70%
     memory: 80 %
-    tolerance: 0
     metrics:
       - prometheus: {port: 9100, path: /m, name: jobs_waiting, labels: {queue: mail}, target_average: 12.5}
-    scale_up: {stabilization: 10s, policies: [{tasks: 2, period: 1m}], select: min}
-    scale_down: {select: disabled}
+    scale_down: {stabilization: 10s}
 """
     )
 
@@ -56,11 +42,7 @@ x-swarmlet:
         cpu_percent=70,
         memory_percent=80,
         metrics=(metric,),
-        tolerance=0,
-        scale_up=ScalingRules(
-            stabilization_s=10, policies=(ScalePolicy(tasks=2, period_s=60),), select=SelectPolicy.MIN
-        ),
-        scale_down=ScalingRules(stabilization_s=300, policies=SCALE_DOWN.policies, select=SelectPolicy.DISABLED),
+        stabilization_s=10,
     )
     assert service.replicas == 2, "it begins with min"
     assert service.template.scraped_ports == (9100,)
@@ -128,14 +110,7 @@ METRIC = "port: 1, name: x, target_average: 1"
         ),
         (scaled(f"max: 3, metrics: [prometheus: {{{METRIC}, labels: {{a-b: c}}}}]"), "'a-b' is not a valid label"),
         (scaled(f"max: 3, metrics: [{', '.join(['prometheus: {' + METRIC + '}'] * 9)}]"), "has more than 8 metrics"),
-        (scaled("max: 3, cpu: 70%, tolerance: 2"), "cannot be '2', write a number from 0 to 1"),
         (scaled("max: 3, cpu: 70%, scale_down: {stabilization: 2h}"), "7200 s is too long, write at most 60m"),
-        (scaled("max: 3, cpu: 70%, scale_down: {select: off}"), "cannot be 'off', write max or min or disabled"),
-        (scaled("max: 3, cpu: 70%, scale_up: {policies: []}"), "has 0 policies, write 1 to 8"),
-        (
-            scaled("max: 3, cpu: 70%, scale_up: {policies: [{tasks: 1, percent: 2}]}"),
-            "must specify exactly one of the two, write 'percent: 100' or 'tasks: 4'",
-        ),
     ],
 )
 def test_invalid_autoscale_settings_are_rejected_with_a_fix(keys: str, message: str) -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Locality
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Locality
 from swarmlet.model.service.callers import AllowedSource
 from tests.compose.compose_builders import parse, parse_error
 
@@ -49,8 +49,8 @@ def test_allow_from_entry_in_dns_name_order_warns() -> None:
 
 
 def test_balancing_and_proxy_protocol_are_parsed() -> None:
-    spec = spec_of("balance: {prefer: zone, sticky: true, slow_start: 30s}, proxy_protocol: [443, 80, 80]")
-    assert spec.balancing == Balancing(prefer=Locality.ZONE, sticky=True, slow_start_s=30.0)
+    spec = spec_of("balance: {prefer: zone, sticky: true}, proxy_protocol: [443, 80, 80]")
+    assert spec.balancing == Balancing(prefer=Locality.ZONE, sticky=True)
     assert spec.template.proxy_protocol == (80, 443)
 
 
@@ -59,11 +59,8 @@ def test_port_names_that_are_dns_labels_are_kept() -> None:
     assert spec_of("", ports).port_names == {"_dns._udp": 53}
 
 
-def test_balancing_weights_connection_limits_and_timeouts_are_parsed() -> None:
-    spec = spec_of(
-        "balance: {method: round-robin, weight_label: power}, connections: {max: 9, idle: 1m, udp_idle: 5s, drain: 20s}"
-    )
-    assert spec.balancing == Balancing(method=BalancingMethod.ROUND_ROBIN, weight_label="power")
+def test_connection_limits_and_timeouts_are_parsed() -> None:
+    spec = spec_of("connections: {max: 9, idle: 1m, udp_idle: 5s, drain: 20s}")
     assert (spec.connections, spec.template.drain_s) == (ConnectionLimits(count_max=9, idle_s=60, udp_idle_s=5), 20)
 
 
@@ -84,9 +81,7 @@ def test_all_callers_are_allowed_by_default() -> None:
         ("scale_to_zero: {}", "deploy: {endpoint_mode: dnsrr}", "cannot be combined with 'endpoint_mode: dnsrr'"),
         ("scale_to_zero: {}", "deploy: {mode: global}", "cannot be combined with 'mode: global'"),
         ("proxy_protocol: [80]", "network_mode: host", "cannot be combined with 'network_mode'"),
-        ("balance: {sticky: true, method: round-robin}", "ports: []", "remove this or 'sticky'"),
         ("exclusive: true, connections: {drain: 1m}", "ports: []", "could outlast its lease"),
-        ("balance: {slow_start: 2h}", "ports: []", "write at most 60m"),
     ],
 )
 def test_invalid_network_settings_are_rejected_with_a_fix(ours: str, also: str, says: str) -> None:

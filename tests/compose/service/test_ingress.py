@@ -11,7 +11,6 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
-    IngressCanary,
     PathRewrite,
     PlainHttpMode,
     RegexRedirect,
@@ -102,18 +101,6 @@ def test_redirect_needs_no_port_and_preserves_the_path() -> None:
     assert service.template.ingress_ports == ()
 
 
-def test_canary_targets_another_service_of_the_stack_on_the_same_port() -> None:
-    parsed = parse("""
-        services:
-          web: {image: x, x-swarmlet: {ingress: {port: 8080, canary: {service: next, percent: 10}}}}
-          next: {image: x}
-    """)
-
-    (route,) = parsed.services["web"].ingress
-    assert route.policy and route.policy.canary == IngressCanary(service="shop.next", percent=10)
-    assert parsed.services["next"].template.ingress_ports == (8080,)
-
-
 @pytest.mark.parametrize(
     ("ingress", "says"),
     [
@@ -123,12 +110,11 @@ def test_canary_targets_another_service_of_the_stack_on_the_same_port() -> None:
         ("{path: api}", "is not a valid URL path, write one like /api"),
         ("{redirect: new.example.org}", "write one like https://shop.example.com"),
         ("{host: a.example.org, redirect: 'https://a.example.org/b'}", "write another host, or 'http: redirect'"),
-        ("{redirect: 'https://a.example.org', canary: {service: next, percent: 1}}", "remove one of the two"),
+        ("{redirect: 'https://a.example.org', sticky: true}", "remove one of the two"),
         ("{headers: {request: {'X Y': a}}}", "like X-Env: prod"),
         ('{headers: {response: {X: "a\\r\\nb: c"}}}', "like X-Env: prod"),
         ("{headers: {request: {Upgrade: a}}}", "is a hop-by-hop header"),
         ("{basic_auth: {ann: secret}}", "write what 'htpasswd -nB NAME' prints"),
-        ("{canary: {service: nxt, percent: 5}}", "not another service of this stack, write next"),
         ("a.example.org, job: {}", "is a job, which does not serve requests"),
         ("a.example.org, allow_from: [next]", "write addresses there, too, as in 0.0.0.0/0"),
         ("[a.example.org, {host: a.example.org}]", "services.web already serves a.example.org/"),
@@ -229,6 +215,7 @@ def test_forward_auth_resolves_its_service_and_opens_its_port() -> None:
         ("ingress: {protocol: https, backend_tls: {server_name: '*.a'}}", "is not a valid name"),
         ("ingress: {protocol: tls}", "selects the route by its host name"),
         ("ingress: {path: {exact: /a, starts_with: /a}}", "needs either"),
+        ("middlewares: {a: {rewrite: {pattern: a, replacement: b}}}", "unknown key"),
         ("middlewares: {'a b': {deny: true}}", "is not a valid middleware name"),
     ],
 )

@@ -22,9 +22,9 @@ def test_swarm_job_modes_map_replicas_to_completions() -> None:
 
 def test_all_job_keys_are_parsed() -> None:
     spec = work(
-        "    x-swarmlet:\n      job:\n        completions: 10\n        parallelism: 3\n        retries: 5\n"
+        "    deploy: {replicas: 10}\n    restart: on-failure:5\n    x-swarmlet:\n      job:\n        parallelism: 3\n"
         "        backoff: 2s\n        deadline: 1h\n        schedule: '30 2 * * *'\n        time_zone: Europe/Berlin\n"
-        "        concurrency: replace\n        history: {succeeded: 3, failed: 20}\n"
+        "        concurrency: replace\n        history: 3\n"
     )
     assert spec.job == JobPolicy(
         completions=10,
@@ -35,8 +35,7 @@ def test_all_job_keys_are_parsed() -> None:
         schedule="30 2 * * *",
         time_zone="Europe/Berlin",
         concurrency=ConcurrencyPolicy.REPLACE,
-        history_succeeded=3,
-        history_failed=20,
+        history=3,
     )
 
 
@@ -51,7 +50,6 @@ def test_service_without_job_mode_or_section_is_not_a_job() -> None:
         ("    restart: 'no'\n", 0),
         ("    restart: on-failure:7\n", 7),
         ("    restart: on-failure\n", 3),
-        ("    restart: on-failure:7\n    x-swarmlet: {job: {retries: 0}}\n", 0),
     ],
 )
 def test_restart_policy_sets_job_retries(lines: str, retries: int) -> None:
@@ -68,7 +66,6 @@ def test_restart_always_on_a_job_warns() -> None:
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
-        ("    x-swarmlet: {job: {completions: 0}}\n", "write 1 to 10000"),
         (
             "    x-swarmlet: {job: {schedule: '* * *'}}\n",
             "'* * *' is not a valid schedule (wrong number of fields), use five",
@@ -81,15 +78,10 @@ def test_restart_always_on_a_job_warns() -> None:
         ("    x-swarmlet: {job: {schedule: '@daily', time_zone: right/UTC}}\n", "use a name like UTC"),
         ("    x-swarmlet: {job: {time_zone: UTC}}\n", "only applies together with a schedule"),
         ("    x-swarmlet: {job: {schedule: '@daily', concurrency: none}}\n", "write allow or forbid or replace"),
-        ("    deploy: {replicas: 2}\n    x-swarmlet: {job: {completions: 3}}\n", "conflicts with replicas"),
-        (
-            "    deploy: {mode: global-job}\n    x-swarmlet: {job: {completions: 3}}\n",
-            "once on every node, remove this",
-        ),
         ("    deploy: {mode: replicated-job, replicas: 0}\n", "a job without completions does nothing"),
         ("    x-swarmlet: {job: {}, autoscale: {max: 3, metrics: []}}\n", "a job has no replicas to scale"),
         ("    x-swarmlet: {job: {}, pod: together}\n", "a job's tasks cannot be in a pod (yet), remove 'pod'"),
-        ("    x-swarmlet: {job: {retry: 1}}\n", "unknown key, write 'retries'"),
+        ("    x-swarmlet: {job: {backof: 1s}}\n", "unknown key, write 'backoff'"),
     ],
 )
 def test_invalid_job_settings_are_rejected(lines: str, message: str) -> None:

@@ -36,9 +36,9 @@ services:
         strategy: binpack
         affinity:
           - service: db
-          - {node: node.labels.disk==nvme, weight: 3}
+          - {node: node.labels.disk==nvme}
         anti_affinity:
-          - {service: other.web, per: node.labels.zone, required: false, weight: 7}
+          - {service: other.web, per: node.labels.zone, required: false}
           - {service: web}
       tolerations:
         - {key: gpu, value: "yes", effect: no-execute}
@@ -66,10 +66,10 @@ def test_all_placement_keys_are_parsed() -> None:
         ),
         affinities=(
             ServiceAffinity(service="shop.db"),
-            ServiceAffinity(service="other.web", anti=True, per="node.labels.zone", required=False, weight=7),
+            ServiceAffinity(service="other.web", anti=True, per="node.labels.zone", required=False),
             ServiceAffinity(service="shop.web", anti=True),
         ),
-        preferences=(NodePreference(constraint=Constraint(attribute="node.labels.disk", value="nvme"), weight=3),),
+        preferences=(NodePreference(constraint=Constraint(attribute="node.labels.disk", value="nvme")),),
         strategy=PlacementStrategy.BINPACK,
     )
 

@@ -108,8 +108,8 @@ def test_a_canary_has_steps_and_a_hold(hold: str, hold_s: float | None) -> None:
     [
         ("{}", CanaryAnalysis()),
         (
-            "{max_error_rate: 0.5%, max_latency: 250ms, percentile: 99.9, min_requests: 20}",
-            CanaryAnalysis(error_percent_max=0.5, latency_s_max=0.25, percentile=99.9, requests_min=20),
+            "{max_error_rate: 0.5%, max_latency: 250ms, min_requests: 20}",
+            CanaryAnalysis(error_percent_max=0.5, latency_s_max=0.25, requests_min=20),
         ),
     ],
 )
@@ -125,8 +125,6 @@ def test_a_canary_behind_the_ingress_may_have_an_analysis(written: str, analysis
         ("[]", "{}", "needs requests from the ingress"),
         ("{redirect: 'https://b.org'}", "{}", "needs requests from the ingress"),
         ("a.org", "{max_error_rate: 0.01}", "is not a valid percentage of requests"),
-        ("a.org", "{max_latency: 1s, percentile: 0.99}", "is not a valid percentile"),
-        ("a.org", "{percentile: 95}", "only applies together with a limit"),
     ],
 )
 def test_an_analysis_that_can_not_work_is_refused(ingress: str, analysis: str, message: str) -> None:

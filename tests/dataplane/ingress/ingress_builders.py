@@ -25,7 +25,7 @@ from tests.network.network_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, an_
 HOST = "shop.example.org"
 PORT = 80
 """The port of the service's tasks."""
-TO_WEB = (Backend(WEB, PORT),)
+TO_WEB = Backend(WEB, PORT)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 AUTHORITY, KEY = create_ingress_ca("test")
 PEM = IngressCa(AUTHORITY, KEY).issue_certificate([HOST], time.time())
@@ -40,7 +40,7 @@ def trusting_ssl_context(*protocols: str) -> ssl.SSLContext:
 
 
 def a_rule(path: str = "/", host: str = HOST, **requested: object) -> Rule:
-    return Rule(host, path, **{"backends": TO_WEB, **requested})  # type: ignore[arg-type]
+    return Rule(host, path, **{"backend": TO_WEB, **requested})  # type: ignore[arg-type]
 
 
 @dataclass
@@ -132,7 +132,7 @@ def is_listening(port: int) -> bool:
 
 
 def told(rule: Rule) -> tuple[object, ...]:
-    return trim_default_fields(rule._replace(backends=tuple(tuple(backend) for backend in rule.backends)))  # type: ignore[arg-type]
+    return trim_default_fields(rule._replace(backend=rule.backend and tuple(rule.backend)))  # type: ignore[arg-type]
 
 
 @asynccontextmanager

@@ -27,7 +27,7 @@ async def status_at(served: RunningIngress, path: str, *fields: str) -> int:
 
 
 async def test_denied_string_prefix_covers_partial_segments() -> None:
-    rules = a_rule(), a_rule("/admin", backends=(), denial="no", is_string_prefix=True), a_rule("/admin/open")
+    rules = a_rule(), a_rule("/admin", backend=None, denial="no", is_string_prefix=True), a_rule("/admin/open")
     async with a_service() as web, an_ingress(*rules, to=[web.address]) as served:
         for path in ("/admin", "/admin.php", "/administrator/", "/%61dminx", "/admin/opened"):
             assert await status_at(served, path) == 403, path

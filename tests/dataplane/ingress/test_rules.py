@@ -16,7 +16,7 @@ from tests.dataplane.ingress.ingress_builders import (
     an_ingress,
     is_listening,
 )
-from tests.network.network_builders import WEB, until
+from tests.network.network_builders import until
 
 CLOSE = "Connection: close"
 NEXT = ServiceId("shop.next")
@@ -28,7 +28,7 @@ def status_of(answer: bytes) -> int:
 
 async def test_longest_path_prefix_wins() -> None:
     async with a_service() as web, a_service() as api:
-        rules = a_rule(), a_rule("/api", backends=(Backend(NEXT, 80),), strips_path=True)
+        rules = a_rule(), a_rule("/api", backend=Backend(NEXT, 80), strips_path=True)
         async with an_ingress(*rules, to=[web.address]) as served:
             served.route(api.address, service=NEXT)
             for path in ("/", "/apis", "/api", "/api/v1?x=/api", "//./%61pi/./v2"):
@@ -150,22 +150,6 @@ async def test_sticky_cookie_pins_a_client_to_its_task() -> None:
         assert sorted((len(one.asked), len(two.asked))) == [0, 6]
         served.route(two.address if one.asked else one.address)
         assert status_of(await served.ask(request)) == 200, "by the other one, when its own is gone"
-
-
-async def test_canary_gets_a_stable_share_of_clients() -> None:
-    rule = a_rule(backends=(Backend(WEB, 80, 80), Backend(NEXT, 80, 20)))
-    async with (
-        a_service() as web,
-        a_service() as canary,
-        an_ingress(rule, to=[web.address], trusted=("127.0.0.0/8",)) as served,
-    ):
-        served.route(canary.address, service=NEXT)
-        for number in range(200):
-            request = a_request("/", "GET", HOST, CLOSE, f"X-Forwarded-For: 192.0.2.{number}")
-            await served.ask(request)
-            await served.ask(request)
-
-    assert len(canary.asked) % 2 == 0 and 40 < len(canary.asked) < 120
 
 
 async def test_rule_changes_apply_from_the_next_request() -> None:

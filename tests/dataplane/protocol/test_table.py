@@ -45,7 +45,6 @@ endpoints = st.builds(
     st.booleans(),
     st.sampled_from([(), (80, 443)]),
     st.integers(0, 9),
-    weight=st.sampled_from([1.0, 3.0]),
     distance_ms=st.sampled_from([0, 100]),
 )
 callers = st.builds(AllowedCaller, st.just("shop.web"), st.just(""), st.just(""), st.sampled_from([(), (80,)]))
@@ -58,7 +57,7 @@ def routes(draw: st.DrawFn) -> Route:
     silent = draw(st.sets(st.sampled_from(TASKS))) - {endpoint.task for endpoint in served}
     by_task = tuple(sorted(served, key=lambda endpoint: endpoint.task))
     named = draw(st.none() | st.lists(callers, max_size=2).map(tuple))
-    choice = draw(st.sampled_from([DEFAULT_BALANCING, BalancingOptions(is_sticky=True, slow_start_s=3.0)]))
+    choice = draw(st.sampled_from([DEFAULT_BALANCING, BalancingOptions(is_sticky=True, idle_s=3.0)]))
     return Route(ServiceId("shop.web"), by_task, tuple(sorted(silent)), named, draw(st.booleans()), choice)
 
 

@@ -3,8 +3,6 @@
 from collections import Counter
 from itertools import pairwise
 
-import pytest
-
 from swarmlet.dataplane.protocol.table import BalancingOptions, RoutedEndpoint
 from swarmlet.dataplane.proxy.balancer import FAILURE_BACKOFF, OPEN_AFTER_S, REFUSED_S, Balancer, EndpointLoad
 from swarmlet.model.ids import TaskId
@@ -44,35 +42,8 @@ def test_short_connections_rotate_from_a_different_start_per_node() -> None:
     assert sorted(first) == list("abc")
 
 
-def test_slow_start_ramps_up_a_new_endpoint() -> None:
-    choice = BalancingOptions(slow_start_s=100.0)
-    for count in (2, 10):
-        balancer, old = Balancer(), [an_endpoint(f"old{number}") for number in range(1, count)]
-        balancer.update(old, 0.0, choice)
-        balancer.select_endpoint(0.0, ())
-        balancer.update([*old, an_endpoint("new")], 1_000.0, choice)
-
-        def share(now: float, count: int = count, balancer: Balancer = balancer) -> float:
-            """Return the new endpoint's share of short connections, relative to its final share."""
-            chosen = [load.endpoint.task for _ in range(2_000) if (load := balancer.select_endpoint(now, ()))]
-            return chosen.count("new") * count / len(chosen)
-
-        assert share(1_000.0) < 0.12
-        assert 0.4 < share(1_050.0) < 0.8
-        assert 0.95 < share(1_100.0) < 1.05
-
-
-def test_slow_starting_endpoint_is_preferred_over_unconfirmed_ones() -> None:
-    balancer, choice = Balancer(), BalancingOptions(slow_start_s=100.0)
-    balancer.update([an_endpoint("old")], 0.0, choice)
-    balancer.select_endpoint(0.0, ())
-    balancer.update([an_endpoint("old")._replace(is_unconfirmed=True), an_endpoint("new")], 10.0, choice)
-
-    assert choose_and_hold(balancer, 100, now=10.0) == ["new"] * 100
-
-
 def test_sticky_balancing_keeps_clients_on_their_endpoints() -> None:
-    balancer, choice = Balancer(), BalancingOptions(is_sticky=True, slow_start_s=100.0)
+    balancer, choice = Balancer(), BalancingOptions(is_sticky=True)
     ids = [f"0c9d1e77ab{number:02}" for number in range(5)]
     clients = [f"192.0.{number // 250}.{number % 250}" for number in range(1_000)]
 
@@ -80,18 +51,18 @@ def test_sticky_balancing_keeps_clients_on_their_endpoints() -> None:
         found = {client: balancer.select_endpoint(now, (), client) for client in clients}
         return {client: load.endpoint.task for client, load in found.items() if load}
 
-    balancer.update([an_endpoint(name) for name in ids], 0.0, choice)
+    balancer.update([an_endpoint(name) for name in ids], choice)
     before = chosen()
     assert chosen() == before
     shares = Counter(before.values())
     assert len(shares) == 5 and min(shares.values()) > 150
 
-    balancer.update([an_endpoint(name) for name in ids[1:]], 0.0, choice)
+    balancer.update([an_endpoint(name) for name in ids[1:]], choice)
     moved = {client: task for client, task in chosen().items() if task != before[client]}
     assert moved.keys() == {client for client, task in before.items() if task == ids[0]}
     assert len(set(moved.values())) == 4
 
-    balancer.update([an_endpoint(name) for name in ids], 1_000.0, choice)
+    balancer.update([an_endpoint(name) for name in ids], choice)
     moves = [chosen(now) for now in (1_000.0, 1_030.0, 1_060.0, 1_100.0)]
     assert moves[-1] == before
     for earlier, later in pairwise(moves):
@@ -163,7 +134,7 @@ def test_unready_endpoint_is_used_only_after_waiting_with_no_alternative() -> No
     for _ in range(5):
         balancer.penalize(found, 0.0)
 
-    balancer.update([an_endpoint("a"), starting._replace(task=TaskId("b"))], 1.0)
+    balancer.update([an_endpoint("a"), starting._replace(task=TaskId("b"))])
     ready = balancer.select_endpoint(1.0, ())
     assert ready is found, "what it did while it started says nothing"
     assert balancer.select_endpoint(1.0, {ready}) is None, "who was refused tries it again"
@@ -208,25 +179,3 @@ def test_port_is_not_closed_while_an_endpoint_may_still_listen() -> None:
     balancer.record_success(load, 0.001)
     balancer.penalize(load, 0.0, is_refused=True)
     assert not balancer.is_port_closed(later, later), "it has answered there before, and is being restarted"
-
-
-@pytest.mark.parametrize("is_round_robin", [False, True])
-@pytest.mark.parametrize("are_held", [False, True])
-def test_shares_follow_weights(is_round_robin: bool, are_held: bool) -> None:
-    balancer, weights = Balancer(), {"a": 3, "b": 2, "c": 1}
-    endpoints = [an_endpoint(name)._replace(weight=weight) for name, weight in weights.items()]
-    balancer.update(endpoints, options=BalancingOptions(is_round_robin=is_round_robin, is_weighted=True))
-
-    short = (load.endpoint.task for _ in range(600) if (load := balancer.select_endpoint(0.0, ())))
-    shares = Counter(choose_and_hold(balancer, 600) if are_held else short)
-
-    assert shares == pytest.approx({"a": 300, "b": 200, "c": 100}, abs=2)
-
-
-def test_round_robin_does_not_count_connections() -> None:
-    balancer, choice = Balancer(), BalancingOptions(is_round_robin=True)
-    balancer.update([an_endpoint("a")], options=choice)
-    choose_and_hold(balancer, 10)
-    balancer.update([an_endpoint("a"), an_endpoint("b")], options=choice)
-
-    assert choose_and_hold(balancer, 4) == list("abab")

@@ -79,9 +79,9 @@ async def test_idle_timeout_counts_from_the_last_byte() -> None:
 
 
 def test_trailing_default_balancing_options_are_not_sent() -> None:
-    table = a_table(80, Backend(b"a"), BalancingOptions(is_round_robin=True))
+    table = a_table(80, Backend(b"a"), BalancingOptions(idle_s=5.0))
     ((_, route),) = msgpack.unpackb(RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, table).pack())[-1]
-    assert route[-1] == [False, 0.0, True]
+    assert route[-1] == [False, 0, 5.0]
 
 
 BANK = ServiceId("bank.db")

@@ -30,7 +30,6 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
-    IngressCanary,
     RegexRedirect,
     SharedMiddleware,
 )
@@ -91,7 +90,7 @@ SCHEDULED_JOB = "shop.report"
 """The copy lacks it, so its paths must not reach another service there."""
 SHARED = {
     "office": SharedMiddleware(allow_from=OFFICE),
-    "hidden": SharedMiddleware(regex_redirects=(RegexRedirect(pattern="^http://shop.test/ad.*", replacement="/"),)),
+    "sso": SharedMiddleware(forward_auth=(ForwardAuth(service="other.auth", port=80),)),
 }
 
 
@@ -111,11 +110,10 @@ def list_restrictions(stack: str, host: str) -> list[dict[str, Any]]:
         {"regex_redirects": (RegexRedirect(pattern=pattern, replacement="https://elsewhere.example"),)},
         {"middlewares": ("office",)},
         {"middlewares": ("undefined",)},
-        {"canary": IngressCanary(service=f"{stack}.admin", percent=50)},
         {"strips_path": True},
     ]
     if host in NAMED_HOSTS:
-        restrictions.append({"middlewares": ("hidden",)})
+        restrictions.append({"middlewares": ("sso",)})
         restrictions.append({"forward_auth": (ForwardAuth(service=f"{stack}.auth", port=80),)})
         restrictions.append({"forward_auth": (ForwardAuth(service="other.auth", port=80),)})
     return restrictions
@@ -289,7 +287,7 @@ def is_admitted_somewhere(table: RouteTable, client: Client) -> bool:
     if any(address == "" for _, address in list_open_ports(table, "shop", client)):
         return True
     for rule in table.rules:
-        if rule.stack == "shop" and rule.backends:
+        if rule.stack == "shop" and rule.backend:
             with suppress(IngressGeneratedResponse):
                 policies = RequestPolicies(rule, list(map(ip_network, INTERNAL)), StackBudgets().patterns)
                 policies.check_client(client.loopback_address)
@@ -371,7 +369,7 @@ KNOWN_SCENARIOS = {
     "callers": a_scenario(a_stack("shop", PUBLIC, allow_from=(AllowedSource(addresses=OFFICE[0]),))),
     "redirect": a_scenario(a_stack("shop", PUBLIC, a_route("/admin", redirect="https://elsewhere.example"))),
     "pattern": a_scenario(a_stack("shop", a_route(regex_redirects=SHARED["hidden"].regex_redirects))),
-    "shared pattern": a_scenario(a_stack("shop", a_route(middlewares=("hidden",)))),
+    "shared pattern": a_scenario(a_stack("shop", a_route(middlewares=("sso",)))),
     "auth by host": a_scenario(a_stack("shop", a_route(host=ADMIN_HOST, forward_auth=OWN_AUTH))),
     "scheduled job": a_scenario(a_stack("shop", PUBLIC, scheduled=(a_route("/admin"),))),
     "other stack": a_scenario(a_stack("shop", PUBLIC), a_route("/admin")),

@@ -124,7 +124,7 @@ async def test_a_task_sees_the_same_request_as_from_the_ingress(clone: Clone, po
     path = "/app/caf%C3%A9/a%2Fb;c"
     clone.site = {prefix + path.removeprefix("/app"): PAGE for prefix in ("", "/app", "/v2")}
     fields = f"User-Agent: {replaying.USER_AGENT.decode()}", f"Accept: {replaying.PAGE_ACCEPT.decode()}"
-    async with a_server(clone.serve) as address, an_ingress(rule._replace(backends=TO_WEB), to=[address]) as served:
+    async with a_server(clone.serve) as address, an_ingress(rule._replace(backend=TO_WEB), to=[address]) as served:
         await served.ask(a_request(path, "GET", f"{HOST}:{served.port}", *fields), b"hello")
         (url,) = served.ingress.list_sampled_urls(SHOP, 0)
 

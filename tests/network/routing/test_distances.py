@@ -7,7 +7,7 @@ from swarmlet.dataplane.protocol.table import Route
 from swarmlet.dataplane.proxy.balancer import Balancer
 from swarmlet.model.ids import NodeId, RevisionHash
 from swarmlet.model.observed import Address, Liveness, ObservedState
-from swarmlet.model.service.balancing import Balancing, BalancingMethod, Locality
+from swarmlet.model.service.balancing import Balancing, Locality
 from swarmlet.model.service.rollout import Canary, RolloutPolicy
 from swarmlet.model.state import ClusterState
 from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder
@@ -60,16 +60,7 @@ def test_task_on_a_silent_node_does_not_count_as_the_nearest() -> None:
     assert "carol" in list_preferred(derive_route(build_state(), observe(0, 100, {BOB: Liveness.SUSPECT})))
 
 
-@pytest.mark.parametrize(
-    "balancing",
-    [
-        Balancing(prefer=Locality.ANY),
-        Balancing(sticky=True),
-        Balancing(weight_label="power"),
-        Balancing(slow_start_s=30),
-        Balancing(method=BalancingMethod.ROUND_ROBIN),
-    ],
-)
+@pytest.mark.parametrize("balancing", [Balancing(prefer=Locality.ANY), Balancing(sticky=True)])
 def test_explicit_settings_replace_the_default_preference(balancing: Balancing) -> None:
     both = balancing.model_copy(update={"prefer": Locality.NEAR})
 

@@ -23,7 +23,7 @@ class KnownTexts(dict[str, str]):
 
 
 def a_rule(token: str, service: str = "shop.web") -> Rule:
-    return Rule("a", "/", (Backend(ServiceId(service), 80),), request_headers=(("Token", token), ("Cookie", "")))
+    return Rule("a", "/", Backend(ServiceId(service), 80), request_headers=(("Token", token), ("Cookie", "")))
 
 
 async def test_a_new_route_denies_until_its_headers_are_fetched() -> None:

@@ -16,7 +16,6 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
-    IngressCanary,
     RequestRateLimit,
     SharedMiddleware,
 )
@@ -57,7 +56,7 @@ def test_http_route_becomes_a_rule_with_healthy_local_and_remote_endpoints() -> 
 
     table = RouteTable.from_state(a_state(answering(SHOP), here, there, starting), observed, ALICE)
 
-    assert table.rules == (Rule("shop.example.org", "/", (Backend(WEB, 8080),)),)
+    assert table.rules == (Rule("shop.example.org", "/", Backend(WEB, 8080)),)
     assert table.routes[backend_route_key(WEB, 8080)].endpoints == (
         RoutedEndpoint(ALICE, TaskId("t1"), 8080, Address("127.0.0.1", 5001)),
         RoutedEndpoint(BOB, TaskId("t2"), 8080, None),
@@ -110,22 +109,13 @@ def test_redirect_has_no_backend() -> None:
     assert not table.routes
 
 
-def test_canary_gets_its_share_only_while_its_service_exists() -> None:
-    canary = HttpPolicy(canary=IngressCanary(service=NEXT, percent=10))
-    service, newer = answering(SHOP.model_copy(update={"policy": canary})), a_service("next", TEMPLATE)
-
-    assert rules_of(service, newer)[0].backends == (Backend(WEB, 8080, 90), Backend(NEXT, 8080, 10))
-    assert backend_route_key(NEXT, 8080) in RouteTable.from_state(a_state(newer), observed_nodes({}), ALICE).routes
-    assert rules_of(service)[0].backends == (Backend(WEB, 8080),)
-
-
 def test_oldest_service_wins_a_route_conflict_which_is_reported() -> None:
     state = a_state(answering(SHOP), answering(SHOP, name="api"))
     state.put("services/shop.web", encode(answering(SHOP)), 9)
 
     table = RouteTable.from_state(state, observed_nodes({}), ALICE)
 
-    assert [rule.backends[0].service for rule in table.rules] == [WEB]
+    assert [rule.service for rule in table.rules] == [WEB]
     assert [str(conflict) for conflict in table.conflicts] == [
         "the ingress of shop.api at shop.example.org/ is taken by shop.web"
     ]

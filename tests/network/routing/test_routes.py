@@ -292,17 +292,15 @@ def test_locality_preference_marks_endpoints_as_far() -> None:
     )
 
 
-def test_weights_follow_the_labels_of_nodes_and_limits_reach_the_route() -> None:
+def test_connection_limits_reach_the_route() -> None:
     task, service = a_task("t1", BOB, TEMPLATE), a_service("web", TEMPLATE)
-    reported = {"balancing": Balancing(weight_label="power"), "connections": ConnectionLimits(count_max=7)}
+    reported = {"connections": ConnectionLimits(count_max=7)}
     state = a_state(service.model_copy(update={"spec": service.spec.model_copy(update=reported)}), task)
-    observed, builder = observed_nodes({BOB: [a_status(task, (8080, HERE))]}), RouteTableBuilder(ALICE)
+    observed = observed_nodes({BOB: [a_status(task, (8080, HERE))]})
 
-    for label, weight in ("3", 3), ("0", 1), ("0.5", 0.5), ("nan", 1):
-        facts = NodeFacts(name="", version="", runtime="", cpus=1, memory_bytes=1, labels={"power": label})
-        observed = replace(observed, nodes={BOB: replace(observed.nodes[BOB], facts=facts)})
-        (route,) = builder.update(state, observed).routes.values()
-        assert (route.endpoints[0].weight, route.choice.connections_max) == (weight, 7)
+    (route,) = RouteTable.from_state(state, observed, ALICE).routes.values()
+
+    assert route.choice.connections_max == 7
 
 
 def test_service_ip_routes_any_port_to_ready_tasks() -> None:

@@ -63,7 +63,7 @@ def needs_lease(cluster: FakeCluster, spec: StackSpec) -> bool:
 @pytest.mark.parametrize("mount", [MOUNT, "volumes: ['/srv/db:/data']"])
 @pytest.mark.parametrize(
     "several",
-    ["scale: 2", "x-swarmlet: {job: {completions: 2}}", "cpus: 1, x-swarmlet: {autoscale: {max: 3, cpu: 50%}}"],
+    ["scale: 2", "scale: 2, x-swarmlet: {job: {}}", "cpus: 1, x-swarmlet: {autoscale: {max: 3, cpu: 50%}}"],
 )
 def test_several_writers_need_a_volume_mode(several: str, mount: str) -> None:
     with assert_refused("volume-mode", match="volume_mode: shared.*volume_mode: per-replica"):
@@ -78,7 +78,7 @@ def test_several_writers_need_a_volume_mode(several: str, mount: str) -> None:
         (f"{MOUNT}, scale: 2", "{name: 'db-{{ .Task.Slot }}'}"),
         (f"{MOUNT}, scale: 2, x-swarmlet: {{pin_to_data: false}}", "{}"),
         (f"{MOUNT}, deploy: {{mode: global}}", "{}"),
-        (f"{MOUNT}, x-swarmlet: {{job: {{completions: 2, parallelism: 1}}}}", "{}"),
+        (f"{MOUNT}, scale: 2, x-swarmlet: {{job: {{parallelism: 1}}}}", "{}"),
         ("volumes: ['data:/data:ro', /own], scale: 2", "{}"),
     ],
 )

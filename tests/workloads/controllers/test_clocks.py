@@ -46,7 +46,7 @@ def test_schedule_resumes_at_its_next_time_after_the_clock_is_corrected(lead_s: 
 def test_a_leader_whose_clock_is_behind_runs_nothing_a_second_time() -> None:
     cluster = JobCluster()
     cluster.add_node("n1")
-    cluster.deploy(a_job(schedule="*/20 * * * * *", history_succeeded=2))
+    cluster.deploy(a_job(schedule="*/20 * * * * *", history=2))
     moments: dict[int, float] = {}
     messages: list[int] = []
     for second in range(600):

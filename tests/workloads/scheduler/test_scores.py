@@ -41,14 +41,10 @@ def test_flapping_node_is_avoided_while_another_fits() -> None:
 
 
 def test_preferred_nodes_come_first_and_avoided_ones_last() -> None:
-    ssd = NodePreference(constraint=a_constraint("node.labels.disk==ssd"), weight=2)
-    old = NodePreference(constraint=a_constraint("node.labels.age==old"), anti=True)
-    request = a_request(placement=Placement(preferences=(ssd, old)))
-    plain, fast, aged = (
-        a_node("a"),
-        a_node("b", labels={"disk": "ssd", "age": "old"}),
-        a_node("0", labels={"age": "old"}),
-    )
+    ssd = NodePreference(constraint=a_constraint("node.labels.disk==ssd"))
+    new = NodePreference(constraint=a_constraint("node.labels.age!=old"))
+    request = a_request(placement=Placement(preferences=(ssd, new)))
+    plain, fast, aged = a_node("a"), a_node("b", labels={"disk": "ssd"}), a_node("0", labels={"age": "old"})
 
     assert chosen(request, plain, fast, aged) == "b"
     assert chosen(request, plain, aged) == "a"
@@ -65,18 +61,17 @@ def test_preferred_affinities_rank_nodes_but_exclude_none() -> None:
     assert chosen(far, second) == "b"
 
 
-def test_preference_weights_add_up() -> None:
-    db, cache = (an_affinity(name, required=False).model_copy(update={"weight": 2}) for name in ("web.db", "web.cache"))
-    log = an_affinity("web.log", required=False).model_copy(update={"weight": 3})
-    fast = NodePreference(constraint=a_constraint("node.labels.disk==ssd"), weight=2)
+def test_preferences_add_up() -> None:
+    db, cache, log = (an_affinity(name, required=False) for name in ("web.db", "web.cache", "web.log"))
+    fast = NodePreference(constraint=a_constraint("node.labels.disk==ssd"))
     with_log, with_two = a_node("a", labels={"disk": "ssd"}), a_node("b")
     with_log.update_reservations(a_request("web.log"))
     with_two.update_reservations(a_request("web.db"))
     with_two.update_reservations(a_request("web.cache"))
 
     assert chosen(a_request(placement=Placement(affinities=(log, db, cache))), with_log, with_two) == "b"
-    liked = Placement(affinities=(log, db, cache), preferences=(fast,))
-    assert chosen(a_request(placement=liked), with_log, with_two) == "a"
+    liked = Placement(affinities=(log, db), preferences=(fast,))
+    assert chosen(a_request(placement=liked), with_two, with_log) == "a"
 
 
 def test_a_spread_over_domains_comes_before_the_spread_over_nodes() -> None:

@@ -36,8 +36,7 @@ def _format_route_target(route: schema.IngressRouteView) -> str:
         return "denied (403)"
     if route.redirect:
         return f"→ {route.redirect}"
-    canary = f", {route.canary_percent} % {route.canary}" if route.canary else ""
-    return f"{route.service}:{route.port}{canary}"
+    return f"{route.service}:{route.port}"
 
 
 def _format_ingress_nodes(ingress: schema.IngressView) -> Iterator[str]:

@@ -93,8 +93,6 @@ def _route_views(
             http=policy.plain,
             redirect=policy.redirect,
             denied=policy.is_denied,
-            canary=policy.canary.service if policy.canary else "",
-            canary_percent=policy.canary.percent if policy.canary else 0,
             certificate=certificate.issuer if certificate is not None else "",
             # A host is public if nothing would stop a public CA from certifying it, given DNS challenges.
             is_public=not explain_not_certifiable(route.host, by_dns=True),

@@ -23,9 +23,6 @@ class IngressRouteView(ApiModel):
     """The target to which clients are redirected, if any."""
     denied: bool = False
     """True if the route has `deny`."""
-    canary: str = ""
-    """The canary service that receives a share of the requests."""
-    canary_percent: int = 0
     certificate: str = ""
     """The issuer of the host's certificate. Empty for the cluster's internal CA."""
     is_public: bool = False

@@ -18,7 +18,7 @@ from swarmlet.model.spec import ServiceSpec
 INGRESS_KEY = "x-swarmlet.ingress"
 _NON_PROTECTIVE_SETTINGS = {
     **dict.fromkeys(("redirect", "strips_path", "is_http2", "is_https", "backend_tls"), BREAKS),
-    **dict.fromkeys(("is_string_prefix", "response_timeout_s", "is_sticky", "canary", "compresses"), DIFFERS),
+    **dict.fromkeys(("is_string_prefix", "response_timeout_s", "is_sticky", "compresses"), DIFFERS),
     "response_headers": LOSES_PROTECTION,
 }
 """The route settings that do not restrict access, each with the severity of the warning that it is lost."""

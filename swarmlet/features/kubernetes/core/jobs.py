@@ -49,7 +49,7 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
         "is 10 s in Kubernetes, doubled with each failure",
     )
     slot_message = "SWARMLET_SLOT is JOB_COMPLETION_INDEX in Kubernetes, which starts at 0"
-    notes.add_if(policy.completions > 1, f"{_JOB_KEY}.completions", slot_message)
+    notes.add_if(policy.completions > 1, "deploy.replicas", slot_message)
 
     completions = 1 if is_global else policy.completions
     job = omit_empty(
@@ -68,8 +68,8 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
         schedule=convert_cron_schedule(policy.schedule, notes),
         timeZone="Etc/UTC" if policy.time_zone == "UTC" else policy.time_zone,
         concurrencyPolicy=_CONCURRENCY[policy.concurrency],
-        successfulJobsHistoryLimit=policy.history_succeeded,
-        failedJobsHistoryLimit=policy.history_failed,
+        successfulJobsHistoryLimit=policy.history,
+        failedJobsHistoryLimit=policy.history,
         jobTemplate={"spec": job},
     )
 

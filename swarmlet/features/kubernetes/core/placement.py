@@ -95,11 +95,8 @@ def _build_node_affinity(member: PodMember) -> Document:
 
     preferred = []
     for preference in placement.preferences:
-        constraint = preference.constraint
-        if preference.anti:  # Kubernetes has no anti-affinity for nodes
-            constraint = constraint.model_copy(update={"equal": not constraint.equal})
-        term = {"matchExpressions": [_build_match_expression(constraint, notes)]}
-        preferred.append({"weight": preference.weight, "preference": term})
+        term = {"matchExpressions": [_build_match_expression(preference.constraint, notes)]}
+        preferred.append({"weight": 1, "preference": term})
     return _build_affinity_rules(required, preferred)
 
 
@@ -157,7 +154,7 @@ def _build_pod_affinity(member: PodMember, required: list[Document], *, anti: bo
         if affinity.required:
             required.append(term)
         else:
-            preferred.append({"weight": affinity.weight, "podAffinityTerm": term})
+            preferred.append({"weight": 1, "podAffinityTerm": term})
         message = f"{affinity.service} is found only in the same namespace"
         member.notes.add_if(stack != names.stack, "x-swarmlet.placement.affinity", message)
     return _build_affinity_rules(required, preferred)

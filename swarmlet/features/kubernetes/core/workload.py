@@ -17,14 +17,12 @@ from swarmlet.features.kubernetes.core.jobs import build_job_manifest, build_run
 from swarmlet.features.kubernetes.core.pod import uses_slot
 from swarmlet.features.kubernetes.core.pod_groups import PodGroup, PodMember
 from swarmlet.features.kubernetes.core.storage import PodVolumes
-from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, SelectPolicy
+from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.spec import RestartCondition, ServiceMode
 
 REVISION_HISTORY_LIMIT = 10
-_SELECT_POLICIES = {SelectPolicy.MAX: "Max", SelectPolicy.MIN: "Min", SelectPolicy.DISABLED: "Disabled"}
 _AUTOSCALE_KEY = "x-swarmlet.autoscale"
-KUBERNETES_HPA_TOLERANCE = 0.1
 
 
 def select_workload_kind(storage: PodVolumes) -> str:
@@ -166,8 +164,6 @@ def build_autoscaler_manifests(group: PodGroup, kind: str) -> list[Document]:
     for metric in scaling.metrics:
         message = f"let Prometheus scrape :{metric.port}{metric.path} through the NetworkPolicy, and install an adapter"
         notes.add(f"{_AUTOSCALE_KEY}.metrics", message, BREAKS)
-    has_custom_tolerance = scaling.tolerance != KUBERNETES_HPA_TOLERANCE
-    notes.add_if(has_custom_tolerance, f"{_AUTOSCALE_KEY}.tolerance", "is a setting of the controller manager, 0.1")
 
     autoscaler = names.build_manifest(
         "autoscaling/v2 HorizontalPodAutoscaler",
@@ -175,10 +171,8 @@ def build_autoscaler_manifests(group: PodGroup, kind: str) -> list[Document]:
         minReplicas=scaling.replicas_min,
         maxReplicas=scaling.replicas_max,
         metrics=_build_autoscaler_metrics(scaling),
-        behavior={
-            "scaleUp": _build_scaling_rules(scaling.scale_up),
-            "scaleDown": _build_scaling_rules(scaling.scale_down),
-        },
+        # The tolerance and the rate limit are Kubernetes' defaults.
+        behavior={"scaleDown": {"stabilizationWindowSeconds": ceil_seconds(scaling.stabilization_s)}},
     )
     return [autoscaler]
 
@@ -196,21 +190,6 @@ def _build_pods_metric(metric: PrometheusMetric) -> Document:
     selector = {"matchLabels": metric.labels} if metric.labels else None
     target = {"type": "AverageValue", "averageValue": format_milli_quantity(round(metric.target_average * 1000))}
     return {"type": "Pods", "pods": {"metric": omit_empty(name=metric.name, selector=selector), "target": target}}
-
-
-def _build_scaling_rules(rules: ScalingRules) -> Document:
-    """Convert the limits on scaling up or down to an entry of the autoscaler's `behavior`."""
-    policies = []
-    for policy in rules.policies:
-        for kind, value in (("Percent", policy.percent), ("Pods", policy.tasks)):
-            if value:
-                policies.append({"type": kind, "value": value, "periodSeconds": ceil_seconds(policy.period_s, 1)})
-    window_s = ceil_seconds(rules.stabilization_s)
-    return {
-        "stabilizationWindowSeconds": window_s,
-        "selectPolicy": _SELECT_POLICIES[rules.select],
-        "policies": policies,
-    }
 
 
 def build_disruption_budgets(group: PodGroup) -> list[Document]:

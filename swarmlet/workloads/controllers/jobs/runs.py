@@ -419,7 +419,7 @@ def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
             succeeded_ids.append(run.value.id)
         else:
             failed_ids.append(run.value.id)
-    history_ids = {*succeeded_ids[: policy.history_succeeded], *failed_ids[: policy.history_failed]}
+    history_ids = {*succeeded_ids[: policy.history], *failed_ids[: policy.history]}
 
     deletions: list[Transaction] = []
     for run in finished_runs:

@@ -1,7 +1,7 @@
 """Horizontal autoscaling: set a service's replica count from its tasks' metrics. Does no I/O.
 
-Each metric proposes a count (`propose_replicas`); the largest then passes through stabilization windows and rate
-policies (`stabilization`). Any node can call `assess_autoscaling` for the result and its reasons; the leader acts.
+Each metric proposes a count (`propose_replicas`); the largest then passes through a stabilization window and a rate
+limit (`stabilization`). Any node can call `assess_autoscaling` for the result and its reasons; the leader acts.
 
 - The result is stored as the service's `replicas` and survives deploys (`replicas_after_deploy`). History is stored in
   `autoscaling/SERVICE`, so a new leader continues where the last one stopped.
@@ -27,7 +27,6 @@ from swarmlet.model.service.autoscale import (
     PrometheusMetric,
     ReplicaRecommendation,
     ScaleChange,
-    SelectPolicy,
 )
 from swarmlet.model.spec import ServiceMode, ServiceSpec, get_autoscale_settings
 from swarmlet.model.state import ClusterState
@@ -38,7 +37,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.scaling.proposals import ReplicaProposal, ScaledTask, propose_replicas
 from swarmlet.workloads.controllers.scaling.stabilization import (
     append_recommendation,
-    apply_rate_policies,
+    apply_rate_limit,
     apply_stabilization_window,
     recent_scale_changes,
 )
@@ -65,7 +64,7 @@ class AutoscaleAssessment(Struct, frozen=True):
     recommended: int
     """The replica count from the metrics alone, within the bounds."""
     desired: int
-    """The replica count after stabilization windows and rate policies."""
+    """The replica count after the stabilization window and the rate limit."""
     reasons: tuple[str, ...]
     """Why the count differs from what the metrics proposed; empty if it does not."""
     history: AutoscalerState
@@ -110,7 +109,7 @@ def replicas_after_deploy(new_spec: ServiceSpec, old_spec: ServiceSpec | None) -
 def assess_autoscaling(
     service: Service, tasks: Iterable[Task], history: AutoscalerState | None, observed: ObservedState, now: float
 ) -> AutoscaleAssessment:
-    """Compute an autoscaled service's desired replica count from its metrics, windows and policies."""
+    """Compute an autoscaled service's desired replica count from its metrics and its history."""
     scaling = get_autoscale_settings(service.spec)
     assert scaling is not None, f"{service.id} is not autoscaled"
     current = service.spec.replicas
@@ -120,15 +119,16 @@ def assess_autoscaling(
     proposals = propose_replicas(scaling, current, service.spec.template, scaled_tasks)
     recommended, reasons = _recommend_replicas(scaling, proposals, current)
 
-    # Add it to the history of recommendations (`levels`), which the stabilization windows look at.
+    # Add it to the history of recommendations (`levels`), which the stabilization window looks at.
     old_history = history
     if old_history is None:
-        old_history = AutoscalerState(service=service.id, levels=(_build_recommendation(now, current),), seen_at=now)
+        first_recommendation = ReplicaRecommendation(since=now, replicas=current)
+        old_history = AutoscalerState(service=service.id, levels=(first_recommendation,), seen_at=now)
     recommendations = _extend_recommendations(scaling, old_history, current, recommended, now)
     new_history = old_history.model_copy(update={"levels": recommendations, "seen_at": now})
 
     # A count outside the service's minimum and maximum is corrected at once. Any other change is limited first by the
-    # stabilization window, and then by the rate policies.
+    # stabilization window, and then by the rate limit.
     recheck_times: list[float] = []
     is_out_of_bounds = scaling.clamp_replicas(current) != current
     if is_out_of_bounds:
@@ -136,10 +136,9 @@ def assess_autoscaling(
         desired = recommended
         reasons = [f"its bounds are {scaling.replicas_min} and {scaling.replicas_max}"]
     else:
-        stabilized = apply_stabilization_window(scaling, recommendations, current, recommended, now)
-        rules = scaling.scale_up if stabilized.replicas > current else scaling.scale_down
+        stabilized = apply_stabilization_window(scaling.stabilization_s, recommendations, current, recommended, now)
         past_changes = old_history.moves  # the recent changes of the replica count, with their times
-        rate_limited = apply_rate_policies(rules, past_changes, current, stabilized.replicas, now)
+        rate_limited = apply_rate_limit(past_changes, current, stabilized.replicas, now)
         desired = rate_limited.replicas
         for limit in (stabilized, rate_limited):
             if limit.reason:
@@ -153,7 +152,7 @@ def assess_autoscaling(
         write_due_at = now
     else:
         is_scale_down_pending = recommended < current
-        write_due_at = _history_write_due_at(scaling, old_history, new_history, is_scale_down_pending)
+        write_due_at = _history_write_due_at(old_history, new_history, is_scale_down_pending)
     recheck_times.append(write_due_at)
     future_times = [moment for moment in recheck_times if now < moment < math.inf]
 
@@ -172,44 +171,36 @@ def assess_autoscaling(
 def _extend_recommendations(
     scaling: Autoscale, history: AutoscalerState, current: int, recommended: int, now: float
 ) -> tuple[ReplicaRecommendation, ...]:
-    """Return the past recommendations that are still within a stabilization window, followed by the new one."""
-    recommendations = history.levels  # oldest first; each is a range of replica counts from `low` to `high`
+    """Return the past recommendations that are still within the stabilization window, followed by the new one."""
+    recommendations = history.levels  # oldest first
 
     # While a scale-down is pending, the leader regularly writes the history as a heartbeat, and `seen_at` is the time
     # of the last write. A heartbeat counts as missed once it is a whole interval late.
-    was_scale_down_pending = recommendations[-1].high < current
+    was_scale_down_pending = recommendations[-1].replicas < current
     has_missed_heartbeat = now > history.seen_at + 2 * HEARTBEAT_INTERVAL_S
     if was_scale_down_pending and has_missed_heartbeat:
         # No leader has watched the metrics for a while, so the load may have been high meanwhile. Assume that the
         # current count was needed during that gap, which restarts the scale-down window.
-        recommendations = (*recommendations, _build_recommendation(history.seen_at, current))
+        recommendations = (*recommendations, ReplicaRecommendation(since=history.seen_at, replicas=current))
 
-    longest_window_s = max(scaling.scale_up.stabilization_s, scaling.scale_down.stabilization_s)
-    return append_recommendation(recommendations, recommended, now, longest_window_s)
+    return append_recommendation(recommendations, recommended, now, scaling.stabilization_s)
 
 
 def _history_write_due_at(
-    scaling: Autoscale, old_history: AutoscalerState, new_history: AutoscalerState, is_scale_down_pending: bool
+    old_history: AutoscalerState, new_history: AutoscalerState, is_scale_down_pending: bool
 ) -> float:
     """Return when the history must be written even though the replica count is unchanged; infinity for never."""
     # `levels` holds the past recommendations, oldest first.
     stored_recommendation = old_history.levels[-1]
     new_recommendation = new_history.levels[-1]
     # A changed recommendation is stored, but not too soon after the previous one.
-    stored_range = (stored_recommendation.low, stored_recommendation.high)
-    new_range = (new_recommendation.low, new_recommendation.high)
-    if new_range != stored_range:
+    if new_recommendation.replicas != stored_recommendation.replicas:
         return stored_recommendation.since + WRITE_INTERVAL_MIN_S
     # While a scale-down waits for its stabilization window, write the history regularly. These heartbeats prove to the
     # next leader that the metrics were watched, and stayed low, for the whole time.
-    if is_scale_down_pending and scaling.scale_down.select is not SelectPolicy.DISABLED:
+    if is_scale_down_pending:
         return old_history.seen_at + HEARTBEAT_INTERVAL_S
     return math.inf
-
-
-def _build_recommendation(since: float, replicas: int) -> ReplicaRecommendation:
-    """Return a history entry that recommends exactly `replicas`, from the time `since`."""
-    return ReplicaRecommendation(since=since, low=replicas, high=replicas)
 
 
 def _recommend_replicas(
@@ -315,16 +306,14 @@ def _build_transaction(
         history_write = build_write(history, stored_history, f"{summary} is refused: {refused}")
         return history_write.with_preconditions(service.unchanged_precondition)
 
-    # Record the change twice: in `moves` for the rate policies, and in `changes` for display to users.
-    scaling = get_autoscale_settings(spec)
-    assert scaling is not None
+    # Record the change twice: in `moves` for the rate limit, and in `changes` for display to users.
     added_replicas = desired - current
     all_moves = (*history.moves, (now, added_replicas))
-    history = history.model_copy(update={"moves": recent_scale_changes(scaling, all_moves, now)})
+    history = history.model_copy(update={"moves": recent_scale_changes(all_moves, now)})
     scaling_event = ScaleChange(at=now, before=current, after=desired, why=assessment.explanation)
     history = _with_scaling_event(history, scaling_event)
 
-    # The new count and the history commit together, so the rate policies never miss a change.
+    # The new count and the history commit together, so the rate limit never misses a change.
     service_write = service.build_update(f"{summary}: {assessment.explanation}", spec=admission.change.services[id_])
     return service_write.merge(build_write(history, stored_history))
 

@@ -20,6 +20,8 @@ from swarmlet.model.observed import TaskUsage
 from swarmlet.model.service.autoscale import Autoscale
 from swarmlet.model.spec import TaskTemplate
 
+TOLERANCE = 0.1
+"""The relative deviation from the target that causes no scaling, as in Kubernetes."""
 ROUNDING_DIGITS = 6
 """Decimal places kept before rounding up, so that 3.0000000004 gives 3."""
 
@@ -76,10 +78,10 @@ def propose_replicas(
     proposals: list[ReplicaProposal] = []
     if scaling.cpu_percent:
         samples = _sample_resource(all_tasks, scaling.cpu_percent, _cpu_base_milli, attrgetter("cpu_milli"))
-        proposals.append(_propose("cpu", scaling.cpu_percent, " %", samples, current, scaling.tolerance))
+        proposals.append(_propose("cpu", scaling.cpu_percent, " %", samples, current))
     if scaling.memory_percent:
         samples = _sample_resource(all_tasks, scaling.memory_percent, _memory_base_bytes, attrgetter("memory_bytes"))
-        proposals.append(_propose("memory", scaling.memory_percent, " %", samples, current, scaling.tolerance))
+        proposals.append(_propose("memory", scaling.memory_percent, " %", samples, current))
 
     # A custom metric has the same absolute target for every task.
     scrape_problem = _find_scrape_problem(tasks)
@@ -90,7 +92,7 @@ def propose_replicas(
         for task in all_tasks:
             value = task.usage.metrics.get(key) if task.usage else None
             samples.append(_TaskSample(task.ready, value, target, assumed_value=target))
-        proposals.append(_propose(metric.name, target, "", samples, current, scaling.tolerance, scrape_problem))
+        proposals.append(_propose(metric.name, target, "", samples, current, scrape_problem))
     return proposals
 
 
@@ -134,12 +136,12 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 
 
 def _propose(
-    metric: str, target: float, unit: str, samples: list[_TaskSample], current: int, tolerance: float, problem: str = ""
+    metric: str, target: float, unit: str, samples: list[_TaskSample], current: int, problem: str = ""
 ) -> ReplicaProposal:
     """Compute the replica count that one metric calls for.
 
     `metric`, `target`, `unit` and `problem`, the reported reason for missing samples, are used only in the explanation.
-    The `current` count is kept if the usage differs from its target by no more than the fraction `tolerance`.
+    The `current` count is kept if the usage differs from its target by no more than `TOLERANCE`.
     """
     groups = _SampleGroups()
     for sample in samples:
@@ -161,7 +163,7 @@ def _propose(
     # A ratio above 1 means that the measured tasks use more than their target.
     measured_values = [sample.value or 0.0 for sample in groups.measured]
     ratio = _usage_ratio(measured_values, groups.measured)
-    replicas = _replicas_for_ratio(ratio, groups, current, tolerance)
+    replicas = _replicas_for_ratio(ratio, groups, current)
 
     # Explain the result to the user.
     measured_tasks = _format_count(len(groups.measured), "task")
@@ -176,12 +178,12 @@ def _propose(
     return ReplicaProposal(metric, replicas, f"{explanation} -> {_format_count(replicas, 'replica')}")
 
 
-def _replicas_for_ratio(ratio: float, groups: _SampleGroups, current: int, tolerance: float) -> int:
+def _replicas_for_ratio(ratio: float, groups: _SampleGroups, current: int) -> int:
     """Return the replica count for a ratio of usage to target, allowing for tasks that were not measured."""
     # Unready tasks matter only when scaling up, because they will soon take over part of the load.
     unready_samples = groups.unready if ratio > 1 else []
     if not groups.missing and not unready_samples:
-        if abs(1 - ratio) <= tolerance:
+        if abs(1 - ratio) <= TOLERANCE:
             return current
         return _ceil(ratio * len(groups.measured))
 
@@ -195,7 +197,7 @@ def _replicas_for_ratio(ratio: float, groups: _SampleGroups, current: int, toler
     adjusted_ratio = _usage_ratio(values, counted_samples)
 
     # The assumptions may cancel the change, but must not reverse it.
-    is_within_tolerance = abs(1 - adjusted_ratio) <= tolerance
+    is_within_tolerance = abs(1 - adjusted_ratio) <= TOLERANCE
     has_reversed_direction = is_scale_down != (adjusted_ratio < 1)
     if is_within_tolerance or has_reversed_direction:
         return current

@@ -16,6 +16,8 @@ from swarmlet.model.revisions import Rollout, RolloutState
 from swarmlet.model.service.rollout import CanaryAnalysis
 from swarmlet.model.state import ClusterState
 
+SLOW_PERCENT_MAX = 1.0
+"""The latency limit applies at the 99th percentile, so this share of the requests may be slower."""
 PERCENT_DIGITS = 9
 """Percentages are rounded before comparing: in floating point, 100 - 99.9 is less than 0.1."""
 
@@ -94,8 +96,7 @@ def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
     # Each check has the number of bad requests, the allowed percentage of them, and the words for the message.
     checks = (
         (total.errors, limits.error_percent_max, "failed"),
-        # A latency limit at the 99th percentile allows 1 % of the requests to be slower.
-        (total.slow, 100 - limits.percentile, f"took longer than {limits.latency_s_max:g} s"),
+        (total.slow, SLOW_PERCENT_MAX, f"took longer than {limits.latency_s_max:g} s"),
     )
     for bad_count, percent_max, symptom in checks:
         percent = 100 * bad_count / total.requests

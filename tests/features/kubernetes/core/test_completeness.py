@@ -23,7 +23,6 @@ NOTED_AS_A_WHOLE = {
         "BackupPolicy",
         "Canary",
         "ForwardAuth",
-        "IngressCanary",
         "PathRewrite",
         "RegexRedirect",
         "RequestRateLimit",
@@ -56,8 +55,8 @@ WITHOUT_EFFECT = {
 }
 REWRITE = {"pattern": "a", "replacement": "b"}
 MIDDLEWARE = {
-    "allow_from": ["192.0.2.0/24"], "rate": {"requests_per_s": 1, "burst": 1}, "regex_redirects": [REWRITE],
-    "users": {"a": "b"}, "forward_auth": [{"service": "a.b", "port": 1}], "rewrites": [REWRITE],
+    "allow_from": ["192.0.2.0/24"], "rate": {"requests_per_s": 1, "burst": 1},
+    "users": {"a": "b"}, "forward_auth": [{"service": "a.b", "port": 1}],
     "request_headers": {"a": "b"}, "response_headers": {"a": "b"},
 }  # fmt: skip
 CONSTRAINT = {"attribute": "node.labels.a", "value": "b"}
@@ -97,7 +96,8 @@ SERVICES: list[dict[str, Any]] = [
         "port_names": {"_a._tcp": 1}, "volume_mode": "per-replica", "balancing": {"prefer": "node"},
         "volume_options": {"v": {"backup": {"schedule": "@daily"}}},
         "ingress": [
-            {"port": 80, "policy": {**MIDDLEWARE, "middlewares": ["m"], "canary": {"service": "a.b", "percent": 1}}},
+            {"port": 80, "policy": {**MIDDLEWARE, "middlewares": ["m"]}},
+            {"port": 80, "path": "/old", "policy": {"regex_redirects": [REWRITE], "rewrites": [REWRITE]}},
             {"port": 81, "path": "/tls", "policy": {"backend_tls": {"server_name": "a"}}},
         ],
         "placement": {

@@ -358,16 +358,16 @@ def test_volume_mounted_twice_is_one_pod_volume() -> None:
 
 
 @pytest.mark.parametrize(
-    ("job", "mode"),
+    ("replicas", "job", "mode"),
     [
-        ("{completions: 3}", "ReadWriteMany"),
-        ("{completions: 3, parallelism: 1}", "ReadWriteOnce"),
-        ("{schedule: '@daily'}", "ReadWriteOnce"),
-        ("{schedule: '@daily', concurrency: allow}", "ReadWriteMany"),
+        (3, "{}", "ReadWriteMany"),
+        (3, "{parallelism: 1}", "ReadWriteOnce"),
+        (1, "{schedule: '@daily'}", "ReadWriteOnce"),
+        (1, "{schedule: '@daily', concurrency: allow}", "ReadWriteMany"),
     ],
 )
-def test_job_claim_access_mode_follows_its_concurrency(job: str, mode: str) -> None:
-    found = export_web(f"volumes: ['d:/d']\nx-swarmlet: {{job: {job}}}", "volumes: {d: }")
+def test_job_claim_access_mode_follows_its_concurrency(replicas: int, job: str, mode: str) -> None:
+    found = export_web(f"volumes: ['d:/d']\nscale: {replicas}\nx-swarmlet: {{job: {job}}}", "volumes: {d: }")
 
     assert only_manifest(found, "PersistentVolumeClaim")["spec"]["accessModes"] == [mode]
 

@@ -205,8 +205,8 @@ def test_placement_becomes_affinities_tolerations_and_priority() -> None:
           priority: 10
           tolerations: [{key: gpu, effect: no-schedule}, {key: a, value: b}]
           placement:
-            affinity: [{service: db}, {node: node.labels.fast==yes, weight: 5}]
-            anti_affinity: [{service: batch, per: node.labels.zone, required: false, weight: 7}]
+            affinity: [{service: db}, {node: node.labels.fast==yes}]
+            anti_affinity: [{service: batch, per: node.labels.zone, required: false}]
         """,
         others={"db": "x", "batch": "x"},
     )
@@ -221,13 +221,13 @@ def test_placement_becomes_affinities_tolerations_and_priority() -> None:
         {"key": "kubernetes.io/arch", "operator": "In", "values": ["arm64"]},
     ]
     (liked,) = affinity["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
-    assert (liked["weight"], liked["preference"]["matchExpressions"][0]["key"]) == (5, "fast")
+    assert (liked["weight"], liked["preference"]["matchExpressions"][0]["key"]) == (1, "fast")
     (beside,) = affinity["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     assert beside["labelSelector"]["matchLabels"]["app.kubernetes.io/name"] == "db"
     (alone,) = affinity["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     assert alone["topologyKey"] == "kubernetes.io/hostname"
     (away,) = affinity["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
-    assert (away["weight"], away["podAffinityTerm"]["topologyKey"]) == (7, "topology.kubernetes.io/zone")
+    assert (away["weight"], away["podAffinityTerm"]["topologyKey"]) == (1, "topology.kubernetes.io/zone")
     assert pod_of_web(found)["topologySpreadConstraints"][0]["topologyKey"] == "topology.kubernetes.io/zone"
     assert pod_of_web(found)["tolerations"] == [
         {"key": "gpu", "operator": "Exists", "effect": "NoSchedule"},
@@ -428,14 +428,16 @@ def test_a_pod_and_a_service_may_have_one_name() -> None:
 
 
 def test_job_is_exported_with_retries_per_completion() -> None:
-    found = export_web("x-swarmlet: {job: {completions: 5, parallelism: 2, retries: 1, backoff: 5s, deadline: 1m}}")
+    found = export_web(
+        "scale: 5\nrestart: on-failure:1\nx-swarmlet: {job: {parallelism: 2, backoff: 5s, deadline: 1m}}"
+    )
 
     assert kinds(found) == ["Job", "NetworkPolicy"]
     spec = only_manifest(found, "Job")["spec"]
     assert (spec["completions"], spec["parallelism"], spec["activeDeadlineSeconds"]) == (5, 2, 60)
     assert (spec["completionMode"], spec["backoffLimitPerIndex"], spec["maxFailedIndexes"]) == ("Indexed", 1, 0)
     assert spec["template"]["spec"]["restartPolicy"] == "Never"
-    assert untranslated_keys(found) == {"x-swarmlet.job", "x-swarmlet.job.backoff", "x-swarmlet.job.completions"}
+    assert untranslated_keys(found) == {"x-swarmlet.job", "x-swarmlet.job.backoff", "deploy.replicas"}
 
 
 def test_a_jobs_ports_are_noted() -> None:
@@ -453,13 +455,13 @@ def test_a_job_with_a_schedule_is_a_cron_job() -> None:
             schedule: "5 30 2 * * *"
             time_zone: Europe/Berlin
             concurrency: replace
-            history: {succeeded: 3, failed: 7}
+            history: 3
         """
     )
 
     spec = only_manifest(found, "CronJob")["spec"]
     assert (spec["schedule"], spec["timeZone"], spec["concurrencyPolicy"]) == ("30 2 * * *", "Europe/Berlin", "Replace")
-    assert (spec["successfulJobsHistoryLimit"], spec["failedJobsHistoryLimit"]) == (3, 7)
+    assert (spec["successfulJobsHistoryLimit"], spec["failedJobsHistoryLimit"]) == (3, 3)
     assert untranslated_keys(found) == {"x-swarmlet.job.schedule"}
     assert (
         only_manifest(export_web("x-swarmlet: {job: {schedule: '@daily'}}"), "CronJob")["spec"]["timeZone"] == "Etc/UTC"

@@ -16,7 +16,7 @@ from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers import ReconcileInput, reconcile
 from tests.api.api_builders import a_single_node_agent, an_api
 
-ONCE = "services: {work: {image: 'work:1', x-swarmlet: {job: {completions: 3, retries: 0}}}}"
+ONCE = "services: {work: {image: 'work:1', restart: 'no', deploy: {replicas: 3}, x-swarmlet: {job: {}}}}"
 NIGHTLY = "services: {work: {image: 'work:1', x-swarmlet: {job: {schedule: '30 2 * * *', time_zone: Europe/Berlin}}}}"
 YAML = {"Content-Type": "application/yaml"}
 

@@ -93,8 +93,8 @@ async def test_plan_shows_a_jobs_completions(api: TestClient[Any, Any], tmp_path
     file = tmp_path / "compose.yaml"
     file.write_text(
         "services:\n"
-        "  nightly: {image: 'work:1', x-swarmlet: {job: {schedule: '@daily', completions: 2}}}\n"
-        "  once: {image: 'work:1', x-swarmlet: {job: {completions: 3}}}\n"
+        "  nightly: {image: 'work:1', deploy: {replicas: 2}, x-swarmlet: {job: {schedule: '@daily'}}}\n"
+        "  once: {image: 'work:1', deploy: {replicas: 3}, x-swarmlet: {job: {}}}\n"
     )
 
     table = (await command(api, "plan", "shop", "-f", str(file))).stdout.splitlines()

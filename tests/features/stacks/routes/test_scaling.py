@@ -51,7 +51,7 @@ async def test_past_changes_and_recommendations_are_listed(tmp_path: Path) -> No
     service = Service(id=ServiceId("shop.web"), stack=StackName("shop"), spec=spec, revision=TEMPLATE.revision())
     record = AutoscalerState(
         service=service.id,
-        levels=(ReplicaRecommendation(since=10.0, low=4, high=4),),
+        levels=(ReplicaRecommendation(since=10.0, replicas=4),),
         changes=(
             ScaleChange(at=5.0, before=1, after=2, why="first"),
             ScaleChange(at=9.0, before=2, after=4, why="cpu"),

@@ -13,7 +13,7 @@ from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job, re
 
 def test_run_history_and_tasks_per_run_are_bounded() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
-    cluster.deploy(a_job(completions=TASKS_KEPT_MAX + 5, history_succeeded=2))
+    cluster.deploy(a_job(completions=TASKS_KEPT_MAX + 5, history=2))
     cluster.until_over()
     for number in range(3):
         request_run(cluster, str(number))
@@ -28,7 +28,7 @@ def test_run_history_and_tasks_per_run_are_bounded() -> None:
 def test_zero_history_keeps_the_awaited_run_without_its_tasks() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
     cluster.failures = {1: 1}
-    job = a_job(retries=0, history_succeeded=0, history_failed=0).services["work"]
+    job = a_job(retries=0, history=0).services["work"]
     app = a_service("app", depends_on={"work": DependencyCondition.COMPLETED})
     cluster.deploy(a_stack(job, app))
     cluster.settle()
@@ -45,13 +45,13 @@ def test_zero_history_keeps_the_awaited_run_without_its_tasks() -> None:
 def test_zero_history_keeps_a_failed_run_while_the_next_revision_cannot_start() -> None:
     cluster = JobCluster.of("n1")
     cluster.endless = True
-    cluster.deploy(a_job("1", ServiceMode.GLOBAL, history_failed=0))
+    cluster.deploy(a_job("1", ServiceMode.GLOBAL, history=0))
     cluster.settle()
     cluster.set_liveness("n1", Liveness.DEAD)
-    cluster.deploy(a_job("2", ServiceMode.GLOBAL, history_failed=0))
+    cluster.deploy(a_job("2", ServiceMode.GLOBAL, history=0))
     cluster.settle()
 
-    cluster.deploy(a_job("1", ServiceMode.GLOBAL, history_failed=0))
+    cluster.deploy(a_job("1", ServiceMode.GLOBAL, history=0))
     cluster.set_liveness("n1", Liveness.ALIVE)
     cluster.endless = False
 
@@ -60,7 +60,7 @@ def test_zero_history_keeps_a_failed_run_while_the_next_revision_cannot_start() 
 
 def test_zero_history_deletes_scheduled_runs() -> None:
     cluster = JobCluster.of("n1", "n2", "n3")
-    cluster.deploy(a_job(schedule="0 0 * * *", history_succeeded=0))
+    cluster.deploy(a_job(schedule="0 0 * * *", history=0))
     cluster.settle()
     request_run(cluster)
     cluster.until_over()

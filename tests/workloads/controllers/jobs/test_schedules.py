@@ -134,15 +134,15 @@ def test_a_changed_schedule_counts_from_its_deployment() -> None:
 
 
 def test_scheduled_runs_beyond_the_history_limit_are_deleted() -> None:
-    cluster = a_cluster(history_succeeded=2, history_failed=1, retries=0)
+    cluster = a_cluster(history=2, retries=0)
     for minute in range(8):
         cluster.failures = {1: int(minute < 4)}
         at(cluster, MINUTE + 60 * minute)
         cluster.until_over()
     cluster.settle()
 
-    assert [run.number for run in cluster.runs()] == [4, 7, 8]
-    assert len(cluster.state.tasks) == 3
+    assert [run.number for run in cluster.runs()] == [3, 4, 7, 8]
+    assert len(cluster.state.tasks) == 4
 
 
 # Time zones and DST

@@ -57,7 +57,7 @@ class JobLife(SlowLeaders):
         self, mode: ServiceMode, history: int, redeployed_at_last: bool, endless: bool, seconds: int, **policy: object
     ) -> None:
         self.mode, self.history, self.redeployed_at_last = mode, history, redeployed_at_last
-        self.policy = {**policy, "backoff_s": 2, "history_succeeded": history, "history_failed": history}
+        self.policy = {**policy, "backoff_s": 2, "history": history}
         self.cluster = JobCluster(endless=endless)
         for name in NODES:
             self.cluster.add_node(name)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from swarmlet.model.ids import StackName
 from swarmlet.model.observed import Liveness
-from swarmlet.model.service.autoscale import PrometheusMetric, ScalePolicy, ScalingRules
+from swarmlet.model.service.autoscale import PrometheusMetric
 from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX, WRITE_INTERVAL_MIN_S
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -17,8 +17,7 @@ from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, a_service, a_stack, assert_refused
 from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu
 
-SHORT = ScalingRules(stabilization_s=30, policies=(ScalePolicy(percent=100),))
-FAST = by_cpu(scale_down=SHORT)
+FAST = by_cpu(stabilization_s=30)
 """A target of 50 of the 100 millicores reserved per task, and a 30 s scale-down window."""
 
 
@@ -37,7 +36,7 @@ def test_a_service_follows_its_load_up_at_once_and_down_after_the_window() -> No
     assert len(cluster.ready()) == 2
 
 
-def test_scale_up_is_limited_by_the_rate_policies() -> None:
+def test_scale_up_is_limited_by_the_rate_limit() -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_max=100))
 
     cluster.live(60, load_milli=4_000)
@@ -100,19 +99,6 @@ def test_period_without_a_leader_restarts_the_window() -> None:
     cluster.live(15, load_milli=50)
 
     assert cluster.replicas == 1
-
-
-def test_slow_policy_scales_stepwise_without_another_window() -> None:
-    slowly = ScalingRules(stabilization_s=30, policies=(ScalePolicy(tasks=1, period_s=120),))
-    cluster = ScaledCluster.with_service(by_cpu(scale_down=slowly))
-    cluster.live(180, load_milli=250)
-    assert cluster.replicas == 5
-    cluster.counts.clear()
-
-    cluster.live(450, load_milli=50)
-
-    kept_s = {number: cluster.counts.count(number) * LOOK_S for number in (4, 3, 2)}
-    assert kept_s == {4: 120, 3: 120, 2: 120}
 
 
 def test_unavailable_metric_blocks_scale_down_but_not_scale_up() -> None:
@@ -228,14 +214,13 @@ LOADS = st.lists(st.tuples(st.integers(1, 12), st.integers(0, 1_000)), min_size=
 def test_bounds_and_windows_hold_whatever_the_load(
     loads: list[tuple[int, int]], least: int, more: int, window_s: int
 ) -> None:
-    down = SHORT.model_copy(update={"stabilization_s": window_s})
-    cluster = ScaledCluster.with_service(by_cpu(least + more, least, scale_down=down), replicas=least)
+    cluster = ScaledCluster.with_service(by_cpu(least + more, least, stabilization_s=window_s), replicas=least)
     expected: list[tuple[float, int]] = [(cluster.now, least)]
     for looks, load in loads:
         for _ in range(looks):
             before = cluster.replicas
             cluster.live(LOOK_S, load)
-            expected.append((cluster.now, cluster.record.levels[-1].high))
+            expected.append((cluster.now, cluster.record.levels[-1].replicas))
             assert least <= cluster.replicas <= least + more
             if cluster.replicas < before:
                 recent = [number for at, number in expected if at > cluster.now - window_s]
@@ -245,7 +230,7 @@ def test_bounds_and_windows_hold_whatever_the_load(
 @settings(max_examples=scaled(15))
 @given(st.integers(0, 900), st.integers(1, 10), st.sampled_from([0.0, 0.03]), st.integers())
 def test_constant_load_converges(load: int, replicas: int, noise: float, seed: int) -> None:
-    cluster = ScaledCluster.with_service(by_cpu(replicas_max=20, scale_down=SHORT), replicas=replicas)
+    cluster = ScaledCluster.with_service(by_cpu(replicas_max=20, stabilization_s=30), replicas=replicas)
     cluster.live(150, load)
     settled, random = cluster.replicas, Random(seed)
 

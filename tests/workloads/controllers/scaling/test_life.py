@@ -9,7 +9,6 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from swarmlet.model.observed import Liveness
-from swarmlet.model.service.autoscale import ScalePolicy, ScalingRules
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX
 from swarmlet.workloads.controllers.scaling.stabilization import RATE_HISTORY_MAX, RECOMMENDATIONS_MAX
@@ -18,7 +17,7 @@ from tests.workloads.controllers.controllers_builders import APP
 from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu
 
 NODES = ("n1", "n2", "n3")
-DOWN = ScalingRules(stabilization_s=30, policies=(ScalePolicy(percent=100),))
+WINDOW_S = 30
 TARGET_MILLI = 50
 
 
@@ -26,7 +25,7 @@ class AutoscaledLife(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
         self.least, self.most = 1, 6
-        self.cluster = ScaledCluster.with_service(by_cpu(self.most, self.least, scale_down=DOWN))
+        self.cluster = ScaledCluster.with_service(by_cpu(self.most, self.least, stabilization_s=WINDOW_S))
         self.stale: list[Transaction] = []
 
     @rule(seconds=st.integers(1, 60), load=st.integers(0, 1_000))
@@ -36,7 +35,7 @@ class AutoscaledLife(RuleBasedStateMachine):
     @rule(least=st.integers(1, 4), more=st.integers(0, 6), version=st.sampled_from("123"))
     def deploy(self, least: int, more: int, version: str) -> None:
         self.least, self.most = least, least + more
-        scaling = by_cpu(self.most, self.least, scale_down=DOWN)
+        scaling = by_cpu(self.most, self.least, stabilization_s=WINDOW_S)
         self.cluster.deploy(a_scaled_stack(scaling, version=version, replicas=least))
 
     @rule(name=st.sampled_from(NODES), liveness=st.sampled_from(Liveness))
@@ -85,7 +84,7 @@ class AutoscaledLife(RuleBasedStateMachine):
         self.cluster.silent = set()
         expected = 3
         load = expected * TARGET_MILLI - 10  # margin, because per-task usage is rounded
-        self.cluster.live(60 + DOWN.stabilization_s * 4 + 20 * LOOK_S, load)
+        self.cluster.live(60 + WINDOW_S * 4 + 20 * LOOK_S, load)
         assert self.cluster.replicas == max(self.least, min(expected, self.most))
         assert len(self.cluster.ready()) == self.cluster.replicas
 

@@ -1,62 +1,49 @@
-"""Stabilization windows and rate policies, which turn a recommendation into a replica count."""
+"""The stabilization window and the rate limit, which turn a recommendation into a replica count."""
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmlet.model.service.autoscale import (
-    SCALE_DOWN,
-    SCALE_UP,
-    Autoscale,
     ReplicaRecommendation,
-    ScalePolicy,
-    ScalingRules,
-    SelectPolicy,
 )
 from swarmlet.workloads.controllers.scaling.stabilization import (
     RECOMMENDATIONS_MAX,
     SLICES_PER_WINDOW,
     append_recommendation,
-    apply_rate_policies,
+    apply_rate_limit,
     apply_stabilization_window,
 )
 from tests.tiers import scaled
 
-SCALING = Autoscale(
-    replicas_max=100,
-    scale_up=SCALE_UP.model_copy(update={"stabilization_s": 60}),
-    scale_down=SCALE_DOWN.model_copy(update={"stabilization_s": 300}),
-)
+WINDOW_S = 300
 
 
 def levels(*pairs: tuple[float, int]) -> tuple[ReplicaRecommendation, ...]:
-    return tuple(ReplicaRecommendation(since=since, low=replicas, high=replicas) for since, replicas in pairs)
+    return tuple(ReplicaRecommendation(since=since, replicas=replicas) for since, replicas in pairs)
 
 
 def test_scale_down_waits_for_the_highest_recommendation_to_leave_the_window() -> None:
     past = levels((0, 8), (100, 5), (200, 3))
 
-    held = apply_stabilization_window(SCALING, past, current=8, desired=3, now=250)
+    held = apply_stabilization_window(WINDOW_S, past, current=8, desired=3, now=250)
     assert held[0] == 8
     assert held[1] == "the highest recommendation of the last 300 s applies"
     assert held[2] == 400, "8 held until 100"
-    assert apply_stabilization_window(SCALING, past, current=8, desired=3, now=400)[0] == 5
-    assert apply_stabilization_window(SCALING, past, current=5, desired=3, now=500) == (3, "", None)
+    assert apply_stabilization_window(WINDOW_S, past, current=8, desired=3, now=400)[0] == 5
+    assert apply_stabilization_window(WINDOW_S, past, current=5, desired=3, now=500) == (3, "", None)
 
 
-def test_scale_up_uses_the_lowest_recommendation_in_its_window() -> None:
+def test_scale_up_has_no_window() -> None:
     past = levels((0, 2), (100, 6))
 
-    assert apply_stabilization_window(SCALING, past, current=2, desired=6, now=130)[:1] == (2,)
-    assert apply_stabilization_window(SCALING, past, current=2, desired=6, now=160) == (6, "", None)
-    at_once = SCALING.model_copy(update={"scale_up": SCALE_UP})
-    assert apply_stabilization_window(at_once, past, current=2, desired=6, now=100) == (6, "", None)
+    assert apply_stabilization_window(WINDOW_S, past, current=2, desired=6, now=100) == (6, "", None)
 
 
 def test_earlier_high_recommendation_does_not_reverse_a_scale_down() -> None:
     past = levels((0, 9), (100, 3))
 
-    assert apply_stabilization_window(SCALING, past, current=5, desired=3, now=150)[0] == 5, (
+    assert apply_stabilization_window(WINDOW_S, past, current=5, desired=3, now=150)[0] == 5, (
         "9 was wanted, 3 is: it stays at 5"
     )
 
@@ -83,8 +70,7 @@ def test_recommendation_history_stays_bounded_and_covers_the_window(
         seen.append((now, replicas))
         assert len(kept) <= RECOMMENDATIONS_MAX
         within = [value for at, value in seen if at > now - window_s]
-        assert max([level.high for level in kept]) >= max(within, default=0)
-        assert min([level.low for level in kept]) <= min(within, default=99)
+        assert max([level.replicas for level in kept]) >= max(within, default=0)
 
 
 @settings(max_examples=scaled(100))
@@ -101,67 +87,46 @@ def test_recommendation_counts_for_at_most_the_window_plus_one_slice(
     kept: tuple[ReplicaRecommendation, ...] = ()
     all_of_them: tuple[ReplicaRecommendation, ...] = ()
     now = 0.0
-    exact, longer = (with_windows(duration_s) for duration_s in (window_s, window_s * (1 + 1 / SLICES_PER_WINDOW)))
+    longer_s = window_s * (1 + 1 / SLICES_PER_WINDOW)
     for number, gap_s in enumerate(gaps_s):
         now += gap_s
         replicas = peaks.get(number, 4 + number % 2)
         kept = append_recommendation(kept, replicas, now, window_s)
-        if not all_of_them or all_of_them[-1].high != replicas:
+        if not all_of_them or all_of_them[-1].replicas != replicas:
             all_of_them += levels((now, replicas))
 
-        chosen = apply_stabilization_window(exact, kept, current, replicas, now)[0]
+        chosen = apply_stabilization_window(window_s, kept, current, replicas, now)[0]
         bounds = [
-            apply_stabilization_window(scaling, all_of_them, current, replicas, now)[0] for scaling in (exact, longer)
+            apply_stabilization_window(span_s, all_of_them, current, replicas, now)[0]
+            for span_s in (window_s, longer_s)
         ]
         assert min(bounds) <= chosen <= max(bounds)
 
 
-def with_windows(seconds: float) -> Autoscale:
-    return Autoscale(
-        replicas_max=100,
-        scale_up=SCALE_UP.model_copy(update={"stabilization_s": seconds}),
-        scale_down=SCALE_DOWN.model_copy(update={"stabilization_s": seconds}),
-    )
-
-
 def test_an_old_peak_is_forgotten_however_often_the_recommendation_changes() -> None:
-    scaling = with_windows(600)
     kept = append_recommendation((), 20, now=0, window_s=600)
     for now in range(5, 700, 5):
         kept = append_recommendation(kept, 5 + now // 5 % 2, now, window_s=600)
 
-    assert apply_stabilization_window(scaling, kept, current=20, desired=5, now=700)[0] == 6
+    assert apply_stabilization_window(600, kept, current=20, desired=5, now=700)[0] == 6
 
 
-def test_rate_policies_limit_change_per_period_and_the_largest_wins() -> None:
-    assert apply_rate_policies(SCALE_UP, [], current=2, desired=50, now=0)[0] == 6, "4 more"
-    assert apply_rate_policies(SCALE_UP, [], current=10, desired=50, now=0)[0] == 20, "twice as many"
-    assert apply_rate_policies(SCALE_UP, [(0, 10)], current=20, desired=50, now=10)[:1] == (20,), (
-        "the period's share is used up"
-    )
-    assert apply_rate_policies(SCALE_UP, [(0, 10)], current=20, desired=50, now=15)[0] == 40
-    assert apply_rate_policies(SCALE_UP, [(0, 10)], current=20, desired=50, now=10)[2] == 15
-
-
-def test_select_min_uses_the_smallest_change_and_disabled_allows_none() -> None:
-    policies = (ScalePolicy(percent=50, period_s=60), ScalePolicy(tasks=1, period_s=60))
-    down = ScalingRules(policies=policies, select=SelectPolicy.MIN)
-
-    assert apply_rate_policies(down, [], current=10, desired=1, now=0)[0] == 9
-    assert (
-        apply_rate_policies(down.model_copy(update={"select": SelectPolicy.MAX}), [], current=10, desired=1, now=0)[0]
-        == 5
-    )
-    off = apply_rate_policies(
-        down.model_copy(update={"select": SelectPolicy.DISABLED}), [], current=10, desired=1, now=0
-    )
-    assert off == (10, "scaling down is disabled", None)
+def test_rate_limit_allows_twice_the_tasks_or_four_more_per_period() -> None:
+    assert apply_rate_limit([], current=2, desired=50, now=0)[0] == 6, "4 more"
+    assert apply_rate_limit([], current=10, desired=50, now=0)[0] == 20, "twice as many"
+    assert apply_rate_limit([(0, 10)], current=20, desired=50, now=10)[:1] == (20,), "the period's share is used up"
+    assert apply_rate_limit([(0, 10)], current=20, desired=50, now=15)[0] == 40
+    assert apply_rate_limit([(0, 10)], current=20, desired=50, now=10)[2] == 15
 
 
 @pytest.mark.parametrize("desired", [1, 10, 100])
-def test_rate_policy_never_moves_away_from_the_target(desired: int) -> None:
+def test_rate_limit_never_moves_away_from_the_target(desired: int) -> None:
     used_up = [(0.0, 30), (1.0, -30)]
 
-    for rules in (SCALE_UP, SCALE_DOWN):
-        number = apply_rate_policies(rules, used_up, current=10, desired=desired, now=2)[0]
-        assert min(10, desired) <= number <= max(10, desired)
+    number = apply_rate_limit(used_up, current=10, desired=desired, now=2)[0]
+
+    assert min(10, desired) <= number <= max(10, desired)
+
+
+def test_scale_down_has_no_rate_limit() -> None:
+    assert apply_rate_limit([(0, -50)], current=50, desired=1, now=1) == (1, "", None)

@@ -12,7 +12,7 @@ from swarmlet.workloads.controllers.services.canary_analysis import active_canar
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 HOLD_S = 30
-CANARY = Canary(steps=(25, 50), hold_s=HOLD_S, analysis=CanaryAnalysis(latency_s_max=0.5, percentile=99.9))
+CANARY = Canary(steps=(25, 50), hold_s=HOLD_S, analysis=CanaryAnalysis(latency_s_max=0.5))
 
 
 def at_first_step(action: FailureAction = FailureAction.ROLLBACK, replicas: int = 4) -> FakeCluster:
@@ -49,7 +49,7 @@ def test_a_canary_at_its_limits_passes_each_step_after_the_hold() -> None:
     cluster = at_first_step()
 
     for tasks in (1, 2):
-        report(cluster, "n1", 1_000, errors=10, slow=1)
+        report(cluster, "n1", 1_000, errors=10, slow=10)
         assert updated(cluster) == tasks
         hold(cluster)
 
@@ -62,7 +62,7 @@ def test_a_canary_at_its_limits_passes_each_step_after_the_hold() -> None:
     ("errors", "slow", "reason"),
     [
         (6, 0, "6 of 120 requests to the canary failed (5 %, the limit is 1 %)"),
-        (0, 3, "3 of 120 requests to the canary took longer than 0.5 s (2.5 %, the limit is 0.1 %)"),
+        (0, 3, "3 of 120 requests to the canary took longer than 0.5 s (2.5 %, the limit is 1 %)"),
     ],
 )
 def test_counts_summed_over_all_nodes_roll_a_canary_back(errors: int, slow: int, reason: str, replicas: int) -> None:

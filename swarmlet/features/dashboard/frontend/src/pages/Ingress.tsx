@@ -49,9 +49,9 @@ export function IngressPage() {
   );
 }
 
-function describeTarget({ denied, redirect, port, canary, canary_percent }: IngressRouteView): string {
+function describeTarget({ denied, redirect, port }: IngressRouteView): string {
   if (denied) return "denied";
-  return redirect ? `redirect to ${redirect}` : `port ${port}${canary && `, ${canary_percent}% to ${canary}`}`;
+  return redirect ? `redirect to ${redirect}` : `port ${port}`;
 }
 
 function certificateHealth({ valid_until, problem }: CertificateView): string {
