@@ -40,10 +40,7 @@ class IpamPool(ComposeMapping):
     """One address pool in a Compose network's `ipam.config` (IP address management)."""
 
     subnet = key(_subnet, None)
-    """The subnet for the services' static IPs.
-
-    Task IPs still come from each node's own range, and a warning points this out.
-    """
+    """The subnet for static IPs. Task IPs still come from each node's range."""
     ip_range = ignored_key(f"has {_NO_EFFECT_REASON}")
     gateway = ignored_key("has no effect, a task reaches its node by 'host-gateway' in extra_hosts")
     aux_addresses = ignored_key(f"have {_NO_EFFECT_REASON}")

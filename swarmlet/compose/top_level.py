@@ -135,7 +135,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
 
     model = VolumeOptions
     replicas = key(integer(1, VOLUME_COPIES_MAX), _DEFAULT_VOLUME_OPTIONS.replicas)
-    """The number of nodes that hold a copy, from 1 (the default) to 3. Replication is asynchronous."""
+    """Nodes that hold a copy: 1 (the default) to 3. Replication is asynchronous."""
     sync_interval_s = key(
         duration_at_least(duration, 1.0), _DEFAULT_VOLUME_OPTIONS.sync_interval_s, name="sync_interval"
     )
@@ -143,9 +143,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     max_lag_s = key(duration, _DEFAULT_VOLUME_OPTIONS.max_lag_s, name="max_lag")
     """Fail over automatically only if at most this period of writes is lost, including the lease. Default: 60s."""
     lease_s = key(lease_duration, _DEFAULT_VOLUME_OPTIONS.lease_s, name="lease")
-    """The [lease](../concepts/failure-handling.md#leases) of the volume's writers, from 8s to 30s (the default). A
-    shorter one fails over sooner, but stops them during shorter network outages.
-    """
+    """The [lease](../concepts/failure-handling.md#leases) of its writers, as for a service."""
     has_snapshots = key(boolean, True, name="snapshot")
     """`false` leaves it out of the [snapshot before each deployment](../guides/undo.md) and of points in time, so that
     a restore does not change it. For caches and bulk media.
@@ -208,10 +206,9 @@ class VolumeFields(ExternalResourceFields):
     driver = key(one_of("local"), "local")
     """`local` only."""
     driver_opts = key(_read_driver_options, EMPTY, rebase_path=rebase_mount_source, path_suffix=".*")
-    """The `type`, `device` and `o` options of mount(8) that each node uses for the volume, such as `nfs`,
-    `:/export/data` and `addr=10.0.0.5,nfsvers=4`. A network file system gives every node the same data. With `bind` in
-    `o`, the device is a [host path](#host-paths), which may be relative. The values in `o`, such as an SMB password,
-    are stored encrypted.
+    """The `type`, `device` and `o` of mount(8), such as `nfs`, `:/export/data` and `addr=10.0.0.5`. A network file
+    system gives every node the same data. With `bind` in `o`, the device is a [host path](#host-paths), which may be
+    relative. `o` is stored encrypted.
     """
     labels = ignored_key("have no effect: a volume is created on its node when a task first needs it, without labels")
     options = key(VolumeExtensionFields.read, None, name="x-swarmlet")
@@ -271,7 +268,7 @@ class NetworkFields(ExternalResourceFields):
     ipam = nested_key(Ipam, nullable=True)
     """The network's address settings."""
     external = key(_read_external, None, nested_fields=ExternalNameFields)
-    """Use the name without the stack prefix. The network does not need to be created first."""
+    """Use the name without the stack prefix. The network need not exist."""
     internal = key(boolean, False)
     """A service whose networks are all internal cannot connect to external hosts or resolve external names.
 
@@ -510,10 +507,7 @@ class TopLevelFields(ComposeMapping):
     name = key(string, "")
     """The stack's name, unless `swarmlet deploy` is given one or `COMPOSE_PROJECT_NAME` is set."""
     include = unparsed_key(nested_fields=IncludeFields, path_suffix="[]", rebase_path=resolve_relative_path)
-    """Other Compose files to add to the stack, as a list of paths or mappings.
-
-    Paths inside them are relative to their own directory.
-    """
+    """Other Compose files to add: paths or mappings. Paths inside them are relative to their own directory."""
     services = unparsed_key(nested_fields=ServiceFields, path_suffix=".*")
     """The stack's services, by name."""
     volumes = key(read_volumes, None, nullable=True, nested_fields=VolumeFields, path_suffix=".*")

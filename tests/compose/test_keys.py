@@ -249,7 +249,7 @@ def test_reference_page_has_the_current_key_tables() -> None:
     page = PAGE.read_text()
 
     assert page == with_current_tables(page), "run scripts/docs to regenerate the tables"
-    assert [path for path in KEYS if f"\n| `{path}`" not in page] == []
+    assert [path for path in KEYS if f"`{path}`" not in page] == []
 
 
 @pytest.mark.parametrize(

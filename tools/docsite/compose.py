@@ -15,29 +15,66 @@ from swarmlet.compose.keys import ComposeKey, ComposeMapping, KeySupport
 from swarmlet.compose.top_level import KEYS
 
 COMPOSE_PAGE = Path(__file__).parents[2] / "docs/reference/compose.md"
-HEADINGS = {
-    KeySupport.SUPPORTED: "Supported",
-    KeySupport.WARNED: "Accepted with a warning",
-    KeySupport.REFUSED: "Refused",
-}
+_NO_EFFECT = re.compile(r"^ha(s|ve) no effect[,:] ")
+"""The start of most warnings, which the page says once above their table."""
 
 
 def with_current_tables(page: str) -> str:
     """Return the page with the rows of its three key tables regenerated."""
-    descriptions = dict(_docstrings(ComposeMapping))
-    for support, heading in HEADINGS.items():
-        rows = [_row(path, key, descriptions) for path, key in KEYS.items() if key.support is support]
+    rows_by_heading = {
+        "Supported": _supported_rows(),
+        "Accepted with a warning": _unsupported_rows(KeySupport.WARNED),
+        "Refused": _unsupported_rows(KeySupport.REFUSED),
+    }
+    for heading, rows in rows_by_heading.items():
         (table,) = re.finditer(rf"(?ms)^## {heading}\n.*?^\|---\|---\|\n((?:\|[^\n]*\n)*)", page)
         page = page[: table.start(1)] + "".join(rows) + page[table.end(1) :]
     return page
 
 
-def _row(path: str, key: ComposeKey[Any], descriptions: dict[ComposeKey[Any], str]) -> str:
-    text = descriptions.get(key) if key.support is KeySupport.SUPPORTED else key.why
-    if not text:
-        raise ValueError(f"the Compose key {path} needs a docstring below its declaration")
-    parts = f"<br>including: {', '.join(f'`{part}`' for part in key.parts)}" if key.parts else ""
-    return f"| `{path}`{parts} | {text} |\n"
+def _supported_rows() -> Iterator[str]:
+    """Yield a row for each supported key. Keys that a second section shares get one row that refers to the first."""
+    descriptions = dict(_docstrings(ComposeMapping))
+    first_paths: dict[ComposeKey[Any], str] = {}
+    paths_by_row: dict[tuple[str, str], list[str]] = {}  # by the row's key or section, and its text
+    for path, key in KEYS.items():
+        if key.support is not KeySupport.SUPPORTED:
+            continue
+        if key not in descriptions:
+            raise ValueError(f"the Compose key {path} needs a docstring below its declaration")
+        first_path = first_paths.setdefault(key, path)
+        if first_path == path:
+            paths_by_row[path, descriptions[key]] = [path]
+        else:
+            section, first_section = _find_sections(path, first_path)
+            paths_by_row.setdefault((section, f"As under `{first_section}`."), []).append(path)
+    for (_, text), paths in paths_by_row.items():
+        yield _row([f"`{path}`" for path in paths], text)
+
+
+def _find_sections(path: str, other_path: str) -> tuple[str, str]:
+    """Return two key paths without the keys at their ends that they have in common."""
+    keys, other_keys = path.split("."), other_path.split(".")
+    while keys[-1] == other_keys[-1] != "*" and min(len(keys), len(other_keys)) > 1:
+        keys.pop()
+        other_keys.pop()
+    return ".".join(keys), ".".join(other_keys)
+
+
+def _unsupported_rows(support: KeySupport) -> Iterator[str]:
+    """Yield a row for each reason why keys are ignored or refused."""
+    entries_by_reason: dict[str, list[str]] = {}
+    for path, key in KEYS.items():
+        if key.support is support:
+            parts = f"<br>including: {', '.join(f'`{part}`' for part in key.parts)}" if key.parts else ""
+            reason = _NO_EFFECT.sub("", key.why)
+            entries_by_reason.setdefault(reason, []).append(f"`{path}`{parts}")
+    for reason, entries in entries_by_reason.items():
+        yield _row(entries, reason)
+
+
+def _row(entries: list[str], text: str) -> str:
+    return f"| {'<br>'.join(entries)} | {text} |\n"
 
 
 def _docstrings(base: type[ComposeMapping]) -> Iterator[tuple[ComposeKey[Any], str]]:

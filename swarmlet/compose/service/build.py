@@ -135,13 +135,13 @@ class BuildFields(ComposeMapping):
     """The keys of a service's `build` section."""
 
     context = key(_read_context, ".", rebase_path=rebase_context)
-    """The directory with the sources, relative to the Compose file. Default: `.`. Its `.dockerignore` applies."""
+    """The sources' directory, relative to the Compose file. Default: `.`. Its `.dockerignore` applies."""
     dockerfile = key(string, "")
     """The Dockerfile, relative to the context. Default: `Dockerfile`, or else `Containerfile`."""
     dockerfile_inline = key(string, "")
     """The Dockerfile's text, instead of a file."""
     args = key(_read_name_value_mapping, EMPTY, nullable=True, normalize=assignments_to_mapping)
-    """Values for `ARG`: a mapping or a list of NAME=value. A name alone takes the deploying shell's value, if set."""
+    """Values for `ARG`. A name alone takes the deploying shell's value, if set."""
     secrets = list_key(BuildSecretFields, short="source", item_identity=short_or_long_syntax_getter("source"))
     """[Secrets](../guides/building.md#secrets-and-arguments) for `RUN --mount=type=secret`, by name or as a mapping."""
     additional_contexts = key(
@@ -157,9 +157,9 @@ class BuildFields(ComposeMapping):
     platforms = key(list_reader(platform), (), item_identity=scalar_text)
     """The platforms to build for. Default: the service's `platform`, or else those of the cluster's nodes."""
     labels = key(_read_name_value_mapping, EMPTY, normalize=assignments_to_mapping)
-    """Image labels: a mapping or a list of name=value."""
+    """Image labels."""
     no_cache = key(boolean, False)
-    """`true` builds every step again at each deploy, which then always replaces the tasks."""
+    """`true` rebuilds every step, so each deploy replaces the tasks."""
     pull = key(boolean, False)
     """`true` checks for newer base images at each deploy."""
     tags = ignored_key("have no effect, add tags with `swarmlet image tag`")

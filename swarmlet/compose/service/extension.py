@@ -85,9 +85,7 @@ class UpdateConfig(ConvertibleMapping[UpdatePolicy]):
 
     model = UpdatePolicy
     order = key(read.one_of(UpdateOrder.START_FIRST, UpdateOrder.STOP_FIRST), UpdateOrder.STOP_FIRST)
-    """`stop-first` (the default within this section), or `start-first`, which starts the new task before stopping the
-    old one.
-    """
+    """`stop-first` (the default within this section) or `start-first`."""
     parallelism = key(read.integer(0, REPLICAS_MAX), 1)
     """Tasks to replace at a time; 0 means all. Default: 1."""
     delay_s = key(read.duration, 0.0, name="delay")
@@ -148,25 +146,18 @@ class CanaryFields(ConvertibleMapping[Canary]):
     hold_s = key(lambda node: None if read.scalar_as_text(node) == "manual" else read.duration(node), None, name="hold")
     """How long to observe each step, or `manual` (the default) to wait for `swarmlet service rollout resume`."""
     analysis = key(CanaryAnalysisFields.read, None)
-    """Evaluate each step by the ingress requests to the new tasks.
-
-    See [canary analysis](../guides/rollouts.md#canary-analysis).
-    """
+    """[Evaluate each step](../guides/rollouts.md#canary-analysis) by the ingress requests to the new tasks."""
 
 
 class RolloutFields(ComposeMapping):
     """The keys of `x-swarmlet.rollout`."""
 
     blue_green = key(lambda node: read.one_of("rolling", "blue-green")(node) == "blue-green", False, name="strategy")
-    """`rolling` (the default) or `blue-green`, which starts all new tasks next to the old ones, switches traffic when
-    all are ready, and then stops the old ones.
-    """
+    """`rolling` (the default), or `blue-green`, which switches all traffic once all new tasks are ready."""
     canary = key(CanaryFields.read, None)
     """Update a part of the tasks first, in steps."""
     failure_grace_period_s = key(read.duration, _DEFAULT_ROLLOUT.failure_grace_period_s, name="failure_grace_period")
-    """The failure grace period: a new task that keeps failing counts as failed at this age, not counting its start
-    period. Default: 10s.
-    """
+    """The age, after its start period, at which a new task that keeps failing counts as failed. Default: 10s."""
     deadline_s = key(read.positive_duration, _DEFAULT_ROLLOUT.deadline_s, name="deadline")
     """A new task that is not ready after this time counts as failed. Default: 10m."""
 
@@ -205,19 +196,17 @@ class JobFields(ComposeMapping):
     parallelism = key(read.integer(1, COMPLETIONS_MAX), 0)
     """The maximum number of concurrent tasks. Default: all."""
     backoff_s = key(read.duration, _DEFAULT_JOB.backoff_s, name="backoff")
-    """The delay before the first retry. It doubles with each retry, up to 6m. Default: 10s."""
+    """The first retry's delay, which doubles up to 6m. Default: 10s."""
     deadline_s = key(read.positive_duration, 0.0, name="deadline")
     """A run that takes longer fails and is stopped. Default: none."""
     schedule = key(read_schedule, "")
-    """A cron expression with five fields, or six with leading seconds, or "@hourly", "@daily" and so on.
-
-    Without it, the job runs once per deployed revision.
+    """A cron expression (five fields, or six with leading seconds), "@daily" or the like. Default: once per deployed
+    revision.
     """
     time_zone = key(read_time_zone, _DEFAULT_JOB.time_zone)
     """The schedule's time zone, such as Europe/Berlin. Default: UTC."""
     concurrency = key(read.one_of(*ConcurrencyPolicy), _DEFAULT_JOB.concurrency)
-    """What to do if a run is due while another is active: `forbid` (the default) skips it, `replace` cancels the active
-    run, and `allow` runs both.
+    """If a run is due during another: `forbid` (the default) skips it, `replace` cancels the other, `allow` runs both.
     """
     history = key(read.integer(0, HISTORY_MAX), _DEFAULT_JOB.history)
     """How many successful runs to keep with their logs, and how many others. Default: 10 each."""
@@ -281,10 +270,7 @@ class AutoscaleMetricFields(ConvertibleMapping[PrometheusMetric]):
     """An item of `x-swarmlet.autoscale.metrics`."""
 
     prometheus = required_key(PrometheusMetricFields.read, "{port: 9100, name: …, target_average: 10}")
-    """A Prometheus metric that each node scrapes from its tasks.
-
-    All series that match the name and labels are summed.
-    """
+    """A metric that nodes scrape from their tasks. Matching series are summed."""
 
 
 def _read_metrics(node: Node, context: ParseContext) -> tuple[PrometheusMetric, ...]:
@@ -317,9 +303,7 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
     replicas_max = required_key(read.integer(1, REPLICAS_MAX), "10", name="max")
     """The maximum replica count. Required."""
     cpu_percent = key(_read_utilization_percent, 0, name="cpu")
-    """The target average CPU usage, such as `70%`, relative to the `cpus` reservation, or to the limit if there is no
-    reservation.
-    """
+    """The target average usage, such as `70%`, of the `cpus` reservation, or else of the limit."""
     memory_percent = key(_read_utilization_percent, 0, name="memory")
     """The same for memory."""
     metrics = key(_read_metrics, (), nested_fields=AutoscaleMetricFields, path_suffix="[]")
@@ -357,12 +341,10 @@ class LoadBalancingFields(ConvertibleMapping[Balancing]):
 
     model = Balancing
     prefer = key(read.one_of(*Locality), None)
-    """Prefer tasks on the `node` that the client connected to, in its `zone`, or `near` it, while one of them responds.
-
-    `any` ignores where tasks run. Default: `near`, or `any` with `sticky`.
+    """Prefer tasks on the client's `node`, in its `zone`, `near` it, or `any`. Default: `near`, or `any` with `sticky`.
     """
     sticky = key(read.boolean, False)
-    """Send all connections and UDP flows from one address to the same task, until tasks are added or removed."""
+    """Keep each client address on one task, until tasks are added or removed."""
 
 
 class ConnectionFields(ComposeMapping):
@@ -414,46 +396,36 @@ class SwarmletExtensionFields(ComposeMapping):
     """The keys of a service's `x-swarmlet` section, for features that Compose lacks."""
 
     pod = key(_read_pod_name, "")
-    """Services of a stack with the same [pod](../guides/pods.md) name share a network namespace.
-
-    Their tasks with the same number run on one node and reach each other on localhost. They must have the same replica
-    count and use different ports.
+    """Services of a stack with the same [pod](../guides/pods.md) name share a network namespace. They need the same
+    replica count and different ports.
     """
     health = key(HealthProbeFields.read, None)
-    """A health probe that the node runs, in place of a command in the container.
-
-    It uses the timings of `healthcheck`.
-    """
+    """A probe that the node runs in place of `healthcheck.test`, with the timings of `healthcheck`."""
     readiness = key(ReadinessProbeFields.read, None)
-    """A readiness probe. A task that fails it gets no connections but is not restarted."""
+    """A task that fails this probe gets no connections, but is not restarted."""
     max_unavailable = key(_read_max_unavailable, MaxUnavailable())
-    """The disruption budget: how many tasks may be unavailable at once because of drains, moves and updates.
-
-    A number, or a percentage of the replicas such as 25%, rounded up. Default: 1.
+    """How many tasks drains, moves and updates may make unavailable at once: a number, or a percentage (rounded up).
+    Default: 1.
     """
     exclusive = key(read.boolean, False)
-    """Run at most one task at any time, even during a network partition.
-
-    The task runs only while its node holds a lease. Nodes need a static busybox (Debian's busybox-static).
+    """Run at most one task, even during a network partition, under a lease. Nodes need a static busybox (Debian's
+    busybox-static).
     """
     lease_s = key(read.lease_duration, LEASE_S, name="lease")
-    """The [lease](../concepts/failure-handling.md#leases) of an exclusive service or of a volume's only writer, from 8s
-    to 30s (the default). A shorter one fails over sooner, but stops the task during shorter network outages.
+    """The [lease](../concepts/failure-handling.md#leases) of an exclusive service or a volume's only writer: 8s to 30s
+    (the default). A shorter one fails over sooner, but tolerates shorter outages.
     """
     replace_after_s = key(read.duration, None, name="replace_after")
-    """How long a node may be [silent](../concepts/failure-handling.md#silent-nodes) before its tasks of this service
-    are replaced. Default: `scheduling.replace_after` (20s).
+    """How long a node may be [silent](../concepts/failure-handling.md#silent-nodes) before these tasks are replaced.
+    Default: `scheduling.replace_after` (20s).
     """
     pin_to_data = key(read.boolean, True)
-    """`false` lets tasks start on a node that lacks their volumes and host paths.
-
-    Use it if the data is disposable or identical on every node. By default, each replica [waits for the node with its
-    data](../concepts/data.md).
+    """`false` lets tasks start on a node that lacks their volumes and host paths, instead of [waiting for their
+    data](../concepts/data.md). For data that is disposable or on every node.
     """
     volume_mode = key(read.one_of(*VolumeMode), None)
-    """How [several replicas](#several-replicas-and-one-volume) use the service's writable volumes and host paths.
-
-    `shared` gives all of them the same volume, and `per-replica` gives each its own. There is no default.
+    """Whether [several replicas](#several-replicas-and-one-volume) write to `shared` or `per-replica` volumes and host
+    paths. No default.
     """
     on_crash_loop = key(read.one_of(*CrashLoopAction), CrashLoopAction.PARK)
     """`park` (the default), `page` or `rollback`. See [crash loops](../guides/alerts.md#crash-loops)."""
@@ -467,52 +439,41 @@ class SwarmletExtensionFields(ComposeMapping):
     Default: the stack's `x-swarmlet.auto_update`.
     """
     autoscale = key(AutoscaleFields.read, None)
-    """Adjust the replica count to the load, like the Kubernetes HPA.
-
-    `deploy.replicas` is the initial count. See [Autoscaling](../guides/autoscaling.md).
-    """
+    """[Adjust the replica count](../guides/autoscaling.md) to the load, starting from `deploy.replicas`."""
     job = nested_key(JobFields)
     """Run as a [job](../guides/jobs.md). `deploy.replicas` sets its completions, and `restart` its retries (3)."""
     priority = key(read.integer(-PRIORITY_MAX, PRIORITY_MAX), 0)
-    """-1000 to 1000. Default: 0.
-
-    A task that does not fit [preempts](../guides/scheduling.md#set-priorities-and-preemption) as few lower-priority
-    tasks as necessary.
+    """-1000 to 1000. Default: 0. A task that does not fit
+    [preempts](../guides/scheduling.md#set-priorities-and-preemption) lower ones.
     """
     placement = nested_key(ExtensionPlacementFields)
     """Placement rules that Compose cannot express."""
     tolerations = list_key(TolerationFields.read)
     """Node taints that the tasks tolerate. All specified fields must match."""
     ingress = list_key(RouteFields, short="host", allow_single=True)
-    """HTTP and HTTPS routes to the service, served by every node: a host name, a mapping, or a list of these.
-
-    See [Ingress](../guides/ingress.md).
+    """[HTTP and HTTPS routes](../guides/ingress.md), served by every node: a host name, a mapping, or a list of these.
     """
     middlewares = key(read_shared_middlewares, EMPTY, nested_fields=SharedMiddlewareFields, path_suffix=".*")
     """[Ingress middlewares](../guides/ingress.md#share-middlewares) that the routes of all stacks can use, by name."""
     scale_to_zero = key(ScaleToZeroFields, None)
-    """[Stop all tasks while the service is idle](../guides/service-discovery.md#scale-to-zero).
-
-    The first connection or datagram to its name or a published port starts them and waits for one. A DNS lookup also
+    """[Stop all tasks while idle](../guides/service-discovery.md#scale-to-zero). A DNS lookup, connection or datagram
     starts them.
     """
     proxy_protocol = key(list_reader(read.port_number), ())
     """Container ports that expect a PROXY protocol (version 2) header, such as `[80]`."""
     balance = key(LoadBalancingFields.read, Balancing())
-    """[Load balancing](../guides/service-discovery.md#configure-load-balancing) settings.
-
-    Default: least connections among the nearest tasks.
+    """[Load balancing](../guides/service-discovery.md#configure-load-balancing). Default: least connections among the
+    nearest tasks.
     """
     connections = nested_key(ConnectionFields)
     """[Limits and timeouts](../guides/service-discovery.md#set-connection-limits-and-timeouts) for connections to the
     service's name and published ports.
     """
     allow_from = list_key(CallerFields.read, short=read_allowed_caller, keep_empty_string=True)
-    """The [clients that may connect](../guides/service-discovery.md#restrict-callers) by name or to published ports;
-    all others are refused. A list of services (`web` or `STACK.NAME`), addresses (`10.0.0.0/8`) or mappings. A task's
-    own node is always allowed.
+    """The only [clients that may connect](../guides/service-discovery.md#restrict-callers) by name or to published
+    ports, besides a task's own node: services (`web`, `STACK.NAME`), addresses (`10.0.0.0/8`) or mappings.
     """
     allow_to_nodes = key(list_reader(read.port_number), ())
-    """TCP and UDP ports that the tasks [may reach on every node](../guides/service-discovery.md#allow-access-to-nodes),
-    even though no service publishes them.
+    """Unpublished TCP and UDP ports that the tasks [may reach on every
+    node](../guides/service-discovery.md#allow-access-to-nodes).
     """

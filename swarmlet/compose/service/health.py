@@ -50,9 +50,9 @@ class ProbeFields(ComposeMapping):
     """The keys of an HTTP or TCP probe, which the node runs instead of a command in the container."""
 
     http = key(HttpProbeFields.read, None)
-    """An HTTP probe, which passes if the response status is 200 to 399."""
+    """Passes on status 200 to 399."""
     tcp = key(TcpProbeFields.read, None)
-    """A TCP probe, which passes if the port accepts a connection."""
+    """Passes if the port accepts a connection."""
 
     def to_probe(self) -> Probe | None:
         """Return the probe, or None if it is invalid. Raises `ComposeError` unless exactly one is set."""

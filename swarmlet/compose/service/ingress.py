@@ -185,7 +185,7 @@ class RouteHeadersFields(ComposeMapping):
     """The request and response headers that a route sets."""
 
     request = key(_read_headers, EMPTY)
-    """Request headers: a mapping or a list of name=value."""
+    """Request headers."""
     response = key(_read_headers, EMPTY)
     """Response headers."""
 
@@ -381,8 +381,8 @@ class ForwardAuthFields(ConvertibleMapping[ForwardAuth]):
     request_headers = key(_read_header_names, ())
     """The client's headers to send to that service. Default: all."""
     response_headers = key(_read_header_names, ())
-    """Headers to copy from its approval to the request, such as `Remote-User`. A client cannot set them.
-    `Set-Cookie` is copied to the response instead.
+    """Headers to copy from its approval to the request, such as `Remote-User`. Clients cannot set them. `Set-Cookie`
+    goes to the response.
     """
 
     def to_value(self) -> ForwardAuth:
@@ -395,11 +395,11 @@ class MiddlewareFields(ComposeMapping):
     """The keys that routes and shared middlewares have in common."""
 
     is_denied = key(read.boolean, False, name="deny")
-    """`true` responds to every request with status 403."""
+    """`true` responds with status 403."""
     is_internal = key(read.boolean, False, name="internal")
     """`true` allows only clients in the cluster's `ingress.internal_networks`, by default private addresses."""
     headers = nested_key(RouteHeadersFields)
-    """Headers to set. An empty value removes the header. The values are stored encrypted."""
+    """Headers to set, stored encrypted. An empty value removes the header."""
     users = key(_read_users, EMPTY, name="basic_auth")
     """Users and their bcrypt password hashes, as printed by `htpasswd -nB`, with each `$` doubled."""
     allow_from = key(list_reader(read_cidr), ())
@@ -407,7 +407,7 @@ class MiddlewareFields(ComposeMapping):
     body_bytes_max = key(read.byte_size, 0, name="max_body")
     """The maximum request body size, such as 10M. Default: no limit."""
     rate = key(RateLimitFields.read, None, name="rate_limit")
-    """A request rate limit per client address. Clients that exceed it are told to retry later."""
+    """A limit per client address."""
     forward_auth = list_key(ForwardAuthFields.read, short="url", allow_single=True)
     """Services that must approve each request, such as Authelia: a URL, a mapping, or a list of these."""
     compresses = key(read.boolean, False, name="compress")
@@ -454,8 +454,8 @@ class RouteFields(MiddlewareFields):
     port = key(read.port_number, None)
     """The container port. Default: the only port named by `ports`, `expose` or a probe, otherwise 80."""
     protocol = key(read.one_of("http", "https", "h2c", "grpc", "tls"), "http")
-    """The protocol to the tasks: `http` (HTTP/1.1, the default), `https`, `grpc` or `h2c` (both HTTP/2 without TLS),
-    or `tls`, which passes connections through by SNI without decrypting them.
+    """To the tasks: `http` (the default), `https`, `grpc` or `h2c` (both HTTP/2 without TLS), or `tls`, which passes
+    connections through by SNI.
     """
     backend_tls = key(BackendTlsFields.read, None)
     """How to [verify the service's certificate](../guides/ingress.md#reach-services-that-use-tls) with `https`."""
@@ -468,8 +468,8 @@ class RouteFields(MiddlewareFields):
     rewrites = list_key(RewriteFields.read, allow_single=True, name="rewrite")
     """Replacements in the path before forwarding."""
     plain = key(read.one_of(*PlainHttpMode), PlainHttpMode.AUTO, name="http")
-    """How to handle plain HTTP: `redirect` to HTTPS, `serve` it, or `auto` (the default), which redirects if the
-    certificate is one that clients trust.
+    """For plain HTTP: `redirect` to HTTPS, `serve`, or `auto` (the default), which redirects if clients trust the
+    certificate.
     """
     response_timeout_s = key(read.duration_at_most(read.duration, TIMEOUT_S_MAX), 60.0, name="timeout")
     """How long the service may take to start its response, or `0s` for no limit. Default: 60s."""
@@ -478,10 +478,7 @@ class RouteFields(MiddlewareFields):
     is_sticky = key(read.boolean, False, name="sticky")
     """`true` uses a cookie to keep each client on one task while that task responds."""
     secrets = key(CertificateSecrets, None, name="certificate")
-    """Your own certificate for these hosts, from `secrets`.
-
-    A deploy [imports it](../guides/ingress.md#use-your-own-certificate).
-    """
+    """[Your own certificate](../guides/ingress.md#use-your-own-certificate) for these hosts, from `secrets`."""
 
     @property
     def certificate(self) -> RouteCertificate | None:

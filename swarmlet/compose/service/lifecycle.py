@@ -53,7 +53,7 @@ class DependsOnFields(ComposeMapping):
     dependency to completion before each new revision of its dependents. Required.
     """
     required = key(read.boolean, True)
-    """`false` allows the dependency to be absent from the stack, and does not wait for it if it fails."""
+    """`false` allows the dependency to be absent or to fail."""
     restart = key(read.boolean, False)
     """`true` also replaces this service's tasks when the dependency gets a new revision."""
 
@@ -85,7 +85,7 @@ class ExtendsFields(ComposeMapping):
     service = required_key(read.string, example="base")
     """The service to inherit from. Required."""
     file = key(read.string, "", rebase_path=resolve_relative_path)
-    """The file that defines that service, if it is not this one."""
+    """Its file, if not this one."""
 
 
 def _read_restart_condition(node: Node, context: ParseContext) -> RestartCondition:
@@ -156,7 +156,7 @@ class LifecycleFields(ComposeMapping):
     """The service keys that control when tasks start, stop and restart."""
 
     extends = unparsed_key(replace_if=replace_unless_both_mappings, nested_fields=ExtendsFields)
-    """Inherit another service's keys, given its name or a mapping. This service's own keys are merged on top."""
+    """A service whose keys to inherit: its name, or a mapping."""
     profiles = key(
         list_reader(
             read.pattern_reader(
@@ -174,13 +174,13 @@ class LifecycleFields(ComposeMapping):
         nested_fields=DependsOnFields,
         path_suffix=".*",
     )
-    """Services that must start first: a list of names, or a mapping with conditions."""
+    """Services that must start first: names, or a mapping with conditions."""
     restart = key(_read_restart, None)
     """`always`, `unless-stopped` (the same), `on-failure[:times]` or `no`. By default, servers and failures restart."""
     stop_grace_period_s = key(read.duration, 10.0, name="stop_grace_period")
     """How long a task has to exit before it is killed. Default: 10s."""
     stop_signal = key(_read_signal, 0)
-    """The signal that stops a task, such as SIGINT. Default: the image's stop signal, or SIGTERM."""
+    """Default: the image's stop signal, or SIGTERM."""
     pre_start = unsupported_key(
         "write the step as a separate service, and 'depends_on' it: service_completed_successfully", _HOOK_KEYS
     )

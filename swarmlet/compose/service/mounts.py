@@ -242,7 +242,7 @@ class VolumeMountOptions(ComposeMapping):
 
     labels = ignored_key("have no effect, volumes are created without labels", reader=name_value_pairs)
     nocopy = key(boolean, False)
-    """Do not fill an empty volume with the files that the image has at the target."""
+    """Do not fill an empty volume with the image's files."""
     subpath = unsupported_key("remove it and mount the whole volume")
 
 
@@ -398,25 +398,22 @@ class MountFields(ComposeMapping):
         short="source",
         item_identity=lambda node: join(DEFAULT_TARGET_DIRS["configs"], _file_mount_target(node)),
     )
-    """Files from `configs`, by name or as a mapping. They are mounted read-only."""
+    """Read-only files from `configs`, by name or as a mapping."""
     secrets = list_key(
         FileMountFields,
         short="source",
         item_identity=lambda node: join(DEFAULT_TARGET_DIRS["secrets"], _file_mount_target(node)),
     )
-    """Files from `secrets`, by name or as a mapping. They are mounted in /run/secrets by default."""
+    """The same for `secrets`."""
     volumes = list_key(
         LongMountFields.read, short=_read_short_mount, item_identity=_mount_identity, rebase_path=rebase_mount_source
     )
-    r"""`[SOURCE:]TARGET[:ro\|rw]` or a mapping.
-
-    SOURCE is a declared volume, a [relative path](#relative-paths) or a [host path](#host-paths). Without SOURCE, the
-    volume is anonymous and belongs to one replica.
+    r"""`[SOURCE:]TARGET[:ro\|rw]` or a mapping. SOURCE is a declared volume, a [relative path](#relative-paths) or a
+    [host path](#host-paths). Without it, each replica gets an anonymous volume.
     """
     tmpfs = key(list_or_single_reader(_read_tmpfs), (), normalize=wrap_in_list, item_identity=assignment_name)
-    """One or more in-memory mounts: `/run` or `/run:size=64m,mode=1777,noexec`.
-
-    Podman cannot set the owner, so `uid` or `gid` gives the owner's permissions to all users in the container.
+    """In-memory mounts, such as `/run:size=64m,mode=1777,noexec`. Podman cannot set the owner, so `uid` or `gid` gives
+    the owner's permissions to all users.
     """
     volumes_from = unsupported_key("mount the same declared volume in both services")
     storage_opt = ignored_key("has no effect, the node's storage decides")

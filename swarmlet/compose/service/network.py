@@ -143,7 +143,7 @@ class LongPortFields(ConvertibleMapping[ParsedPortRange]):
     target = required_key(port_number, "80")
     """The container port. Required."""
     published = key(scalar_as_text, "0")
-    """The port on every node, or a range to pick a free port from. Default: any free port."""
+    """The port on every node, or a range to pick from. Default: any free port."""
     host_ip = key(lambda node: _parse_host_address(node, scalar_as_text(node)), "")
     """The local address to listen on. Default: the node's proxy address."""
     protocol = key(lambda node: _parse_protocol(node, scalar_as_text(node)), "tcp")
@@ -228,8 +228,8 @@ class NetworkAttachmentFields(ComposeMapping):
     aliases = key(list_reader(lambda item: _check_host_name(item, string(item))), (), item_identity=scalar_text)
     """Additional DNS names for the service in that network."""
     ipv4_address = key(read_static_address, "")
-    """A [static virtual IP](../guides/service-discovery.md#static-ips) at which that network's tasks reach the service
-    from any node. It is not the container's own address.
+    """A [static virtual IP](../guides/service-discovery.md#static-ips) for the service in that network. It is not the
+    container's own address.
     """
     ipv6_address = ignored_key("has no effect, others reach the service by its names", reader=string)
     link_local_ips = ignored_key("have no effect, others reach the service by its names")
@@ -356,20 +356,15 @@ class NetworkingFields(ComposeMapping):
     """The service keys for ports, networks, host names and DNS."""
 
     ports = list_key(LongPortFields.read, short=_read_short_port, item_identity=_port_identity)
-    """`[[ADDRESS:]PUBLISHED:]TARGET[/udp]` or a mapping.
-
-    Every node listens on PUBLISHED and forwards to healthy tasks on any node. Without PUBLISHED, the cluster picks a
-    free port and keeps it. Two ranges (`8000-8002:9000-9002`) must have the same length. A range with one TARGET
-    (`8000-8010:80`) picks one free port. With `network_mode: host`, nothing is published. See [Publishing
-    ports](../guides/ports.md).
+    """[Ports](../guides/ports.md) that every node forwards to healthy tasks: `[[ADDRESS:]PUBLISHED:]TARGET[/udp]` or a
+    mapping. Without PUBLISHED, or with a range for one TARGET (`8000-8010:80`), the cluster picks a free port and keeps
+    it. Two ranges must have the same length. `network_mode: host` publishes nothing.
     """
     expose = key(list_reader(scalar_as_text), ())
-    """Ports that other services use. All container ports are reachable without it, except under rootless Podman."""
+    """Ports for other services. Only rootless Podman needs it."""
     network = key(_read_network_mode, NetworkMode.BRIDGE, name="network_mode")
-    """`bridge` (the default), `host`, `none` or `service:NAME`.
-
-    With `host`, tasks that use the same port never share a node. With `service:NAME`, the two services form a
-    [pod](../guides/pods.md), and `NAME` publishes the ports of both.
+    """`bridge` (the default), `host`, `none` or `service:NAME`. `host` tasks with the same port never share a node.
+    `service:NAME` forms a [pod](../guides/pods.md), whose ports `NAME` publishes.
     """
     networks = key(
         _read_networks,
@@ -378,20 +373,16 @@ class NetworkingFields(ComposeMapping):
         nested_fields=NetworkAttachmentFields,
         path_suffix=".*",
     )
-    """Names of declared networks, or a mapping with options for each.
-
-    Services that share a network [resolve each other by name](../guides/service-discovery.md). Default: the stack's own
-    network.
+    """Declared networks, in which services [resolve each other by name](../guides/service-discovery.md): names or a
+    mapping. Default: the stack's own.
     """
     links = key(_read_links, EMPTY)
     """`SERVICE:ALIAS`: a DNS alias for another service, visible only to this one."""
     external_links = ignored_key("have no effect, share an external network with the other stack")
     mac_address = ignored_key("has no effect, the engine assigns one to each container")
     hostname = key(_read_hostname_template, "")
-    """The container's host name, which other tasks in its networks resolve.
-
-    Default: `SERVICE-SLOT` for a [replica with data](../concepts/data.md#host-names), and otherwise the task's ID.
-    Templates such as `{{.Task.Slot}}` are expanded, as in `environment`.
+    """The host name, which tasks in its networks resolve. Templates are expanded. Default: `SERVICE-SLOT` for a
+    [replica with data](../concepts/data.md#host-names), otherwise the task's ID.
     """
     domainname = key(_read_domain_name, "")
     """The container's NIS domain."""
@@ -402,11 +393,9 @@ class NetworkingFields(ComposeMapping):
     ports](../guides/service-discovery.md#allow-access-to-nodes) to the task, except the agent's.
     """
     dns = key(_read_name_servers, (), normalize=wrap_in_list, item_identity=assignment_name)
-    """One or more [DNS server addresses](../guides/service-discovery.md#use-custom-dns-servers), used for names that
-    are not services.
-    """
+    """[DNS servers](../guides/service-discovery.md#use-custom-dns-servers) for names that are not services."""
     dns_search = key(_read_search_domains, (), normalize=wrap_in_list, item_identity=assignment_name)
-    """One or more DNS search domains."""
+    """DNS search domains."""
     dns_options = key(
         list_reader(_read_resolver_option), (), name="dns_opt", normalize=wrap_in_list, item_identity=assignment_name
     )

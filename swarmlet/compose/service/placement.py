@@ -66,7 +66,7 @@ class DeployPlacementFields(ComposeMapping):
     spread = list_key(SpreadPreferenceFields.read, name="preferences")
     """Spread tasks evenly over the values of a label, and then over nodes."""
     per_node_max = key(integer(0, REPLICAS_MAX), 0, name="max_replicas_per_node")
-    """The maximum number of the service's tasks on one node."""
+    """The most tasks on one node."""
 
 
 def read_service_reference(node: Node) -> str:

@@ -215,18 +215,16 @@ class PrivilegeFields(ComposeMapping):
     cap_drop = key(_distinct_list_reader(_read_capability), (), item_identity=assignment_name)
     """Linux capabilities to drop, or ALL."""
     privileged = key(boolean, False)
-    """`true` grants all capabilities and devices and removes confinement. **Dangerous**: the task has root access to
-    its node. `cap_add` or `devices` is nearly always enough.
-    """
+    """**Dangerous**: `true` gives the task root access to its node. `cap_add` or `devices` is nearly always enough."""
     security = key(_read_security_options, SecurityOptions(), name="security_opt", item_identity=scalar_text)
     """`no-new-privileges` (the [default](../guides/hardening.md) with `cap_drop: [ALL]`), `seccomp=…`,
     `apparmor=…`, `label=…`, `mask=…`, `unmask=…` or `systempaths=unconfined`. Profiles are paths on the node.
     """
     group_add = key(_distinct_list_reader(_read_group), (), normalize=wrap_in_list, item_identity=assignment_name)
-    """Supplementary groups for the container's user, by name or number."""
+    """Supplementary groups, by name or number."""
     # `_namespace_mode_reader` takes the namespace, its name for error messages, and the modes allowed besides `host`.
     pid = key(_namespace_mode_reader(Namespace.PID, "process table", "private"), None)
-    """`host` shares the node's PID namespace. Use it only for tasks that you trust with the node."""
+    """`host` shares the node's PID namespace, which trusts the task with the node."""
     ipc = key(_namespace_mode_reader(Namespace.IPC, "memory", "private", "shareable"), None)
     """`host` shares the node's IPC namespace. `private` and `shareable` both select the default."""
     uts = key(_namespace_mode_reader(Namespace.UTS, "host name", "private"), None)
@@ -244,7 +242,7 @@ class PrivilegeFields(ComposeMapping):
     They must exist on the node.
     """
     sysctls = key(_read_sysctls, EMPTY, normalize=assignments_to_mapping)
-    """Namespaced kernel parameters: a mapping or a list of name=value."""
+    """Namespaced kernel parameters."""
     device_cgroup_rules = unsupported_key("write `devices`")
     credential_spec = unsupported_key("remove it, it is for Windows", parts=".config .file .registry")
     use_api_socket = unsupported_key("remove it, a task gets no access to its node's engine")

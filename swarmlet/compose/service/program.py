@@ -266,30 +266,25 @@ class ImageAndCommandFields(ComposeMapping):
     """The service keys for the image, command, environment, labels and user."""
 
     image = key(_read_image, "")
-    """The image to run. Required unless `build` is set. Nodes pull it if they do not have it."""
+    """The image to run, pulled by nodes that lack it. Required without `build`."""
     build = key(read_build, None, nested_fields=BuildFields, normalize=expand_build, rebase_path=rebase_context)
-    """[Build the image](../guides/building.md) at each deploy: the context directory, or a mapping.
-
-    The image is named `swarmlet.internal/STACK/SERVICE`. Other services with this service's `image` run it too.
+    """[Build the image](../guides/building.md) at each deploy, as `swarmlet.internal/STACK/SERVICE`: the context
+    directory, or a mapping. Other services with this service's `image` run it too.
     """
     pull_policy = key(_read_pull_policy, "missing")
-    """[When a deploy pulls the tag again](../guides/images.md#update-an-image): `missing` (the default), `always`,
-    `never`, `daily`, `weekly`, `every_12h` or the like, or `refresh`.
-
-    `if_not_present` means `missing`. With `build`, any policy but `build` and `never`
-    [prefers the published image](../guides/building.md#build-or-pull).
+    """[When a deploy pulls again](../guides/images.md#update-an-image): `missing` or `if_not_present` (the default),
+    `always`, `never`, `daily`, `weekly`, `every_12h` or the like, or `refresh`. With `build`, all but `build` and
+    `never` [prefer the published image](../guides/building.md#build-or-pull).
     """
     pull_refresh_after = key(_read_pull_interval, None)
     """The interval of `pull_policy: refresh`, such as `12h` or `1w`."""
     command = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
-    """Overrides the image's command: a list, or a string that is split like a shell command."""
+    """Overrides the image's command. A string is split as by a shell."""
     entrypoint = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
     """Overrides the image's entrypoint. An empty list or string clears it."""
     environment = key(_read_environment, EMPTY, normalize=assignments_to_mapping)
-    """A mapping or a list of NAME=value.
-
-    A name without a value takes its value from the deploying shell, if set. Docker Swarm templates such as
-    `{{.Task.Slot}}` are expanded.
+    """Variables. A name alone takes the deploying shell's value, if set. Swarm templates such as `{{.Task.Slot}}` are
+    expanded.
     """
     env_file = list_key(
         EnvFileFields,
@@ -299,19 +294,19 @@ class ImageAndCommandFields(ComposeMapping):
         item_identity=short_or_long_syntax_getter("path"),
         rebase_path=resolve_relative_path,
     )
-    """[Files of variables](#env-files), read on the machine that deploys. `environment` overrides them."""
+    """[Files of variables](#env-files), read on the machine that deploys."""
     labels = key(_read_labels, EMPTY, normalize=assignments_to_mapping)
-    """Container labels: a mapping or a list of name=value."""
+    """Container labels."""
     label_file = key(_read_label_files, EMPTY, normalize=wrap_in_list, rebase_path=resolve_relative_path)
     """Files of labels, in `env_file` format. `labels` overrides them."""
     annotations = key(_read_annotations, EMPTY, normalize=assignments_to_mapping)
-    """Container annotations for the OCI runtime: a mapping or a list of name=value."""
+    """Container annotations for the OCI runtime."""
     user = key(string, "")
-    """The user and group in the container, as a string: `name`, `uid` or `uid:gid`."""
+    """`name`, `uid` or `uid:gid`, as a string."""
     working_dir = key(pattern_reader("/.*", "is not an absolute path in the container, write one like /app"), "")
     """An absolute path in the container."""
     init = key(boolean, False)
-    """`true` runs a small init process (the node's catatonit) that reaps orphaned processes."""
+    """`true` runs an init process (the node's catatonit) that reaps orphans."""
     tty = key(boolean, False)
     """`true` allocates a terminal."""
     stdin_open = key(boolean, False)

@@ -106,10 +106,7 @@ class GpuRequestFields(ConvertibleMapping[Resources]):
     count = key(lambda node: ALL_DEVICES if scalar_as_text(node) in (ALL, "-1") else _read_count(node), ALL_DEVICES)
     """A number, or `all` (the default) for all such devices on the node."""
     device_ids = key(_read_device_ids, ())
-    """Specific devices in place of a count, by their ids in the node's configuration.
-
-    `0` also matches `nvidia.com/gpu=0`.
-    """
+    """In place of a count: ids from the node's configuration. `0` also matches `nvidia.com/gpu=0`."""
     driver = ignored_key("has no effect, the kind of a device is its first capability", reader=string)
     options = ignored_key("have no effect, devices are passed through unchanged")
 
@@ -292,10 +289,7 @@ class LoggingFields(ConvertibleMapping[Logging]):
     """The keys of a service's `logging`."""
 
     driver = key(string, "json-file")
-    """`json-file`, `local` or `k8s-file`, which are equivalent, or `none`.
-
-    Other drivers fall back to the default, with a warning.
-    """
+    """`json-file`, `local` or `k8s-file` (all equivalent), or `none`. Others mean the default, with a warning."""
     options = key(_read_log_size, 0)
     """`max-size`, up to 10m. Other options are ignored, with a warning."""
 
@@ -334,17 +328,17 @@ class ServiceResourceFields(ComposeMapping):
     mem_reservation = key(byte_size, None)
     """The same as `deploy.resources.reservations.memory`."""
     cpu_shares = key(integer(0, CPU_SHARES_MAX), 0)
-    """The task's relative CPU weight under contention. The usual value is 1024."""
+    """Relative CPU weight under contention, usually 1024."""
     cpuset = key(_read_cpuset, "")
     """The node's CPUs that the task may use, such as 0-3 or 0,1."""
     shm_size_bytes = key(byte_size, 0, name="shm_size")
     """The size of /dev/shm, such as 128m."""
     oom_score_adj = key(integer(-1000, 1000), 0)
-    """-1000 to 1000. The kernel kills tasks with higher values first when memory runs out."""
+    """-1000 to 1000. Without memory, the kernel kills higher values first."""
     ulimits = key(_read_ulimits, (), normalize=_normalize_ulimits, nested_fields=UlimitFields, path_suffix=".*")
     """Resource limits by name, such as `nofile`: a number or a mapping. -1 means unlimited."""
     logging = key(LoggingFields.read, Logging(), nullable=True, replace_if=_changes_log_driver)
-    """Log settings. With any driver, logs stay on the task's node and are read with `swarmlet logs`."""
+    """With any driver, logs stay on the task's node and are read with `swarmlet logs`."""
     cpu_quota = unsupported_key("write `cpus`: the quota divided by the period")
     cpu_period = unsupported_key("write `cpus`: the quota divided by the period")
     cpu_rt_period = unsupported_key("remove it, tasks have no real-time budget")

@@ -63,24 +63,17 @@ class DeployFields(ComposeMapping):
     restart_policy = key(RestartPolicyFields.read, None)
     """When to restart a task. Overrides `restart`."""
     update_config = key(UpdateConfig.read, None, nullable=True)
-    """How a new revision replaces the old one.
-
-    Without this section: start-first (stop-first if the service writes to a volume or host path), a third of the tasks
-    at a time, and a rollback of the whole service on failure.
+    """Without this section, updates are start-first (stop-first for writers of a volume or host path), replace a third
+    at a time, and roll back on failure.
     """
     rollback_config = key(RollbackConfig.read, None, nullable=True)
     """Settings for rollbacks. Default: the same as for updates."""
     placement = nested_key(DeployPlacementFields, nullable=True)
-    """Where tasks may run.
-
-    Changing it creates no new revision, but [moves tasks](../guides/scheduling.md#change-placement-rules) whose node no
-    longer meets the constraints.
+    """Where tasks may run. A change creates no revision, but [moves
+    tasks](../guides/scheduling.md#change-placement-rules) that break the constraints.
     """
     labels = key(_read_deploy_labels, (), normalize=assignments_to_mapping)
-    """[Traefik labels](../guides/ingress.md#labels-for-traefik) work as in the service's `labels`.
-
-    Others are ignored, with a warning.
-    """
+    """Only [Traefik labels](../guides/ingress.md#labels-for-traefik) work. Others are ignored, with a warning."""
     endpoint_mode = key(one_of("vip", "dnsrr"), "vip")
     """`vip` (the default), or `dnsrr`, which resolves the service's name to its task IPs, like `tasks.NAME`."""
 
@@ -107,15 +100,13 @@ class ServiceFields(
     platform = key(platform, "")
     """Run only on nodes of this platform, such as `linux/arm64`."""
     healthcheck = nested_key(HealthcheckFields)
-    """The task's health check.
-
-    Only healthy tasks get connections, except that [connections by name](../guides/service-discovery.md) go to starting
-    tasks while none is healthy.
+    """Only healthy tasks get connections. While there is none, [connections by name](../guides/service-discovery.md) go
+    to starting tasks.
     """
     extension = nested_key(SwarmletExtensionFields, name="x-swarmlet")
     """Swarmlet's extensions to Compose."""
     container_name = key(string, "")
-    """An additional DNS name for the service. The containers themselves are named after their tasks."""
+    """An additional DNS name. Containers are named after their tasks."""
     runtime = ignored_key("has no effect, containers run in each node's own OCI runtime", reader=string)
     isolation = ignored_key("has no effect on Linux")
     attach = ignored_key("has no effect, read output with `swarmlet logs`", reader=boolean)

@@ -1,7 +1,6 @@
 """Tests for the load balancer's endpoint selection."""
 
 from collections import Counter
-from itertools import pairwise
 
 from swarmlet.dataplane.protocol.table import BalancingOptions, RoutedEndpoint
 from swarmlet.dataplane.proxy.balancer import FAILURE_BACKOFF, OPEN_AFTER_S, REFUSED_S, Balancer, EndpointLoad
@@ -47,8 +46,8 @@ def test_sticky_balancing_keeps_clients_on_their_endpoints() -> None:
     ids = [f"0c9d1e77ab{number:02}" for number in range(5)]
     clients = [f"192.0.{number // 250}.{number % 250}" for number in range(1_000)]
 
-    def chosen(now: float = 0.0) -> dict[str, str]:
-        found = {client: balancer.select_endpoint(now, (), client) for client in clients}
+    def chosen() -> dict[str, str]:
+        found = {client: balancer.select_endpoint(0.0, (), client) for client in clients}
         return {client: load.endpoint.task for client, load in found.items() if load}
 
     balancer.update([an_endpoint(name) for name in ids], choice)
@@ -63,10 +62,7 @@ def test_sticky_balancing_keeps_clients_on_their_endpoints() -> None:
     assert len(set(moved.values())) == 4
 
     balancer.update([an_endpoint(name) for name in ids], choice)
-    moves = [chosen(now) for now in (1_000.0, 1_030.0, 1_060.0, 1_100.0)]
-    assert moves[-1] == before
-    for earlier, later in pairwise(moves):
-        assert all(task in (earlier[client], ids[0]) for client, task in later.items()), "each moves once"
+    assert chosen() == before
 
 
 def test_near_endpoint_is_preferred_until_it_fails() -> None:

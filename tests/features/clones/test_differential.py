@@ -365,11 +365,12 @@ def a_scenario(original: StackSpec, *foreign: HttpRoute, later_files: StackSpec 
 
 PUBLIC, OPENED = a_route(), a_stack("copy", a_route())
 OWN_AUTH = (ForwardAuth(service="shop.auth", port=80),)
+HIDDEN = RegexRedirect(pattern="^http://shop.test/ad.*", replacement="/")
 KNOWN_SCENARIOS = {
     "callers": a_scenario(a_stack("shop", PUBLIC, allow_from=(AllowedSource(addresses=OFFICE[0]),))),
     "redirect": a_scenario(a_stack("shop", PUBLIC, a_route("/admin", redirect="https://elsewhere.example"))),
-    "pattern": a_scenario(a_stack("shop", a_route(regex_redirects=SHARED["hidden"].regex_redirects))),
-    "shared pattern": a_scenario(a_stack("shop", a_route(middlewares=("sso",)))),
+    "pattern": a_scenario(a_stack("shop", a_route(regex_redirects=(HIDDEN,)))),
+    "shared auth": a_scenario(a_stack("shop", a_route(middlewares=("sso",)))),
     "auth by host": a_scenario(a_stack("shop", a_route(host=ADMIN_HOST, forward_auth=OWN_AUTH))),
     "scheduled job": a_scenario(a_stack("shop", PUBLIC, scheduled=(a_route("/admin"),))),
     "other stack": a_scenario(a_stack("shop", PUBLIC), a_route("/admin")),
