@@ -481,7 +481,7 @@ class ScalingView(ApiModel):
     recommended: int = 0
     """The count that the metrics recommend, within the bounds."""
     desired: int = 0
-    """The count after applying stabilization windows and scaling policies."""
+    """The count after applying the stabilization window and the rate limit."""
     proposals: list[MetricProposal] = Field(default_factory=list)
     reasons: list[str] = Field(default_factory=list)
     """Why the count differs from the recommendation."""

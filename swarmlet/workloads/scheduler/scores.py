@@ -31,11 +31,11 @@ def node_stability(request: PlacementRequest, cluster: ClusterTopology) -> NodeS
         yield NodeScorer(lambda node: float(node.recent_failures >= FLAPPING_FAILURES_MIN), explain)
 
 
-# Preferences, whose weights add up
+# Preferences, which add up
 
 
 def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> NodeScorers:
-    """Score nodes by the summed weights of preferred node and service affinities and anti-affinities."""
+    """Score nodes by the sum of the preferred node and service affinities and anti-affinities."""
     scorers = [_score_node_preference(preference) for preference in request.placement.preferences]
     for affinity in request.placement.affinities:
         if not affinity.required:

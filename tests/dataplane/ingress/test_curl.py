@@ -66,7 +66,7 @@ async def test_curl_reads_a_response_sent_before_its_upload_ends(tmp_path: Path)
 
 async def test_curl_follows_a_redirect_and_resends_the_body() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
-        served.learn(a_rule(), Rule(HOST, "/old", (), redirect=f"http://{HOST}:{served.port}/new"))
+        served.learn(a_rule(), Rule(HOST, "/old", None, redirect=f"http://{HOST}:{served.port}/new"))
         place = f"http://{HOST}:{served.port}/old/cart?id=1"
 
         assert await curl("--connect-to", "::127.0.0.1:", "-L", "-d", "a=b", place) == "ok 0"

@@ -12,14 +12,14 @@ from swarmlet.dataplane.ingress.rules import Rule
 from swarmlet.dataplane.ingress.targets import normalize_path, parse_request_target, strip_path_prefix
 
 RULES = [
-    Rule("a.org", "/", ()),
-    Rule("a.org", "/x", ()),
-    Rule("a.org", "/x/y", ()),
-    Rule("a.org", "/x/z", (), is_exact=True),
-    Rule("*.a.org", "/", ()),
-    Rule("*", "/w", ()),
-    Rule("b.org", "/api/", ()),
-    Rule("b.org", "/caf%C3%A9", ()),
+    Rule("a.org", "/", None),
+    Rule("a.org", "/x", None),
+    Rule("a.org", "/x/y", None),
+    Rule("a.org", "/x/z", None, is_exact=True),
+    Rule("*.a.org", "/", None),
+    Rule("*", "/w", None),
+    Rule("b.org", "/api/", None),
+    Rule("b.org", "/caf%C3%A9", None),
 ]
 
 

@@ -61,7 +61,7 @@ async def test_obfuscated_path_cannot_borrow_an_open_rule() -> None:
 
 
 async def test_a_redirect_keeps_the_rest_of_the_path() -> None:
-    moved = Rule(HOST, "/old", (), redirect="https://new.example.org/shop/")
+    moved = Rule(HOST, "/old", None, redirect="https://new.example.org/shop/")
     async with an_ingress(moved) as served:
         answer = await served.ask(a_request("/old/cart?id=1", "POST", HOST, CLOSE, "Content-Length: 0"))
 

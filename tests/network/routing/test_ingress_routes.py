@@ -105,7 +105,7 @@ def test_redirect_has_no_backend() -> None:
 
     table = RouteTable.from_state(a_state(service), observed_nodes({}), ALICE)
 
-    assert table.rules == (Rule("old.example.org", "/", (), redirect="https://new.example.org", owner=WEB),)
+    assert table.rules == (Rule("old.example.org", "/", None, redirect="https://new.example.org", owner=WEB),)
     assert not table.routes
 
 

@@ -72,7 +72,7 @@ def test_every_restriction_of_a_route_is_imposed_on_later_files() -> None:
         "plain": "redirect",
     }
     matching = {"is_exact", "is_string_prefix"}
-    target = {"strips_path", "rewrites", "is_passthrough", "redirect", "canary"}
+    target = {"strips_path", "rewrites", "is_passthrough", "redirect"}
     transport = {"response_headers", "compresses", "response_timeout_s", "is_sticky", "is_http2", "is_https"}
     policy = HttpPolicy(**restrictions)
 

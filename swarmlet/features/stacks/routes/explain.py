@@ -79,7 +79,7 @@ def explain_scaling(snapshot: ClusterSnapshot, call: Call) -> ScalingView:
         changes_at=assessment.wake_at,
         # A level may merge several recommendations, of which the highest is shown.
         recommendations=[
-            ScalingRecommendationView(since=level.since, replicas=level.high) for level in assessment.history.levels
+            ScalingRecommendationView(since=level.since, replicas=level.replicas) for level in assessment.history.levels
         ],
         changes=assessment.history.changes[::-1],  # newest first
     )

@@ -79,7 +79,7 @@ def reset_future_timestamps(state: ClusterState, now: float) -> list[Transaction
                 steps.append(_build_reset(stored, fields, now))
 
     # An autoscaler's history contains many timestamps. It is deleted instead of repaired, which only restarts the
-    # autoscaler's stabilization windows.
+    # autoscaler's stabilization window.
     for history in state.autoscaling.values():
         if is_in_future(history.value.seen_at, now):
             furthest_timestamp = max(furthest_timestamp, history.value.seen_at)
