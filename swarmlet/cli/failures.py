@@ -7,7 +7,7 @@ the error is one line of JSON, which is also valid YAML.
 import json
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any
@@ -25,49 +25,47 @@ NEXT_STEPS: dict[int | str, str] = {
     "BadOption": "see the command's --help",
     "CommandFailed": "try that command by itself",
     "DrainEnded": "see 'swarmlet auth audit'",
-    "NotAllRead": "see 'swarmlet node ls', and try again",
+    "NotAllRead": "see 'swarmlet machine ls', and try again",
     "NotConverged": "see 'swarmlet ps' and 'swarmlet logs'",
-    "NotDrained": "the drain continues: see 'swarmlet node ls', or pass --deadline",
+    "NotDrained": "the drain continues: see 'swarmlet machine ls', or pass --deadline",
     "NotFollowed": "see 'swarmlet cluster voters'",
     "NoLogs": "see 'swarmlet job inspect'",
     "NotOver": "the run continues: see 'swarmlet job ls'",
-    "RecordsMissing": "see 'swarmlet node ls', and try again",
+    "RecordsMissing": "see 'swarmlet machine ls', and try again",
     "RunFailed": "see 'swarmlet job logs'",
     "VolumeOperationFailed": "the data is as it was before: see 'swarmlet volume ls'",
-    HTTPStatus.BAD_GATEWAY: "see 'swarmlet node ls', and try again",
+    HTTPStatus.BAD_GATEWAY: "see 'swarmlet machine ls', and try again",
     HTTPStatus.SERVICE_UNAVAILABLE: "see 'swarmlet status', and try again",
-    HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet node ls', and try again",
+    HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet machine ls', and try again",
 }
 """Hints by error kind or HTTP status, appended to messages that suggest no command."""
 DOCKER_EQUIVALENTS = {
-    "up": "swarmlet deploy",
-    "down": "swarmlet stack rm STACK",
-    "scale": "swarmlet service scale",
-    **{verb: f"swarmlet stack {verb}" for verb in ("stop", "start", "restart", "ls", "rm", "inspect")},
-    **{verb: f"swarmlet image {verb}" for verb in ("build", "push", "pull")},
-    **{verb: f"swarmlet task {verb}" for verb in ("cp", "attach")},
-    **dict.fromkeys(("kill", "pause", "service stop"), "swarmlet stack stop"),
-    **dict.fromkeys(("unpause", "service start"), "swarmlet stack start"),
-    **dict.fromkeys(("redeploy", "stack up", "service create", "service update"), "swarmlet deploy"),
-    **dict.fromkeys(("undo", "stack rollback"), "swarmlet rollback"),
-    **dict.fromkeys(("service rollback", "service rollout abort"), "swarmlet rollback STACK.SERVICE"),
-    **dict.fromkeys(("stack backup", "volume backup"), "swarmlet backup"),
-    "stack restore": "swarmlet restore",
-    "volume restore": "swarmlet restore --volume VOLUME",
-    **dict.fromkeys(("remove", "stack down"), "swarmlet stack rm STACK"),
-    "create": "swarmlet deploy --no-start",
-    "images": "swarmlet image ls",
-    "volumes": "swarmlet volume ls",
-    "port": "swarmlet service ls",
-    "stats": "swarmlet top",
-    "version": "swarmlet --version",
-    "setup": "swarmlet machine init",
-    "stack logs": "swarmlet logs STACK",
-    "stack deploy": "swarmlet deploy",
-    "stack ps": "swarmlet ps STACK",
-    "stack services": "swarmlet service ls STACK",
-    "service logs": "swarmlet logs STACK.SERVICE",
-    "service ps": "swarmlet ps STACK.SERVICE",
+    **dict.fromkeys(("up", "redeploy", "stack deploy", "stack up", "service create", "service update"), "deploy"),
+    **dict.fromkeys(("down", "remove", "stack down", "preview rm"), "rm"),
+    **{verb: f"image {verb}" for verb in ("build", "push", "pull")},
+    **{verb: f"task {verb}" for verb in ("cp", "attach")},
+    **{f"stack {verb}": verb for verb in ("ls", "rm", "ps", "logs", "config", "inspect", "start", "stop")},
+    **{f"service {verb}": verb for verb in ("ps", "logs", "scale", "inspect", "rollback", "start", "stop", "restart")},
+    **{f"node {verb}": f"machine {verb}" for verb in ("ls", "rm", "inspect", "promote", "demote", "drain", "cordon")},
+    **dict.fromkeys(("node", "nodes", "server"), "machine"),
+    **dict.fromkeys(("kill", "pause"), "stop"),
+    **dict.fromkeys(("port", "services", "stack services"), "service ls"),
+    **dict.fromkeys(("stack", "stacks", "list"), "ls"),
+    **dict.fromkeys(("install", "templates"), "template"),
+    "unpause": "start",
+    "undo": "rollback",
+    "clone": "preview create",
+    "volume backup": "backup",
+    "volume restore": "restore --volume VOLUME",
+    "create": "deploy --no-start",
+    "images": "image ls",
+    "volumes": "volume ls",
+    "stats": "top",
+    "version": "--version",
+    "info": "status",
+    "login": "image login",
+    "setup": "machine init",
+    "swarm": "machine init",
 }
 """The commands to suggest for likely guesses, and for those of Docker Compose, Swarm and Kamal that swarmlet lacks."""
 
@@ -100,8 +98,11 @@ def print_error(error: SwarmletError) -> None:
 
 
 @contextmanager
-def usage_errors_in_one_line(root: Any) -> Iterator[None]:
-    """Print usage errors as one line instead of Typer's box, and exit with status 2."""
+def usage_errors_in_one_line(root: Any, arguments: Sequence[str] = ()) -> Iterator[None]:
+    """Print usage errors as one line instead of Typer's box, and exit with status 2.
+
+    `arguments` are the words after the top-level command.
+    """
     try:
         yield
     except typer.TyperException as error:
@@ -124,13 +125,21 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
 
         # For a Docker command that swarmlet lacks, suggest the equivalent command instead.
         unknown_command = re.match(r"No such command '(.+?)'", cause)
-        if (
-            unknown_command
-            and (typed_command := " ".join([*command_path.split(), unknown_command[1]])) in DOCKER_EQUIVALENTS
-        ):
-            message = f"no such command '{typed_command}': use '{DOCKER_EQUIVALENTS[typed_command]}'"
+        if unknown_command:
+            typed_words = [*command_path.split(), unknown_command[1]]
+            message = _suggest_equivalent(typed_words, arguments) or message
         print_error(ActionFailed("Usage", message))
         raise typer.Exit(USAGE_STATUS) from error
+
+
+def _suggest_equivalent(typed_words: list[str], arguments: Sequence[str]) -> str | None:
+    """Return a message that names our command for another tool's, or None if there is no such command."""
+    # The parser stops at an unknown group such as `stack`, so its verb is still among the arguments.
+    for words in ([*typed_words, *arguments[:1]], typed_words):
+        typed_command = " ".join(words)
+        if typed_command in DOCKER_EQUIVALENTS:
+            return f"no such command '{typed_command}': use 'swarmlet {DOCKER_EQUIVALENTS[typed_command]}'"
+    return None
 
 
 def _format_expected_type(pydantic_message: re.Match[str]) -> str:

@@ -17,13 +17,13 @@ CONTEXT_HELP = "The cluster to use; see 'swarmlet context'."
 LISTING_PANEL = "Listing"
 WITHOUT_OUTPUT = {
     "exec", "run", "task attach", "task debug", "task port-forward", "agent example-config", "secret reveal",
-    "config reveal", "network cert authority", "cluster restore", "cluster recover",
-    "cluster ca recover", "image sbom", "uninstall", "machine cloud-init", "stack config", "dashboard", "mcp",
+    "network cert authority", "cluster restore", "cluster recover",
+    "cluster ca recover", "image sbom", "uninstall", "machine cloud-init", "dashboard", "mcp",
 }  # fmt: skip
 """Commands with only one output format. All others have `--output`."""
 WITHOUT_CONTEXT = (
-    "init", "join", "agent", "context", "stack check", "cluster restore", "cluster recover", "cluster ca recover",
-    "cluster backup verify", "uninstall", "stack config",
+    "init", "join", "agent", "context", "config", "cluster restore", "cluster recover", "cluster ca recover",
+    "cluster backup verify", "uninstall",
 )  # fmt: skip
 """Commands and groups that contact no cluster. All others have `--context`."""
 METAVARS = {"int": "N", "float": "NUMBER", "path": "FILE", "file": "FILE"}
@@ -123,6 +123,8 @@ def tidy_help(command: Any, context: Any) -> None:
             usage = placeholder if param.required else f"[{placeholder}]"
             if param.nargs != 1:
                 usage += "..."
+            if param.metavar.startswith("[") and placeholder.endswith("]"):
+                usage = param.metavar  # it has its own brackets
             param.get_usage_pieces = lambda ctx, usage=usage: [usage]
         elif param.is_flag:
             param.metavar = ""

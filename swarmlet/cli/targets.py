@@ -3,7 +3,7 @@
 import re
 from contextlib import suppress
 
-from swarmlet.api.common_endpoints import GET_TASK, LIST_TASKS, TasksQuery
+from swarmlet.api.common_endpoints import GET_TASK, LIST_SERVICES, LIST_STACKS, LIST_TASKS, TasksQuery
 from swarmlet.api.schema.services import TaskView
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed
@@ -16,6 +16,15 @@ def no_such_tasks_error(target: str) -> ActionFailed:
     """Create the error for a target that matches no task."""
     message = f"no task found for '{target}'; see 'swarmlet service ls' and 'swarmlet ps --all'"
     return ActionFailed("NoSuchTasks", message)
+
+
+def is_task_name(client: ApiClient, target: str) -> bool:
+    """Return whether a target names a task or a replica, and not a stack or a service whose name looks like one."""
+    if TASK_ID.fullmatch(target):
+        return target not in {stack.name for stack in client.call(LIST_STACKS)}
+    if REPLICA_NAME.fullmatch(target):
+        return target not in {service.id for service in client.call(LIST_SERVICES)}
+    return False
 
 
 def require_tasks(client: ApiClient, target: str) -> list[TaskView]:

@@ -25,12 +25,13 @@ from swarmlet.features.projects.commands.names import suggest_full_names
 from swarmlet.main.features import FEATURES
 
 HELP_GROUPS = {
-    "Common commands": ("deploy", "plan", "ps", "logs", "exec", "run", "status", "diagnose", "top", "dashboard"),
-    "Deployments": ("history", "approve", "cancel", "rollback", "restore", "backup", "update"),
-    "Workloads": ("stack", "service", "task", "job", "image", "volume", "secret", "config"),
-    "Cluster": ("machine", "node", "network", "events", "alert", "cluster"),
-    "Access and security": ("context", "auth", "policy", "mcp"),
-    "Host setup": ("init", "join", "doctor", "agent", "uninstall"),
+    "Start here": ("deploy", "adopt", "template", "status", "dashboard"),
+    "Deployments": ("plan", "history", "approve", "cancel", "rollback", "restore", "update", "git", "preview"),
+    "Stacks": ("ls", "ps", "logs", "exec", "run", "scale", "start", "stop", "restart", "rm", "env", "config", "backup"),
+    "Troubleshooting": ("diagnose", "top", "inspect", "explain", "events", "alert"),
+    "Parts of a stack": ("service", "task", "job", "image", "volume", "secret", "network"),
+    "Cluster": ("machine", "cluster", "context", "auth", "policy", "mcp", "kubernetes"),
+    "On a host": ("init", "join", "doctor", "agent", "uninstall"),
 }
 """The order and grouping of `swarmlet --help`. A command that is not named here comes last."""
 INTERRUPTED_STATUS = 128 + signal.SIGINT
@@ -86,7 +87,7 @@ class LazyGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the subcommand, printing usage errors as one line."""
-        with usage_errors_in_one_line(ctx), suggest_full_names():
+        with usage_errors_in_one_line(ctx, list(ctx.args)), suggest_full_names():
             return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:

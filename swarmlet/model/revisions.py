@@ -40,8 +40,6 @@ class Rollout(StoredModel, key=ROLLOUTS + "{service}"):
     state: RolloutState = RolloutState.RUNNING
     replicas: int = 0
     """The desired replica count when the rollout began."""
-    one_at_a_time: bool = False
-    """Replace one task at a time, regardless of the policy's parallelism."""
     rollback: bool = False
     reverts: RevisionHash = NO_REVISION
     """For a rollback, the revision being reverted."""

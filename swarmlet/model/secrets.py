@@ -75,6 +75,11 @@ class SecretKind(StrEnum):
     SECRET = "secret"
     CONFIG = "config"
 
+    def format_command(self, verb: str) -> str:
+        """Return the command that applies a verb such as `ls` to this kind."""
+        option = " --config" if self is SecretKind.CONFIG else ""
+        return f"swarmlet secret {verb}{option}"
+
 
 def secret_id(kind: SecretKind, name: str) -> str:
     """Build the `KIND/NAME` ID of a secret or config."""

@@ -114,7 +114,7 @@ def test_incident_is_sent_once_despite_receiver_failure_and_leader_change() -> N
         assert (attempts[0].body["severity"], attempts[0].body["command"]) == ("critical", "swarmlet diagnose shop.web")
         assert "crash-loop" in first.cli("alert", "ls").stdout
 
-        first.cli("service", "restart", "shop.web", "--rolling", "--dry-run")
+        first.cli("service", "restart", "shop.web", "--dry-run")
 
         lab.leader().kill()
         eventually("the next leader tells of the last", lambda: webhook.of("node-lost"), WITHIN_S)

@@ -104,7 +104,7 @@ class Shop:
     def _cordon_others(self, verb: str) -> None:
         for agent in self.cluster.agents:
             if agent is not self.host:
-                self.witness.cli("node", verb, agent.name)
+                self.witness.cli("machine", verb, agent.name)
 
     def _apply(self, services: dict[str, Any], volumes: dict[str, Any]) -> None:
         self.cluster.deploy(STACK, json.dumps({"services": services, "volumes": volumes}))

@@ -57,15 +57,15 @@ def plan(stack: str, given: ComposeInputs) -> PlanVerdict:
         if not commands:
             break
         for command in sorted(set(commands)):
-            state = _run_policy_command(state, *shlex.split(command)[2:])
+            state = _run_policy_command(state, *shlex.split(command)[3:])
         causes, refusals = _plan(state, parsed)
     return PlanVerdict(first, causes, bool(missing))
 
 
-def _run_policy_command(state: ClusterState, verb: str, target: str, *names: str) -> ClusterState:
+def _run_policy_command(state: ClusterState, target: str, *names: str) -> ClusterState:
     stack, _, service = target.partition(".")
     for name in names:
-        if verb == "allow-path":
+        if name.startswith("/"):
             state = _apply(state, allow_host_path(state, stack, name))
         else:
             exception = PolicyException(rule=name, service=service, owner="admin")

@@ -62,13 +62,6 @@ class RevisionView(ApiModel):
     """The same keys with their values, which are hidden as in the service's configuration."""
 
 
-class RestartRequest(RequestModel):
-    """A request to restart a service's tasks."""
-
-    rolling: bool = False
-    """Restart one task at a time, regardless of the service's `update_config`."""
-
-
 class RolloutAction(StrEnum):
     """A manual intervention in a rollout."""
 

@@ -5,15 +5,14 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import parse_timestamp
-from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.output import format_time, is_machine_readable, print_record
 from swarmlet.client import ApiClient, is_transient_error
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.activity.endpoints import LIST_ACTIVITY, ActivityQuery
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
 
 POLL_S = 1.0
 app = typer.Typer()
@@ -22,14 +21,14 @@ app = typer.Typer()
 @app.command()
 @listing_command
 def events(
-    stack: Annotated[
-        str | None, typer.Argument(help="Show only this stack's events.", autocompletion=complete_names(LIST_STACKS))
-    ] = None,
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
     since: Annotated[str, typer.Option(metavar="TIME", help="Start at a timestamp, or a duration ago.")] = "7d",
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
 ) -> None:
     """Show deploys, crashes, failovers, backups, alerts and node changes."""
     client = connect()
+    stack = choose_listed_target(client, stack, all_stacks)
     query = ActivityQuery(stack=stack, since=max(parse_timestamp(since, time.time()), 0.0))
     if follow:
         _follow(client, query)  # never returns

@@ -18,6 +18,6 @@ def _load() -> "AgentParts":
 
 CLONES = Feature(
     _load,
-    subcommands={"stack": "swarmlet.features.clones.commands.clone"},
+    commands={"preview": "swarmlet.features.clones.commands.clone"},
     public=("commands.clone", "creation", "endpoints", "limits", "requests"),
 )

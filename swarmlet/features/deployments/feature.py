@@ -29,7 +29,6 @@ DEPLOYMENTS = Feature(
         "restore": "swarmlet.features.deployments.commands.restore",
         "run": "swarmlet.features.deployments.commands.run",  # it deploys a project that has no stack yet
     },
-    subcommands={"stack": "swarmlet.features.deployments.commands.stack"},
     public=(
         "commands.arguments",
         "commands.build_log",

@@ -16,4 +16,4 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[GitComponent])
 
 
-GIT = Feature(_load, subcommands={"stack": "swarmlet.features.git.commands.follow"})
+GIT = Feature(_load, commands={"git": "swarmlet.features.git.commands.follow"})

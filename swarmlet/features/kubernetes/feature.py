@@ -15,4 +15,4 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes])
 
 
-KUBERNETES = Feature(_load, subcommands={"stack": "swarmlet.features.kubernetes.commands.stack"})
+KUBERNETES = Feature(_load, commands={"kubernetes": "swarmlet.features.kubernetes.commands.stack"})

@@ -50,7 +50,8 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
     known_subjects = snapshot.state.services if options.service else snapshot.state.stacks
     if subject != HOST and subject not in known_subjects:
         kind = "service" if options.service else "stack"
-        raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
+        listing = "swarmlet service ls" if options.service else "swarmlet ls"
+        raise NotFound(f"there is no {kind} {subject!r}: see '{listing}'")
 
     nodes = set()
     for node in _list_members(snapshot):

@@ -30,8 +30,8 @@ NODES = Feature(
     _load,
     commands={
         "status": "swarmlet.features.nodes.commands.status",
-        "node": "swarmlet.features.nodes.commands.node",
         "cluster": "swarmlet.features.nodes.commands.cluster",
     },
+    subcommands={"machine": "swarmlet.features.nodes.commands.node"},
     public=("commands.draining", "endpoints", "schema", "views"),
 )

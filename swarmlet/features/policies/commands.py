@@ -75,15 +75,8 @@ TargetArgument = Annotated[
     ),
 ]
 RuleArgument = Annotated[
-    str, typer.Argument(metavar="RULE", help="The rule's name from the rejection, such as host-paths, or a CVE.")
+    str, typer.Argument(metavar="RULE", help="A rule's name, such as devices, a CVE, or an absolute path on the nodes.")
 ]
-StackArgument = Annotated[
-    str,
-    typer.Argument(
-        metavar="STACK", help="The stack. It need not be deployed yet.", autocompletion=complete_names(LIST_STACKS)
-    ),
-]
-PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="An absolute path on the nodes, such as /srv/shop.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name shown in rejections.")]
 REQUIREMENTS = ", ".join(PolicyRequirement)
 
@@ -173,7 +166,11 @@ def configure(
 def allow(
     target: TargetArgument,
     rules: Annotated[
-        list[str], typer.Argument(metavar="RULE...", help="Rule names from the rejection, such as devices, or CVEs.")
+        list[str],
+        typer.Argument(
+            metavar="RULE...",
+            help="Rule names from the rejection, such as devices, CVEs, or absolute paths on the nodes.",
+        ),
     ],
     owner: Annotated[
         str | None, typer.Option(help="The person responsible for the exception.", show_default="you")
@@ -185,8 +182,14 @@ def allow(
     reason: Annotated[str, typer.Option(help="The reason for the exception.")] = "",
     dry_run: PolicyDryRunOption = False,
 ) -> None:
-    """Grant or renew an exception to rules, permanently or for a period."""
+    """Grant or renew an exception to rules, permanently or for a period, or let a stack mount host paths."""
     stack, _, service = target.partition(".")
+    if any(_is_path(rule) for rule in rules):
+        if service or owner or lasts or reason or not all(_is_path(rule) for rule in rules):
+            raise typer.BadParameter("paths are allowed for a whole stack and permanently: pass only STACK /PATH...")
+        _allow_paths(stack, rules, dry_run)
+        return
+
     request = PolicyExceptionRequest.model_construct(
         service=service, owner=owner, reason=reason, duration_s=None if lasts is None else parse_duration_s(lasts)
     )
@@ -209,42 +212,20 @@ def allow(
 def revoke(
     target: TargetArgument, rule: RuleArgument, dry_run: PolicyDryRunOption = False, yes: YesOption = False
 ) -> None:
-    """Revoke an exception. Running tasks are not stopped."""
-    confirm(f"Remove the exception of {target} from {rule}?", yes or dry_run)
+    """Revoke an exception, or a stack's permission to mount a host path. Running tasks are not stopped."""
     stack, _, service = target.partition(".")
+    if _is_path(rule):
+        confirm(f"Stop allowing {stack} to mount {rule}?", yes or dry_run)
+        report = connect().call(REVOKE_HOST_PATH, stack, query=HostPathQuery(path=rule), dry_run=dry_run)
+        _print_policy_report(report, dry_run)
+        return
+
+    confirm(f"Remove the exception of {target} from {rule}?", yes or dry_run)
     _print_policy_report(
         connect().call(
             REVOKE_POLICY_EXCEPTION, stack, to_rule_name(rule), query=ServiceQuery(service=service), dry_run=dry_run
         ),
         dry_run,
-    )
-
-
-@app.command()
-def allow_path(
-    stack: StackArgument,
-    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Absolute paths on the nodes.")],
-    dry_run: PolicyDryRunOption = False,
-) -> None:
-    """Allow a stack to mount host paths and everything below them."""
-    client = connect()
-    _change_all(
-        paths,
-        lambda path, is_dry_run: client.call(
-            ALLOW_HOST_PATH, stack, body=HostPathRequest.model_construct(path=path), dry_run=is_dry_run
-        ),
-        dry_run,
-    )
-
-
-@app.command()
-def revoke_path(
-    stack: StackArgument, path: PathArgument, dry_run: PolicyDryRunOption = False, yes: YesOption = False
-) -> None:
-    """Stop allowing a host path. Running tasks are not stopped."""
-    confirm(f"Stop allowing {stack} to mount {path}?", yes or dry_run)
-    _print_policy_report(
-        connect().call(REVOKE_HOST_PATH, stack, query=HostPathQuery(path=path), dry_run=dry_run), dry_run
     )
 
 
@@ -273,6 +254,19 @@ def remove_signer(
     """Stop trusting a key. Images with no signer left need no signature."""
     confirm(f"Remove the signer {name}?", yes or dry_run)
     _print_policy_report(connect().call(REMOVE_IMAGE_SIGNER, stack, name, dry_run=dry_run), dry_run)
+
+
+def _is_path(rule: str) -> bool:
+    return "/" in rule
+
+
+def _allow_paths(stack: str, paths: list[str], dry_run: bool) -> None:
+    client = connect()
+
+    def allow_path(path: str, is_dry_run: bool) -> PolicyReport:
+        return client.call(ALLOW_HOST_PATH, stack, body=HostPathRequest.model_construct(path=path), dry_run=is_dry_run)
+
+    _change_all(paths, allow_path, dry_run)
 
 
 def _change_all(names: list[str], change: Callable[[str, bool], PolicyReport], dry_run: bool) -> None:

@@ -9,7 +9,7 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_count, print_document, print_result
+from swarmlet.cli.output import format_count, print_result
 from swarmlet.features.machines.endpoints import LIST_NODE_POOLS, SET_NODE_POOL
 from swarmlet.features.pools.endpoints import GET_NODE_POOL, REMOVE_NODE_POOL, PoolRemovalQuery
 
@@ -97,13 +97,7 @@ def _describe_mode(pool: "NodePoolView") -> str:
 
 @app.command()
 def inspect(name: PoolArgument) -> None:
-    """Show a node pool's settings, sizes, machines and decisions."""
-    print_document(connect().call(GET_NODE_POOL, name))
-
-
-@app.command()
-def explain(name: PoolArgument) -> None:
-    """Explain what the autoscaler does for a pool, and why. 'swarmlet events' lists past node changes."""
+    """Show what the autoscaler does for a pool, and why. '-o json' adds the pool's settings and machines."""
     pool = connect().call(GET_NODE_POOL, name)
     cap = "" if pool.max_hourly_cost is None else f" of at most {pool.max_hourly_cost:g}"
     size = f"{format_count(len(pool.machines), 'machine')}, between {pool.min_count} and {pool.max_count}"

@@ -175,7 +175,7 @@ def build_secret_creation(
     """Return the transaction that creates a secret or config. Raises `AdmissionError` if it exists."""
     if secret.id in state.tables[SECRETS].objects:
         raise _conflict_error(
-            secret, "secret-exists", f"already exists: `swarmlet {secret.kind} rotate` changes its value"
+            secret, "secret-exists", f"already exists: `{secret.kind.format_command('rotate')}` changes its value"
         )
     writes.set(secret, envelope)
     return writes.merge_into(replace(NOTHING, reason=f"create {secret.kind} {secret.name}"))
@@ -236,7 +236,7 @@ def require_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
     stored = state.tables[SECRETS].objects.get(id_)
     if stored is None:
         kind, _, name = id_.partition("/")
-        message = f"there is no {kind} '{name}': see `swarmlet {kind} ls`"
+        message = f"there is no {kind} '{name}': see `{kind.format_command('ls')}`"
         raise AdmissionError(AdmissionRefusal("unknown-secret", SECRETS + id_, message, RefusalKind.UNKNOWN))
     return stored
 

@@ -42,7 +42,7 @@ class SecretEndpoints:
     def __init__(self, kind: SecretKind) -> None:
         self.kind = kind
         path = f"/v1/{kind}s/{{name}}"
-        shown_by = f"swarmlet {kind} ls"
+        shown_by = kind.format_command("ls")
         operate = in_cluster(Permission.OPERATE)
         self.list = Endpoint(f"GET /v1/{kind}s", in_any_stack(Permission.READ), reply=list[SecretView])
         self.create = Endpoint(f"POST {path}", operate, body=SecretCreation, dry_run=DryRun.PLAN, shown_by=shown_by)

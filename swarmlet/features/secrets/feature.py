@@ -18,9 +18,6 @@ def _load() -> "AgentParts":
 
 SECRETS = Feature(
     _load,
-    commands={
-        "secret": "swarmlet.features.secrets.commands.secret",
-        "config": "swarmlet.features.secrets.commands.config",
-    },
+    commands={"secret": "swarmlet.features.secrets.commands.secret"},
     public=("calls", "changes", "client", "component", "delivery", "endpoints", "schema"),
 )

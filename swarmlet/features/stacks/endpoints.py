@@ -13,7 +13,6 @@ from swarmlet.api.schema.services import (
     LogLineView,
     NetworkMember,
     PlacementExplanation,
-    RestartRequest,
     RevisionView,
     RolloutRequest,
     ScaleRequest,
@@ -99,14 +98,12 @@ SCALE_SERVICE = Endpoint(
 RESTART_SERVICE = Endpoint(
     "POST /v1/services/{service}/restart",
     in_stack(Permission.DEPLOY),
-    body=RestartRequest,
     dry_run=DryRun.PLAN,
     shown_by="swarmlet service rollout status {service}",
 )
 LIST_SERVICE_REVISIONS = Endpoint(
     "GET /v1/services/{service}/history", in_stack(Permission.READ), reply=list[RevisionView]
 )
-LIST_STACK_REVISIONS = Endpoint("GET /v1/stacks/{stack}/history", in_stack(Permission.READ), reply=list[RevisionView])
 CONTROL_ROLLOUT = Endpoint(
     "POST /v1/services/{service}/rollout",
     in_stack(Permission.DEPLOY),

@@ -19,7 +19,7 @@ from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.deployments.commands.arguments import AcceptRiskOption
 from swarmlet.features.deployments.commands.deploy import watch_deployment
-from swarmlet.features.projects.commands.default_stack import AllStacksOption, find_default_stack
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
 from swarmlet.features.projects.commands.names import require_project, resolve_target
 from swarmlet.features.updates.endpoints import (
     APPLY_UPDATES,
@@ -67,7 +67,7 @@ def update(
         raise typer.BadParameter("--apply takes one stack at a time")
     client = connect()
     if not apply:
-        _list_updates(client, target or (None if all_stacks else find_default_stack(client)))
+        _list_updates(client, choose_listed_target(client, target, all_stacks))
         return
 
     stack, _, service = (target or require_project()).partition(".")

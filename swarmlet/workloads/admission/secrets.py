@@ -29,8 +29,9 @@ def check_secret_access(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
             secret = state.tables[SECRETS].objects.get(file.secret_id)
             if secret is None or not secret.value.is_mountable_by(stack):
                 message = (
-                    f"{id_}: there is no {kind} '{file.source}' for the stack {stack}: create it with `swarmlet "
-                    f"{kind} create {file.source} --stack {stack}`, or share one with `swarmlet {kind} allow`"
+                    f"{id_}: there is no {kind} '{file.source}' for the stack {stack}: create it with "
+                    f"`{kind.format_command('create')} {file.source} --stack {stack}`, "
+                    f"or share one with `{kind.format_command('allow')}`"
                 )
                 yield AdmissionRefusal("secret-not-granted", SERVICES + id_, message, key=f"{kind}s")
             # `file.value` is the id of a value. That of a rotation (`rotates_to`) is not stored yet, because it is

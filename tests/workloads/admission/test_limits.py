@@ -119,5 +119,5 @@ def test_a_stack_over_its_stored_bytes_can_do_all_but_grow() -> None:
     check(commands.build_deploy(state, a_stack(with_label(10_000, "2")), now))
     check(commands.build_deploy(state, a_stack(with_label(11_000), name="other"), now))
     check(commands.build_scale(state, APP, 0))
-    check(commands.build_rolling_restart(state, APP, "salt", now))
+    check(commands.build_restart(state, APP, "salt"))
     check(commands.build_stack_removal(state, StackName("web")))

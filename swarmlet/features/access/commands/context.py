@@ -10,7 +10,7 @@ from swarmlet.api.schema import ApiModel
 from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import YesOption, confirm
-from swarmlet.cli.output import print_document, print_result
+from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient
 from swarmlet.client.contexts import (
     LOCAL,
@@ -51,12 +51,6 @@ def list_contexts() -> None:
         current=lambda view: "*" if view.current else "",
         addresses=lambda view: ", ".join(view.addresses) or "(the agent on this host)",
     )
-
-
-@app.command()
-def inspect(name: NameArgument) -> None:
-    """Print a context as JSON, without its credential."""
-    print_document(context_view(read_contexts(), name))
 
 
 @app.command()

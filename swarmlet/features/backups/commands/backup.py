@@ -7,10 +7,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.arguments import build_validated_request
-from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -54,6 +52,7 @@ from swarmlet.features.backups.schema import (
     VolumeBackupsView,
 )
 from swarmlet.features.projects.commands.compose_files import ProjectArgument, StackArgument
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
 from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.features.volumes.commands.operations import (
@@ -154,13 +153,12 @@ def _describe_backup(backup: BackupView) -> str:
 @app.command("ls")
 @listing_command
 def list_backups(
-    stack: Annotated[
-        str | None,
-        typer.Argument(metavar="STACK", help="List this stack's backups.", autocompletion=complete_names(LIST_STACKS)),
-    ] = None,
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
 ) -> None:
     """Show each stack's last backup, or list one stack's backups."""
     client = connect()
+    stack = choose_listed_target(client, stack, all_stacks)
     if stack is None:
         show_table(
             client.call(LIST_STACK_BACKUPS),

@@ -1,4 +1,4 @@
-"""`swarmlet stack clone` and `clones`."""
+"""`swarmlet preview`: create and list the clones that users ask for."""
 
 import shlex
 import sys
@@ -19,27 +19,30 @@ from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.clones.endpoints import CLONE_STACK, LIST_CLONES, CloneRequest, CloneView
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
-from swarmlet.features.projects.commands.compose_files import StackArgument
+from swarmlet.features.projects.commands.default_stack import LeadingStackArgument, choose_leading_stack
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.clones import CloneAllowance
 
-app = typer.Typer()
+app = typer.Typer(name="preview", no_args_is_help=True, help="Run isolated copies of a stack, with its data.")
 
 
 @app.command()
-def clone(
-    stack: StackArgument,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the clone.")],
+def create(
+    stacks: LeadingStackArgument = None,
+    *,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the preview.")],
     ttl: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="Remove the clone and its volumes after this long, like 3d.")
+        str | None,
+        typer.Option(metavar="DURATION", help="Remove the preview and its volumes after this long, like 3d."),
     ] = None,
     sanitize: Annotated[
         str | None,
         typer.Option(metavar="'SERVICE COMMAND'", help="Remove personal data with this command before routes open."),
     ] = None,
     allow: Annotated[
-        list[CloneAllowance] | None, typer.Option(help="Give the clone something that it lacks by default. Repeatable.")
+        list[CloneAllowance] | None,
+        typer.Option(help="Give the preview something that it lacks by default. Repeatable."),
     ] = None,
     routes: Annotated[bool, typer.Option(help="Serve the stack's routes under the host names NAME.HOST.")] = True,
     detach: DetachOption = False,
@@ -48,10 +51,11 @@ def clone(
 ) -> None:
     """Start an isolated copy of a running stack, with its data.
 
-    The clone has one replica of each service, and no outbound network, published ports, schedules, shared networks or
+    The preview has one replica of each service, and no outbound network, published ports, schedules, shared networks or
     backups. It stays isolated, and keeps the stack's restrictions, if you deploy to it.
     'swarmlet stack rm' removes it with its volumes, and so does the cluster if their disk runs full.
     """
+    stack = choose_leading_stack(stacks)
     request = build_validated_request(
         CloneRequest,
         name=name,
@@ -82,14 +86,14 @@ def clone(
     print_result(view, chain([summary], format_endpoints(client, view)))
 
 
-@app.command()
+@app.command("ls")
 @listing_command
-def clones() -> None:
-    """List the clones of stacks."""
+def list_previews() -> None:
+    """List the previews of stacks."""
     show_table(
         connect().call(LIST_CLONES),
         "name parent step data=data_at expires=expires_at allowed=allowances remarks=error | author",
-        empty="there are no clones: run 'swarmlet stack clone STACK NAME'",
+        empty="there are no previews: run 'swarmlet stack clone STACK NAME'",
         data=lambda view: format_time(view.data_at),
         expires=lambda view: format_time(view.expires_at) if view.expires_at else "never",
         allowed=lambda view: ", ".join(view.allowances),

@@ -12,7 +12,7 @@ from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_resu
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.deployments.commands.arguments import AcceptRiskOption, StackOrNumberArgument, resolve_deployment
+from swarmlet.features.deployments.commands.arguments import AcceptRiskOption, resolve_deployment
 from swarmlet.features.deployments.commands.deploy_output import format_rehearsal
 from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, require_success
 from swarmlet.features.deployments.endpoints import (
@@ -22,6 +22,7 @@ from swarmlet.features.deployments.endpoints import (
     ApprovalRequest,
     DeploymentView,
 )
+from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.deployments import DeploymentStatus
 
@@ -30,7 +31,7 @@ app = typer.Typer()
 
 @app.command()
 def approve(
-    stack: StackOrNumberArgument = None,
+    stack: DefaultStackArgument = None,
     number: Annotated[
         int | None, typer.Argument(metavar="N", min=1, help="The deployment. Default: the one that is held.")
     ] = None,

@@ -4,18 +4,10 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_STACKS
-from swarmlet.cli.completion import complete_names
 from swarmlet.features.projects.commands.names import find_project, require_project
 
 MCP_VARIABLE = "SWARMLET_IN_MCP"
 """Set by `swarmlet mcp` for the commands that it runs, so that their deployments have that origin."""
-StackOrNumberArgument = Annotated[
-    str | None,
-    typer.Argument(
-        metavar="STACK", help="The stack. Default: this directory's.", autocompletion=complete_names(LIST_STACKS)
-    ),
-]
 AcceptRiskOption = Annotated[
     list[str] | None,
     typer.Option(

@@ -10,9 +10,10 @@ from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.deployments.commands.arguments import StackOrNumberArgument, resolve_deployment
+from swarmlet.features.deployments.commands.arguments import resolve_deployment
 from swarmlet.features.deployments.commands.watching import Watcher, require_success
 from swarmlet.features.deployments.endpoints import CANCEL_DEPLOYMENT, LIST_DEPLOYMENTS
+from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
 from swarmlet.model.deployments import DeploymentStatus
 
 app = typer.Typer()
@@ -20,7 +21,7 @@ app = typer.Typer()
 
 @app.command()
 def cancel(
-    stack: StackOrNumberArgument = None,
+    stack: DefaultStackArgument = None,
     number: Annotated[
         int | None, typer.Argument(metavar="N", min=1, help="The deployment. Default: the newest that has not ended.")
     ] = None,

@@ -23,8 +23,9 @@ from swarmlet.cli.output import (
 from swarmlet.cli.plan_output import format_risks
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.features.deployments.commands.arguments import StackOrNumberArgument, resolve_deployment
+from swarmlet.features.deployments.commands.arguments import resolve_deployment
 from swarmlet.features.deployments.commands.deploy_output import format_rehearsal
+from swarmlet.features.deployments.commands.sources import print_diff, print_source
 from swarmlet.features.deployments.commands.watching import describe_rollback
 from swarmlet.features.deployments.core.log import LogLine
 from swarmlet.features.deployments.endpoints import (
@@ -36,6 +37,7 @@ from swarmlet.features.deployments.endpoints import (
     LogQuery,
     TimelineQuery,
 )
+from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
 from swarmlet.model.deployments import DeploymentStatus, Origin
 from swarmlet.model.quantities import format_duration
 
@@ -45,15 +47,41 @@ app = typer.Typer()
 @app.command()
 @listing_command
 def history(
-    stack: StackOrNumberArgument = None,
+    stack: DefaultStackArgument = None,
     number: Annotated[int | None, typer.Argument(metavar="N", min=1, help="Show this deployment and its log.")] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Print the log until the deployment ends. Default: the newest.")
     ] = False,
+    source: Annotated[
+        bool, typer.Option("--source", help="Print the Compose files and variables. Default: the current deployment's.")
+    ] = False,
+    file: Annotated[str | None, typer.Option(metavar="NAME", help="With --source: print only this file.")] = None,
+    reveal: Annotated[
+        bool, typer.Option("--reveal", help="With --source: also print values that look like credentials.")
+    ] = False,
+    diff: Annotated[
+        bool, typer.Option("--diff", help="Show what it changed in the services and the Compose files.")
+    ] = False,
+    old_number: Annotated[
+        int | None, typer.Option("--from", metavar="M", min=1, help="With --diff: compare with this deployment.")
+    ] = None,
 ) -> None:
-    """List every attempt to deploy a stack or to roll it back, or show one with its log."""
+    """List every attempt to deploy a stack or to roll it back, or show one with its log, files or changes."""
+    if sum((follow, source, diff)) > 1:
+        raise typer.BadParameter("choose only one of --follow, --source and --diff")
+    if (file or reveal) and not source:
+        raise typer.BadParameter("--file and --reveal need --source")
+    if old_number and not diff:
+        raise typer.BadParameter("--from needs --diff")
+
     stack, number = resolve_deployment(stack, number)
     client = connect()
+    if source:
+        print_source(client, stack, number, file, reveal=reveal)
+        return
+    if diff:
+        print_diff(client, stack, old_number, number)
+        return
     if number is not None:
         _show_deployment(client, stack, number, follows=follow)
         return

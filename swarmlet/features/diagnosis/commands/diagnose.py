@@ -17,7 +17,7 @@ from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, GET_DIAGNOSIS_BUNDLE, TIMEOUT_S, TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisView, FailureCauseView
-from swarmlet.features.projects.commands.default_stack import AllStacksOption, find_default_stack
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
 from swarmlet.features.projects.commands.names import resolve_observed_target
 
 NO_CAUSE = "not named, since no measurement supports one"
@@ -45,8 +45,7 @@ def diagnose(
     all_stacks: AllStacksOption = False,
 ) -> None:
     """Show the evidence of a failure, and its cause if a measurement supports one."""
-    if not target and not all_stacks:
-        target = find_default_stack(connect())
+    target = choose_listed_target(connect(), target, all_stacks)
     with translate_validation_errors():
         query = TargetQuery(target=target or "", timeout=math.ceil(timeout))
     diagnosis = connect().call(DIAGNOSE, query=query) if bundle is None else _write_support_bundle(query, bundle)

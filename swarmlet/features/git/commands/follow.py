@@ -1,4 +1,4 @@
-"""`swarmlet stack follow`, and the commands that show and control following."""
+"""`swarmlet git`: deploy a stack from a branch that the cluster follows."""
 
 import shlex
 import sys
@@ -14,28 +14,36 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_age, print_result
+from swarmlet.cli.output import format_age, is_machine_readable, print_result
 from swarmlet.features.clones.commands.clone import split_service_command
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.endpoints import (
     FollowDetails,
     FollowReply,
     FollowRequest,
+    FollowView,
     ForkApprovalRequest,
     OptionChanges,
     PreviewChanges,
 )
-from swarmlet.features.projects.commands.compose_files import StackArgument, read_text
+from swarmlet.features.projects.commands.compose_files import read_text
+from swarmlet.features.projects.commands.default_stack import (
+    AllStacksOption,
+    DefaultStackArgument,
+    LeadingStackArgument,
+    choose_leading_stack,
+)
+from swarmlet.features.projects.commands.names import find_project, require_project
 from swarmlet.model.git import FollowOptions, PreviewOptions
 from swarmlet.model.quantities import format_duration
 
-app = typer.Typer()
+app = typer.Typer(name="git", no_args_is_help=True, help="Deploy a stack after each push to a Git branch.")
 COMMAND = "'SERVICE COMMAND'"
 
 
-@app.command()
+@app.command("connect")
 def follow(
-    stack: StackArgument,
+    stack: DefaultStackArgument = None,
     url: Annotated[
         str | None, typer.Argument(metavar="URL", help="The repository, over HTTPS or SSH. Default: the present one.")
     ] = None,
@@ -102,6 +110,11 @@ def follow(
     The cluster polls the repository, so it needs no open port. Running this again changes only the given options, and
     keeps the keys and the token. An empty value, as in --check '', restores an option's default.
     """
+    # No stack's name has a colon, and every URL has one.
+    if url is None and stack is not None and ":" in stack:
+        stack, url = None, stack
+    stack = stack or require_project()
+
     preview_changes = PreviewChanges(
         enables=previews is True,
         count_max=previews_max,
@@ -137,28 +150,32 @@ def follow(
 
 
 @app.command()
-def unfollow(stack: StackArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+def disconnect(stack: DefaultStackArgument = None, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Stop deploying a stack from Git, and remove its previews. The stack keeps running."""
+    stack = stack or require_project()
     confirm(f"Stop deploying {stack} from Git, and remove its previews with their data?", yes)
     print_result(connect().call(endpoints.UNFOLLOW, stack), f"{stack}: no longer follows a repository")
 
 
 @app.command()
-def pause(stack: StackArgument, _dry_run: DryRunOption = False) -> None:
+def pause(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False) -> None:
     """Deploy nothing from Git until 'stack resume'. The stack keeps running; 'stack stop' stops it."""
+    stack = stack or require_project()
     print_result(connect().call(endpoints.PAUSE, stack), f"{stack}: deploys from Git are paused")
 
 
 @app.command()
-def resume(stack: StackArgument, _dry_run: DryRunOption = False) -> None:
+def resume(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False) -> None:
     """Deploy a stack's branch now and keep following it. This undoes a rollback or other changes by hand."""
+    stack = stack or require_project()
     reply = connect().call(endpoints.RESUME, stack)
     print_result(reply, f"{stack}: deploying its branch; see 'swarmlet stack git {stack}'")
 
 
 @app.command()
 def approve(
-    stack: StackArgument,
+    stacks: LeadingStackArgument = None,
+    *,
     commit: Annotated[str, typer.Argument(metavar="COMMIT", help="The commit's whole hash.")],
     _dry_run: DryRunOption = False,
 ) -> None:
@@ -166,16 +183,34 @@ def approve(
 
     A deployment that is held for its risks needs 'swarmlet approve' instead.
     """
+    stack = choose_leading_stack(stacks)
     reply = connect().call(endpoints.APPROVE, stack, body=build_validated_request(ForkApprovalRequest, commit=commit))
     print_result(reply, f"{stack}: {commit} is approved; see 'swarmlet stack follows'")
 
 
 @app.command()
 @listing_command
-def follows() -> None:
-    """List the stacks that follow a Git branch, and their previews."""
+def status(stack: DefaultStackArgument = None, all_stacks: AllStacksOption = False) -> None:
+    """Show a stack's repository, previews and last commit, or list all stacks that follow a Git branch."""
+    client = connect()
+    if not (stack or all_stacks):
+        stack = find_project()
+    if stack is None:
+        _show_follows(client.call(endpoints.LIST_FOLLOWS))
+        return
+
+    details = client.call(endpoints.GET_FOLLOW, stack)
+    print_result(details, _format_details(details))
+    if details.options.previews is not None and not is_machine_readable():
+        views = client.call(endpoints.LIST_FOLLOWS)
+        if previews := [view for view in views if view.source == stack and view.stack != stack]:
+            print()
+            _show_follows(previews)
+
+
+def _show_follows(views: list[FollowView]) -> None:
     show_table(
-        connect().call(endpoints.LIST_FOLLOWS),
+        views,
         "stack branch=ref commit state age=started_at url remarks | deployment repository",
         empty="no stack follows a repository: run 'swarmlet stack follow STACK URL'",
         branch=lambda view: view.ref.removeprefix("refs/heads/"),
@@ -183,13 +218,6 @@ def follows() -> None:
         age=lambda view: format_age(view.started_at) if view.started_at else "",
         remarks=lambda view: "; ".join(view.remarks),
     )
-
-
-@app.command("git")
-def show_git(stack: StackArgument) -> None:
-    """Show the repository of a stack or a preview, and the log of its last commit."""
-    view = connect().call(endpoints.GET_FOLLOW, stack)
-    print_result(view, _format_details(view))
 
 
 # In a change of an option, None keeps the present value, and an empty value (0 or []) restores the default.

@@ -32,7 +32,7 @@ from swarmlet.features.projects.commands.compose_files import (
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.kubernetes import ExportOptions
 
-app = typer.Typer()
+app = typer.Typer(name="kubernetes", no_args_is_help=True, help="Export or move a stack to Kubernetes.")
 
 
 @app.command()

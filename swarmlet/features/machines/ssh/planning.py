@@ -215,7 +215,7 @@ def _check_role(host: DeclaredHost, member: Member | None, is_founder: bool) -> 
     """Raise `Unsuitable` if the requested role differs from a member's role, or the first host would not vote."""
     if member and host.role not in (None, member.role):
         command = "promote" if host.role is NodeRole.VOTER else "demote"
-        raise Unsuitable(f"it has the role {member.role}: change that with 'swarmlet node {command} {member.name}'")
+        raise Unsuitable(f"it has the role {member.role}: change that with 'swarmlet machine {command} {member.name}'")
     if is_founder and not member and host.role is NodeRole.NODE:
         raise Unsuitable("the first host of a cluster must have the role voter: list another host first")
 

@@ -63,8 +63,8 @@ class Tools:
 
     async def status(self, context: Context, stack: Annotated[str, Field(pattern=f"^$|{NAME_PATTERN}")] = "") -> str:
         """List the stacks and their health, or show the services, tasks and URLs of one stack."""
-        command = ("inspect", stack) if stack else ("ls",)
-        return await self._run(context, stack, "stack", *command)
+        command = ("inspect", f"{stack}.") if stack else ("ls",)
+        return await self._run(context, stack, *command)
 
     async def diagnose(self, context: Context, stack: Stack, service: Service = "") -> str:
         """Show the evidence for why a stack or a service fails, and the cause if a measurement supports one."""
@@ -94,12 +94,12 @@ class Tools:
     ) -> str:
         """List a stack's deployments, or show the log and the risks of one, or how one differs from the one before."""
         if changes_of:
-            return await self._run(context, stack, "stack", "diff", stack, str(changes_of))
+            return await self._run(context, stack, "history", stack, str(changes_of), "--diff")
         return await self._run(context, stack, "history", stack, *([str(log_of)] if log_of else []))
 
     async def source(self, context: Context, stack: Stack, revision: DeploymentNumber = 0) -> str:
         """Show the Compose files that the current or an earlier deployment was deployed from."""
-        return await self._run(context, stack, "stack", "source", stack, *([str(revision)] if revision else []))
+        return await self._run(context, stack, "history", "--source", stack, *([str(revision)] if revision else []))
 
     async def plan(self, context: Context, stack: Stack, file: File = "") -> str:
         """Show what a deploy of the project's files would change. It changes nothing."""

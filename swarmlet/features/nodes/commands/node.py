@@ -1,64 +1,29 @@
-"""`swarmlet node`: list nodes, and change their scheduling state, labels, taints and roles."""
+"""The commands of `swarmlet machine` that inspect a node, or change its scheduling state, labels, taints and roles."""
 
 from typing import Annotated, Literal
 
 import typer
 
 from swarmlet.api.common_endpoints import LIST_NODES
-from swarmlet.api.schema.nodes import NodeView, TaintView
+from swarmlet.api.schema.nodes import TaintView
 from swarmlet.cli.arguments import InvalidArgument, declare_timeout, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressPrinter, print_document, print_result
-from swarmlet.client import ApiClient
 from swarmlet.features.nodes.commands.draining import wait_until_drained
-from swarmlet.features.nodes.endpoints import CHANGE_NODE, DRAIN_NODE, FORGET_NODE, GET_NODE, REMOVE_NODE, SET_NODE_ROLE
+from swarmlet.features.nodes.endpoints import CHANGE_NODE, DRAIN_NODE, GET_NODE, SET_NODE_ROLE
 from swarmlet.features.nodes.schema import cluster as schema
 from swarmlet.features.nodes.schema.cluster import DrainRequest, RoleChange
-from swarmlet.model.quantities import format_size
 
 TAINT_EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
 """Taint effects by their lowercase name without hyphens, so that the Kubernetes spelling works too."""
 
-app = typer.Typer(name="node", no_args_is_help=True, help="Manage nodes.")
+app = typer.Typer()
 NodeArgument = Annotated[
     str,
     typer.Argument(metavar="NODE", help="A node's name or ID.", autocompletion=complete_names(LIST_NODES)),
 ]
-
-
-@app.command("ls")
-@listing_command
-def list_nodes() -> None:
-    """List nodes."""
-    show_table(
-        connect().call(LIST_NODES),
-        "name address liveness rtt=round_trip_ms role tasks cpus memory=memory_bytes devices runtime scheduling taints "
-        "id problems | other_addresses version architecture labels",
-        address=lambda node: node.address + (" (outbound only)" if node.is_outbound_only else ""),
-        rtt=lambda node: f"{node.round_trip_ms} ms" if node.round_trip_ms else "",
-        role=lambda node: "worker" if node.node_role == "node" else node.role,
-        cpus=lambda node: f"{node.cpus:g}",
-        memory=lambda node: format_size(node.memory_bytes),
-        devices=lambda node: " ".join(f"{kind}:{count}" for kind, count in sorted(node.devices.items())),
-        scheduling=_format_scheduling_state,
-        taints=lambda node: " ".join(map(_taint_text, node.taints)),
-        problems=lambda node: "; ".join(node.problems),
-    )
-
-
-def _format_scheduling_state(node: NodeView) -> str:
-    if node.drain is not None:
-        remaining_count = sum(node.drain.left.values()) + len(node.drain.moving_volumes) + node.drain.moving_blobs
-        return f"draining ({remaining_count} left)" if remaining_count else "drained"
-    return "cordoned" if node.cordoned else node.reboot_step
-
-
-def _taint_text(taint: TaintView) -> str:
-    value = f"={taint.value}" if taint.value else ""
-    return f"{taint.key}{value}:{taint.effect}"
 
 
 @app.command()
@@ -182,50 +147,9 @@ def demote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     _set_role(node, "node")
 
 
-@app.command("rm")
-def remove(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
-    """Remove a node and revoke its certificate immediately. Drain a healthy node first."""
-    client = connect()
-    loss_warnings = _data_loss_warning(client, node)
-    confirm(" ".join([*loss_warnings, f"Permanently remove the node {node} from the cluster?"]), yes)
-    reply = client.call(REMOVE_NODE, node)
-    print_result(
-        reply, [f"{node}: removed; its certificate and its join token are revoked", *loss_warnings, *reply.warnings]
-    )
-
-
-@app.command()
-def forget(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
-    """Delete the record of a host that is gone. It must be down and have no tasks."""
-    client = connect()
-    loss_warnings = _data_loss_warning(client, node)
-    confirm(" ".join([*loss_warnings, f"Forget the node {node}, with its labels and taints?"]), yes)
-    reply = client.call(FORGET_NODE, node)
-    print_result(reply, [f"{node}: forgotten", *loss_warnings, *reply.warnings])
-
-
 def _set_role(node: str, role: Literal["node", "voter"]) -> None:
     reply = connect().call(SET_NODE_ROLE, node, body=RoleChange(role=role))
     print_result(reply, [f"{node}: has the role {role}", *reply.warnings])
-
-
-def _data_loss_warning(client: ApiClient, node: str) -> list[str]:
-    """Return warnings about the volumes, backups and images that the cluster would lose with the node."""
-    view = client.call(GET_NODE, node)
-    volume_warning = (
-        f"{node} holds the data of {', '.join(view.data)}. Services that mount it wait until you run "
-        "'swarmlet restore --volume', 'volume promote' or 'volume rm'."
-    )
-    image_warning = f"{node} holds the only copy of some pushed images, which must then be pushed again."
-    retained_warning = f"{node} holds {', '.join(view.retained_data)}, which the cluster loses with it."
-    warnings = []
-    if view.data:
-        warnings.append(volume_warning)
-    if view.last_blob_copies:
-        warnings.append(image_warning)
-    if view.retained_data:
-        warnings.append(retained_warning)
-    return warnings
 
 
 def _update_node(node: str, change: schema.NodeChange, outcome: str) -> None:

@@ -1,4 +1,4 @@
-"""The default of commands that would otherwise cover all stacks: the directory's project.
+"""The arguments that name a stack, and their default: the directory's project.
 
 It is apart from `names`, which every command imports, because it loads the API's models.
 """
@@ -9,15 +9,46 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.output import is_machine_readable
 from swarmlet.client import ApiClient
-from swarmlet.features.projects.commands.names import find_project
+from swarmlet.features.projects.commands.names import find_project, require_project
 
 AllStacksOption = Annotated[bool, typer.Option("--all-stacks", "-A", help="Ignore this directory's project.")]
+_STACK_HELP = "The stack. Default: this directory's."
+DefaultStackArgument = Annotated[
+    str | None, typer.Argument(metavar="STACK", help=_STACK_HELP, autocompletion=complete_names(LIST_STACKS))
+]
+DefaultStackOption = Annotated[
+    str | None, typer.Option("--stack", metavar="STACK", help=_STACK_HELP, autocompletion=complete_names(LIST_STACKS))
+]
+LeadingStackArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="[STACK]", help=_STACK_HELP, autocompletion=complete_names(LIST_STACKS))
+]
+"""An optional stack before a required argument. The parser allows that only for a list: see `choose_leading_stack`."""
+StackFilterArgument = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="STACK",
+        help="Only this stack. Default: this directory's, or else all.",
+        autocompletion=complete_names(LIST_STACKS),
+    ),
+]
 
 
-def find_default_stack(client: ApiClient) -> str | None:
-    """Return the directory's project if it is deployed."""
+def choose_leading_stack(stacks: list[str] | None) -> str:
+    """Return the stack that a `LeadingStackArgument` names, or else the directory's."""
+    if not stacks:
+        return require_project()
+    if len(stacks) > 1:
+        raise typer.BadParameter(f"expected at most one stack, got {' '.join(stacks)}")
+    return stacks[0]
+
+
+def choose_listed_target(client: ApiClient, target: str | None, all_stacks: bool) -> str | None:
+    """Return what a listing covers: its argument, or else the directory's project if deployed. None means all."""
+    if target or all_stacks:
+        return target
     project = find_project()
     if project is None:
         return None

@@ -88,10 +88,10 @@ def resolve_observed_target(context: typer.Context, name: str | None) -> str | N
     return resolve_target(context, name)
 
 
-def require_project() -> str:
-    """Return the stack for a command that was given none."""
+def require_project(remedy: str = "name a stack") -> str:
+    """Return the stack for a command that was given none. `remedy` says how else to choose one."""
     if (project := find_project()) is None:
-        raise typer.BadParameter("name a stack, or run this command in a directory with a valid compose.yaml")
+        raise typer.BadParameter(f"{remedy}, or run this command in a directory with a valid compose.yaml")
     return project
 
 

@@ -1,1 +1,1 @@
-"""`swarmlet secret` and `swarmlet config`."""
+"""The commands of the secrets feature."""

@@ -1,7 +1,6 @@
-"""The deployed settings of services, for `stack inspect` and `service inspect`."""
+"""The deployed settings of services, for `swarmlet inspect`."""
 
 import json
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Annotated
@@ -18,7 +17,7 @@ DeployedSettingsOption = Annotated[
 ]
 
 
-def show_settings(stack: str, declared: dict[str, dict[str, object]]) -> None:
+def show_settings(declared: dict[str, dict[str, object]]) -> None:
     """Print the result of `fetch_deployed_settings`, one setting per line, with control characters escaped."""
     if print_if_machine_readable(declared):
         return
@@ -27,8 +26,6 @@ def show_settings(stack: str, declared: dict[str, dict[str, object]]) -> None:
         for key, value in fields.items():
             for line in _setting_lines(key, value):
                 print("  " + "".join(char if char.isprintable() else repr(char)[1:-1] for char in line))
-    plan = f"swarmlet plan {stack} -f FILE"
-    print(f"note: the Compose file is not kept. Write one from these; '{plan}' shows what differs", file=sys.stderr)
 
 
 def _setting_lines(key: str, value: object) -> Iterator[str]:

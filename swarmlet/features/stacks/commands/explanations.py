@@ -1,4 +1,4 @@
-"""Format the scheduler's and the autoscaler's decisions, for `service explain` and `task explain`."""
+"""Format the decisions of the autoscaler, the rollout and the scheduler, for `swarmlet explain`."""
 
 import time
 from collections.abc import Iterator
@@ -32,6 +32,24 @@ def format_scaling_explanation(view: schema.ScalingView) -> list[str]:
     for change in view.changes[:CHANGES_SHOWN_MAX]:
         lines.append(f"changed   {format_age(change.at)} ago from {change.before} to {change.after}: {change.why}")
     return lines
+
+
+def format_rollout_explanation(view: schema.ServiceView) -> Iterator[str]:
+    """Format a service's rollout, and what blocks it."""
+    yield f"tasks     {view.ready} of {view.desired} ready, {view.outdated} of an earlier revision"
+    rollout = view.rollout
+    if rollout is None:
+        yield "rollout   not started yet"
+        return
+
+    kind = "rollback" if rollout.rollback else "rollout"
+    yield f"{kind:<9} of revision {rollout.number}, {rollout.state}, started {format_age(rollout.started_at)} ago"
+    if rollout.canary_percent is not None:
+        yield f"canary    {rollout.canary_percent} %" + (", waiting to be resumed" if rollout.awaits_resume else "")
+    if rollout.reason:
+        yield f"reason    {rollout.reason}"
+    for node, reason in sorted(view.per_node.items()):
+        yield f"          {node}: {reason}"
 
 
 def format_placement_explanation(view: schema.PlacementExplanation) -> Iterator[str]:

@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema.services import JobRunDetailView, JobRunReply, JobRunRequest, JobRunView, JobView
 from swarmlet.cli.arguments import declare_timeout
@@ -28,6 +27,7 @@ from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.logs.endpoints import LogStreamQuery
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
 from swarmlet.features.projects.commands.names import resolve_service
 from swarmlet.features.stacks.commands.log_streams.printing import LogPrinter
 from swarmlet.features.stacks.commands.log_streams.reading import have_tasks_ended, join_names, print_logs
@@ -55,13 +55,14 @@ RunArgument = Annotated[
 @app.command("ls")
 @listing_command
 def list_jobs(
-    stack: Annotated[
-        str | None, typer.Argument(help="Show only this stack.", autocompletion=complete_names(LIST_STACKS))
-    ] = None,
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
 ) -> None:
     """List jobs with their schedule and latest run."""
+    client = connect()
+    stack = choose_listed_target(client, stack, all_stacks)
     show_table(
-        connect().call(LIST_JOBS, query=StackQuery(stack=stack)),
+        client.call(LIST_JOBS, query=StackQuery(stack=stack)),
         "job=id mode schedule next=next_at last state done missed skipped problem | active image",
         empty="no jobs: add 'deploy: {mode: replicated-job}' to a service",
         schedule=lambda job: f"{job.schedule} {job.time_zone}" if job.schedule else "-",

@@ -15,7 +15,7 @@ from swarmlet.cli.output import format_age, is_machine_readable
 from swarmlet.cli.targets import list_target_tasks
 from swarmlet.client import ApiClient
 from swarmlet.errors import SwarmletError, escape_unprintable
-from swarmlet.features.projects.commands.default_stack import AllStacksOption, find_default_stack
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
 from swarmlet.features.stacks.commands.task_tables import (
     TASK_COLUMNS,
     NodeOption,
@@ -42,8 +42,7 @@ def ps(
     In the directory of a deployed project, the default is that project's tasks.
     """
     client = connect()
-    if not (target or node or all_stacks):
-        target = find_default_stack(client)
+    target = choose_listed_target(client, target, all_stacks or node is not None)
 
     show_table(
         list_target_tasks(client, target, node=node, everything=all_tasks),

@@ -1,24 +1,33 @@
-"""`swarmlet stack stop`, `start` and `restart`."""
+"""`swarmlet stop`, `start` and `restart`."""
 
 from functools import partial
 from typing import Annotated, Literal
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
+from swarmlet.api.common_endpoints import GET_SERVICE, LIST_SERVICES, LIST_STACKS
 from swarmlet.api.schema.stacks import ServiceSelection, StackView
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health, wait_converged, wait_stopped
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, print_result
+from swarmlet.cli.targets import is_task_name, require_single_task
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
 from swarmlet.features.projects.commands.names import require_project, resolve_name
-from swarmlet.features.stacks.endpoints import GET_STACK, RESTART_STACK, START_STACK, STOP_STACK
+from swarmlet.features.stacks.endpoints import (
+    GET_STACK,
+    RESTART_SERVICE,
+    RESTART_STACK,
+    RETRY_TASK,
+    START_STACK,
+    STOP_STACK,
+)
 
+app = typer.Typer()
 TargetsArgument = Annotated[
     list[str] | None,
     typer.Argument(
@@ -29,6 +38,7 @@ TargetsArgument = Annotated[
 ]
 
 
+@app.command()
 def stop(
     targets: TargetsArgument = None,
     detach: DetachOption = False,
@@ -39,9 +49,10 @@ def stop(
 
     Replica counts, volumes and published ports are kept. 'swarmlet stack start' or a deploy starts them again.
     """
-    _control("stop", targets, detach, timeout)
+    _control("stop", _resolve_targets(targets), detach, timeout)
 
 
+@app.command()
 def start(
     targets: TargetsArgument = None,
     detach: DetachOption = False,
@@ -52,26 +63,51 @@ def start(
 
     A service that has exited with status 0, such as a migration, runs again only if you name it.
     """
-    _control("start", targets, detach, timeout)
+    _control("start", _resolve_targets(targets), detach, timeout)
 
 
+@app.command()
 def restart(
     targets: TargetsArgument = None,
+    rolling: Annotated[
+        bool, typer.Option("--rolling", help="Replace the tasks of one service as a deploy does, without downtime.")
+    ] = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Stop a stack or some of its services, and start them again.
 
-    They are down in between. To replace a service's tasks without downtime, use 'swarmlet service restart'.
+    They are down in between, unless you pass --rolling. If you name a failing task, it skips its back-off.
     """
-    _control("restart", targets, detach, timeout)
+    names = _resolve_targets(targets)
+    client = connect()
+    is_single_name = len(names) == 1
+    if is_single_name and is_task_name(client, names[0]):
+        reply = client.call(RETRY_TASK, require_single_task(client, names[0]).id)
+        print_result(reply, f"{names[0]}: retrying; see 'swarmlet ps'")
+    elif not rolling:
+        _control("restart", names, detach, timeout)
+    elif is_single_name and "." in names[0]:
+        _replace_tasks(client, names[0], detach, timeout)
+    else:
+        raise typer.BadParameter("--rolling restarts one service: name it as STACK.SERVICE")
+
+
+def _replace_tasks(client: ApiClient, service: str, detach: bool, timeout_s: float | None) -> None:
+    reply = client.call(RESTART_SERVICE, service)
+    if detach:
+        print_result(reply, f"{service}: its tasks are being replaced")
+        return
+    progress = ProgressPrinter()
+    view = wait_converged(partial(client.latest.call, GET_SERVICE, service), timeout_s, progress)
+    print_result(view, f"{service}: restarted, {view.ready} of {view.desired} ready after {progress.elapsed_s:.1f} s")
 
 
 def _control(
-    action: Literal["stop", "start", "restart"], targets: list[str] | None, detach: bool, timeout_s: float | None
+    action: Literal["stop", "start", "restart"], full_names: list[str], detach: bool, timeout_s: float | None
 ) -> None:
-    stack, names = _parse_targets(targets)
+    stack, names = _split_names(full_names)
     client = connect()
     progress = ProgressPrinter()
     endpoint = {"stop": STOP_STACK, "start": START_STACK, "restart": RESTART_STACK}[action]
@@ -95,11 +131,14 @@ def _control(
     print_result(view, f"{subject}: {summarize_health(view.services, progress)}")
 
 
-def _parse_targets(targets: list[str] | None) -> tuple[str, list[str]]:
+def _resolve_targets(targets: list[str] | None) -> list[str]:
+    if not targets:
+        return [require_project()]
+    return [resolve_name(target, takes_stack=True) for target in targets]
+
+
+def _split_names(full_names: list[str]) -> tuple[str, list[str]]:
     """Return the stack, and the names of the chosen services within it."""
-    full_names = [resolve_name(target, takes_stack=True) for target in targets or ()]
-    if not full_names:
-        full_names = [require_project()]
     stack = full_names[0].partition(".")[0]
     if full_names == [stack]:
         return stack, []

@@ -1,4 +1,4 @@
-"""`swarmlet task`: inspect and debug single tasks, on any node. `swarmlet ps` lists them."""
+"""`swarmlet task`: debug single tasks, on any node. `swarmlet ps` lists them."""
 
 import posixpath
 import re
@@ -13,11 +13,9 @@ from swarmlet.api.common_endpoints import GET_SERVICE, GET_TASK, LIST_SERVICES, 
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import format_age, format_count, is_machine_readable, print_document, print_result
+from swarmlet.cli.output import format_age, format_count, is_machine_readable, print_result
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.targets import TASK_ID, require_single_task
-from swarmlet.client import ApiError
 from swarmlet.client.failover import PORT_MAX
 from swarmlet.errors import ActionFailed, quote_for_message
 from swarmlet.features.diagnosis.commands.crash_records import (
@@ -28,6 +26,7 @@ from swarmlet.features.diagnosis.commands.crash_records import (
     format_run_time,
 )
 from swarmlet.features.diagnosis.endpoints import GET_TASK_SNAPSHOT
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
 from swarmlet.features.projects.commands.names import resolve_name, resolve_service, resolve_target
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import (
@@ -43,9 +42,8 @@ from swarmlet.features.sessions.commands.relay import (
     resolve_task,
 )
 from swarmlet.features.sessions.commands.terminal import relay_session
-from swarmlet.features.stacks.commands.explanations import format_placement_explanation
 from swarmlet.features.stacks.commands.log_streams.printing import print_output_line
-from swarmlet.features.stacks.endpoints import EXPLAIN_TASK, RETRY_TASK, STREAM_OUTPUT
+from swarmlet.features.stacks.endpoints import STREAM_OUTPUT
 from swarmlet.model.ids import stack_of
 from swarmlet.model.quantities import parse_size_bytes
 from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest
@@ -54,7 +52,7 @@ DEBUG_IMAGE = "docker.io/library/busybox:1.37"
 TASK_PATH = re.compile(r"(?P<target>\w[\w.-]*):(?P<path>.+)", re.DOTALL)
 PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
 
-app = typer.Typer(name="task", no_args_is_help=True, help="Inspect and debug tasks ('swarmlet ps' lists them).")
+app = typer.Typer(name="task", no_args_is_help=True, help="Debug tasks ('swarmlet ps' lists them).")
 TaskArgument = Annotated[
     str,
     typer.Argument(
@@ -67,32 +65,11 @@ TaskArgument = Annotated[
 
 
 @app.command()
-def inspect(task: TaskArgument) -> None:
-    """Print a task's state, and live details from its node, as JSON."""
-    client = connect()
-    view = require_single_task(client, task)
-    details = view.model_dump(exclude_none=True)
-    try:
-        details["snapshot"] = client.call(GET_TASK_SNAPSHOT, view.id).record.model_dump(exclude_none=True)
-    except ApiError as error:
-        details["missing"] = str(error)
-    print_document(details)
-
-
-@app.command()
 def output(task: TaskArgument) -> None:
     """Print the recent output of a task's container without redaction, such as a first password. Needs 'exec'."""
     client = connect()
     for line in client.stream(STREAM_OUTPUT, require_single_task(client, task).id):
         print_output_line(line)
-
-
-@app.command()
-def explain(task: TaskArgument) -> None:
-    """Explain a task's placement, with each scheduling rule's verdict on each node."""
-    client = connect()
-    placement = client.call(EXPLAIN_TASK, require_single_task(client, task).id)
-    print_result(placement, format_placement_explanation(placement))
 
 
 @app.command()
@@ -116,6 +93,7 @@ def crashes(
         ),
     ] = None,
     now: Annotated[bool, typer.Option("--now", help="Show the same details for a running task.")] = False,
+    all_stacks: AllStacksOption = False,
 ) -> None:
     """Show why tasks exited.
 
@@ -131,6 +109,7 @@ def crashes(
         print_result(live_snapshot, format_crash_record(live_snapshot))
         return
 
+    target = choose_listed_target(client, target, all_stacks)
     is_task = TASK_ID.fullmatch(target or "") is not None
     records = fetch_crash_records(client, target, everything or is_task, limit or DEFAULT_RECORD_LIMIT)
     if records and (full or is_task) and not is_machine_readable():
@@ -153,14 +132,6 @@ def crashes(
         reason=lambda crash: crash.record.end.reason if crash.record.end else "",
         last_line=lambda crash: crash.record.lines[-1].text if crash.record.lines else "",
     )
-
-
-@app.command()
-def retry(task: TaskArgument, _dry_run: DryRunOption = False) -> None:
-    """Restart a failing task now, skipping its back-off."""
-    client = connect()
-    reply = client.call(RETRY_TASK, require_single_task(client, task).id)
-    print_result(reply, f"{task}: retrying; see 'swarmlet ps'")
 
 
 @app.command()

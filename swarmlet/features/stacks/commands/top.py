@@ -6,6 +6,7 @@ from swarmlet.api.schema.services import TaskView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.targets import list_target_tasks
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
 from swarmlet.features.stacks.commands.task_tables import TASK_COLUMNS, NodeOption, TargetArgument
 from swarmlet.model.quantities import format_size
 
@@ -16,9 +17,11 @@ app = typer.Typer()
 
 @app.command()
 @listing_command
-def top(target: TargetArgument = None, node: NodeOption = None) -> None:
+def top(target: TargetArgument = None, node: NodeOption = None, all_stacks: AllStacksOption = False) -> None:
     """Show CPU and memory usage per task. With --watch, the table is refreshed."""
-    tasks = list_target_tasks(connect(), target, node=node)
+    client = connect()
+    target = choose_listed_target(client, target, all_stacks or node is not None)
+    tasks = list_target_tasks(client, target, node=node)
     measured = [task for task in tasks if task.cpus_used is not None]
     measured.sort(key=lambda task: (-(task.cpus_used or 0), -(task.memory_used_bytes or 0), task.id))
     show_table(

@@ -1,4 +1,4 @@
-"""`swarmlet stack env`, and the reading of a project with the variables that are stored with its stack."""
+"""`swarmlet env`, and the reading of a project with the variables that are stored with its stack."""
 
 import os
 import sys
@@ -16,7 +16,9 @@ from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient
 from swarmlet.compose import parse_env_file
 from swarmlet.features.projects.commands import compose_files
-from swarmlet.features.projects.commands.compose_files import ComposeProject, StackArgument
+from swarmlet.features.projects.commands.compose_files import ComposeProject
+from swarmlet.features.projects.commands.default_stack import DefaultStackOption
+from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, LIST_VARIABLES, REVEAL_VARIABLES
 
 app = typer.Typer(name="env", no_args_is_help=True, help="Manage the variables that are stored with a stack.")
@@ -38,28 +40,33 @@ def read_project(files: list[Path] | None, profiles: list[str] | None, stack: st
 @app.command("ls")
 @listing_command
 def list_variables(
-    stack: StackArgument, reveal: Annotated[bool, typer.Option("--reveal", help="Also print the values.")] = False
+    stack: DefaultStackOption = None,
+    reveal: Annotated[bool, typer.Option("--reveal", help="Also print the values.")] = False,
 ) -> None:
     """List the names of a stack's stored variables."""
+    stack = _choose_stack(stack)
     endpoint = REVEAL_VARIABLES if reveal else LIST_VARIABLES
     columns = "name value" if reveal else "name"
-    empty = f"{stack} has no stored variables: run 'swarmlet stack env set {stack} NAME'"
+    empty = f"{stack} has no stored variables: run 'swarmlet env set --stack {stack} NAME'"
     show_table(connect().call(endpoint, stack), columns, empty=empty)
 
 
 @app.command("set")
 def set_variables(
-    stack: StackArgument,
     assignments: Annotated[
         list[str] | None, typer.Argument(metavar="NAME[=VALUE]...", help="NAME alone prompts, or reads standard input.")
     ] = None,
     file: Annotated[Path | None, typer.Option("--file", help="Read variables from an env file, such as .env.")] = None,
     generate: Annotated[list[str] | None, typer.Option(metavar="NAME", help="If unset, store a random value.")] = None,
+    stack: DefaultStackOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Store variables, encrypted, for the next deploys of a stack. They override .env, but not the shell."""
     if not (assignments or file or generate):
         raise typer.BadParameter("pass NAME=VALUE, NAME, --file or --generate")
+    stack = _choose_stack(stack)
+    if assignments and stack in assignments:
+        raise typer.BadParameter(f"{stack} is the stack, and not a variable: leave it out")
 
     # The arguments override the file.
     values = parse_env_file(compose_files.read_text(file), str(file), os.environ) if file else {}
@@ -73,15 +80,20 @@ def set_variables(
 
 @app.command()
 def unset(
-    stack: StackArgument,
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="The variables to delete.")],
+    stack: DefaultStackOption = None,
     yes: YesOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Delete stored variables."""
+    stack = _choose_stack(stack)
     confirm(f"Delete the stored values of {', '.join(names)} in {stack}?", yes)
     deletions = dict.fromkeys(names, None)  # a value of None deletes the variable
     _change(stack, VariablesChange.model_construct(values=deletions), "unset")
+
+
+def _choose_stack(stack: str | None) -> str:
+    return stack or require_project("pass --stack STACK")
 
 
 def _change(stack: str, request: VariablesChange, verb: str) -> None:

@@ -9,7 +9,6 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import (
-    RestartRequest,
     RevisionView,
     RolloutRequest,
     ScaleRequest,
@@ -81,12 +80,10 @@ async def scale_service(call: Call[ScaleRequest]) -> WriteReply:
 
 
 @routes.handle(endpoints.RESTART_SERVICE)
-async def restart_service(call: Call[RestartRequest]) -> WriteReply:
+async def restart_service(call: Call) -> WriteReply:
     """Restart a service's tasks."""
     service = ServiceId(call.path["service"])
     salt = new_salt()
-    if call.body.rolling:
-        return await call.commit(lambda state: stacks.build_rolling_restart(state, service, salt, call.now()))
     return await call.commit(lambda state: stacks.build_restart(state, service, salt))
 
 
@@ -95,17 +92,6 @@ def service_history(snapshot: ClusterSnapshot, call: Call) -> list[RevisionView]
     """List a service's revisions."""
     service = service_from_path(call, snapshot.state)
     return revision_views(snapshot.state, call.agent.vault, service.id, call.principal)
-
-
-@routes.view(endpoints.LIST_STACK_REVISIONS, in_thread=True)
-def stack_history(snapshot: ClusterSnapshot, call: Call) -> list[RevisionView]:
-    """List the revisions of all services in a stack."""
-    stack = require_stack(snapshot.state, StackName(call.path["stack"])).value.name
-    services = sorted(stacks.services_of_stack(snapshot.state, stack))
-    views = []
-    for service in services:
-        views += revision_views(snapshot.state, call.agent.vault, service, call.principal)
-    return views
 
 
 @routes.handle(endpoints.CONTROL_ROLLOUT)

@@ -16,6 +16,8 @@ from swarmlet.cli.output import format_age, format_count, format_time, print_doc
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import DetachOption
 from swarmlet.errors import ActionFailed
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
+from swarmlet.features.projects.commands.names import find_project
 from swarmlet.features.volumes.commands import transfers
 from swarmlet.features.volumes.commands.operations import (
     NodeOption,
@@ -47,10 +49,6 @@ from swarmlet.features.volumes.schema import (
 from swarmlet.model.quantities import format_size
 
 app = typer.Typer(name="volume", no_args_is_help=True, help="Manage volumes and their backups.")
-StackFilter = Annotated[
-    str | None,
-    typer.Argument(metavar="STACK", help="Only this stack's volumes.", autocompletion=complete_names(LIST_STACKS)),
-]
 TargetArgument = Annotated[
     str,
     typer.Argument(
@@ -62,11 +60,14 @@ TargetArgument = Annotated[
 @app.command("ls")
 @listing_command
 def list_volumes(
-    stack: StackFilter = None,
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
     snapshots: Annotated[bool, typer.Option("--snapshots", help="List the volumes' snapshots instead.")] = False,
 ) -> None:
     """List volumes or their snapshots."""
-    volumes = connect().call(LIST_VOLUMES, query=StackQuery(stack=stack))
+    client = connect()
+    stack = choose_listed_target(client, stack, all_stacks)
+    volumes = client.call(LIST_VOLUMES, query=StackQuery(stack=stack))
     # A column is `TITLE` or `TITLE=FIELD`. `-o name` prints the one with `*`, and `-o wide` adds those after `|`.
     if snapshots:
         all_snapshots = []
@@ -177,11 +178,18 @@ def remove(
 
 
 @app.command()
-def prune(stack: StackFilter = None, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
+def prune(
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
+    _dry_run: DryRunOption = False,
+    yes: YesOption = False,
+) -> None:
     """Delete all volumes that no service, job or task refers to.
 
     Keeps the volumes of services that are scaled to 0, external volumes, host paths and network shares.
     """
+    if not (stack or all_stacks):
+        stack = find_project()  # also if it is not deployed, which is when its volumes are unused
     client = connect()
     volumes = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
     unused = [volume for volume in volumes if volume.is_prunable]

@@ -236,8 +236,8 @@ def build_refusals(
 def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -> Iterator[str]:
     """Yield, for each violation in order, the command with which an admin can allow it.
 
-    Violations share commands: one `allow-path` command lists all data directories that a stack mounts from the host,
-    and one `allow` command lists all other rules that a service breaks.
+    Violations share commands: one `allow` command lists all data directories that a stack mounts from the host,
+    and another lists all other rules that a service breaks.
     """
     # Every violation needs an exception from its rule, unless it only mounts a data directory of the host.
     rules_by_service: dict[str, set[str]] = defaultdict(set)

@@ -108,11 +108,8 @@ class RolloutProgress(Struct):
 
     @property
     def policy(self) -> UpdatePolicy:
-        """The update or rollback policy in effect, with parallelism 1 during a rolling restart."""
-        policy = self._rollout_policy.effective_update_policy(self._is_rolling_back)
-        if self.rollout.one_at_a_time and self.rollout.state is not RolloutState.DONE:
-            return policy.model_copy(update={"parallelism": 1})
-        return policy
+        """The update or rollback policy in effect."""
+        return self._rollout_policy.effective_update_policy(self._is_rolling_back)
 
     @property
     def _can_fail(self) -> bool:

@@ -37,8 +37,6 @@ from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX, Volume
 from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
     AdmissionContext,
-    AdmissionError,
-    AdmissionRefusal,
     DesiredChange,
     Initiator,
     admit_change,
@@ -443,21 +441,6 @@ def build_restart(state: ClusterState, service: ServiceId, salt: str) -> Transac
     stack_spec = StackSpec(name=current.stack, services=specs)
     transaction = _build_new_revisions(state, stack_spec, DesiredChange(restarts=service))
     return replace(transaction, reason=f"restart {service}")
-
-
-def build_rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
-    """Return the transaction that restarts a service's tasks one at a time. Raises `AdmissionError`."""
-    restart = build_restart(state, service, salt)
-    encoded_service = restart.final_values()[SERVICES + service]
-    assert encoded_service is not None
-    restarted = decode(Service, encoded_service)
-    if restarted.spec.rollout.blue_green:
-        message = f"'{service}' is blue-green, which switches all tasks at once: restart it without --rolling"
-        raise AdmissionError(AdmissionRefusal("not-rolling", SERVICES + service, message))
-
-    # `one_at_a_time` is stored in the rollout record, so create that record here instead of in the next reconcile pass.
-    rollout = revision_history.new_rollout(state, restarted, now, one_at_a_time=True)
-    return restart.merge(revision_history.record_rollout_start(state, restarted, rollout))
 
 
 def build_secret_rollout(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:

@@ -27,7 +27,6 @@ from tests.workloads.controllers.controllers_builders import (
     a_service,
     a_stack,
     a_template,
-    assert_refused,
 )
 
 DAY_S = 86_400
@@ -259,18 +258,15 @@ def test_an_old_revision_is_not_rolled_back(world: World) -> None:
 
 
 def test_a_rolling_restart_replaces_one_task_at_a_time_and_alerts_nobody(world: World) -> None:
-    world.version("1", rollout=RolloutPolicy(update=UpdatePolicy(parallelism=0)))
+    world.version("1", rollout=RolloutPolicy(update=UpdatePolicy(parallelism=1)))
     before = {task.id for task in world.running()}
 
-    assert world.commit(stacks.build_rolling_restart(world.state, APP, "salt", world.now))
+    assert world.commit(stacks.build_restart(world.state, APP, "salt"))
 
     for _ in range(15):
         assert world.after(1, nodes_act=True) == []
         assert 3 <= len(world.ready()) <= len(world.running()) <= 4
     assert before.isdisjoint(task.id for task in world.running())
-    world.version("1", rollout=RolloutPolicy(blue_green=True))
-    with assert_refused("not-rolling"):
-        stacks.build_rolling_restart(world.state, APP, "pepper", world.now)
 
 
 def test_a_failing_dependency_inhibits_alerts_of_its_dependents(world: World) -> None:

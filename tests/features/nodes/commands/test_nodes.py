@@ -91,7 +91,7 @@ def test_taints_accept_kubernetes_and_native_syntax(agent: OneNode) -> None:
     [["label", "node1", "disk"], ["taint", "node1", "gpu"], ["taint", "node1", "gpu:evict"]],
 )
 def test_invalid_label_or_taint_is_rejected_before_sending(agent: OneNode, words: list[str]) -> None:
-    shown = CliRunner().invoke(app, ["node", *words])
+    shown = CliRunner().invoke(app, ["machine", *words])
 
     assert isinstance(shown.exception, InvalidArgument)
     assert agent.asked == []

@@ -6,6 +6,7 @@ from swarmlet.features.diagnosis.core.output import quote
 from swarmlet.features.diagnosis.core.rules.lifecycle import UnexplainedFailureRule
 from swarmlet.features.diagnosis.core.rules.resources import DISK_RULE, describe_full_disk
 from swarmlet.features.diagnosis.core.rules.setup import CLOCK_SKEW_THRESHOLD_S, ClockSkewRule, describe_clock_skew
+from swarmlet.model.ids import stack_of
 
 NODES_SHOWN_MAX = 5
 
@@ -80,7 +81,7 @@ def examine_failed_attempt(service: ServiceFacts) -> Hypothesis | None:
     if not service.failure:
         return None
     summary = "failed in its last run" if service.is_job else "was rolled back"
-    command = f"swarmlet {'logs' if service.is_job else 'service history'} {service.id}"
+    command = f"swarmlet logs {service.id}" if service.is_job else f"swarmlet history {stack_of(service.id)}"
     advice = UnexplainedFailureRule.advice
     reason = quote(service.failure)
     return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, (reason,), advice, command, quote=reason)

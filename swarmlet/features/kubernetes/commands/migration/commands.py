@@ -8,11 +8,9 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.arguments import build_validated_request, declare_timeout
-from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
@@ -25,15 +23,14 @@ from swarmlet.features.kubernetes.commands.options import (
     StorageClassOption,
     announce_inspection,
 )
+from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
+from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.volumes.commands.operations import confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeLockRequest
 from swarmlet.model.kubernetes import ExportOptions
 
 COPY_IMAGE = "docker.io/library/debian:13-slim"
-StackArgument = Annotated[
-    str, typer.Argument(metavar="STACK", help="The stack's name.", autocompletion=complete_names(LIST_STACKS))
-]
 
 
 class MigrationResult(ApiModel):
@@ -46,7 +43,8 @@ class MigrationResult(ApiModel):
 
 
 def migrate(
-    stack: StackArgument,
+    stack: DefaultStackArgument = None,
+    *,
     kubeconfig: Annotated[Path, typer.Option(metavar="FILE", help="Its current context selects the target cluster.")],
     registry: Annotated[str, typer.Option(metavar="PREFIX", help="Where to push the images, such as ghcr.io/acme.")],
     namespace: Annotated[str, typer.Option(metavar="NAME", help="An existing namespace. Default: the context's.")] = "",
@@ -73,6 +71,7 @@ def migrate(
     from swarmlet.features.kubernetes.commands.migration.programs import Kubectl
     from swarmlet.features.kubernetes.commands.migration.workflow import Migration, MigrationOptions
 
+    stack = stack or require_project()
     if not registry:
         raise typer.BadParameter("--registry must not be empty")
     export = build_validated_request(
@@ -122,12 +121,13 @@ def _warn_if_locked(client: ApiClient, stack: str) -> None:
             )
 
 
-def unlock(stack: StackArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
+def unlock(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Unlock a stack's volumes after 'stack migrate', so that its services run on swarmlet again.
 
     They continue with the data that they had when they were locked. Nothing is copied back, and Kubernetes is not
     changed: stop the stack there first.
     """
+    stack = stack or require_project()
     confirm_data_loss([], f"Run {stack} here again, without the data that it has written in Kubernetes?", yes)
     client = connect()
     if not any(volume.lock for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))):

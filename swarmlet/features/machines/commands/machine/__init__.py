@@ -2,9 +2,12 @@
 
 import typer
 
-from swarmlet.features.machines.commands.machine import cloud_init, hosts, reboot
+from swarmlet.features.machines.commands.machine import cloud_init, hosts, listing, reboot
 
-app = typer.Typer(name="machine", no_args_is_help=True, help="Set up servers as nodes, and manage node pools.")
+app = typer.Typer(
+    name="machine", no_args_is_help=True, help="Set up, list, drain and remove the servers that are nodes."
+)
+app.add_typer(listing.app)
 app.add_typer(hosts.app)
 app.add_typer(reboot.app)
 app.add_typer(cloud_init.app)

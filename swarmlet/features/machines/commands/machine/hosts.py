@@ -1,4 +1,4 @@
-"""`swarmlet machine init`, `add`, `restore`, `ls` and `rm`: set up existing servers over SSH."""
+"""`swarmlet machine init`, `add`, `restore` and `rm`: set up existing servers over SSH."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -8,7 +8,6 @@ import typer
 from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
@@ -19,7 +18,6 @@ from swarmlet.features.backups.commands.repository_options import (
     StateOption,
     read_access,
 )
-from swarmlet.features.machines.client import fetch_node_pools
 from swarmlet.features.machines.commands.installation import merge_settings
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.model.identity import NodeRole
@@ -174,43 +172,14 @@ def restore(
     set_up_hosts(declaration, options._replace(repository=access, state_id=state))
 
 
-@app.command("ls")
-@listing_command
-def list_machines() -> None:
-    """List the nodes with their SSH destinations or pools, and the pools' servers that are not nodes."""
-    from swarmlet.api.schema import RaftRole
-    from swarmlet.api.schema.nodes import NodeView
-
-    client = connect()
-    pools = fetch_node_pools(client)
-    nodes = client.call(LIST_NODES)
-    node_names = {node.name for node in nodes}
-
-    pool_by_machine = {}
-    unjoined_servers = []
-    for pool in pools:
-        for machine in pool.machines:
-            pool_by_machine[machine.name] = pool.name
-            if machine.name not in node_names:
-                row = NodeView(
-                    id="", name=machine.name, address="", liveness=machine.state, status="", role=RaftRole.NONE
-                )
-                unjoined_servers.append(row)
-
-    show_table(
-        [*nodes, *unjoined_servers],
-        "name ssh pool address liveness role version architecture reboot | id labels",  # `-o wide` adds those after `|`
-        reboot=lambda node: node.reboot_step or ("needed" if node.reboot_reason else ""),
-        pool=lambda node: pool_by_machine.get(node.name),
-        role=lambda node: "worker" if node.node_role == "node" else node.role,
-    )
-
-
 @app.command("rm")
 def remove(
     node: Annotated[
         str, typer.Argument(metavar="NODE", help="A node's name or ID.", autocompletion=complete_names(LIST_NODES))
     ],
+    force: Annotated[
+        bool, typer.Option("--force", help="Remove it at once, without a drain or SSH, even if data is lost with it.")
+    ] = False,
     password_file: PasswordOption = None,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
@@ -221,16 +190,21 @@ def remove(
     interrupted, run it again.
     """
     from swarmlet.features.machines.commands.provisioning.logins import Logins
-    from swarmlet.features.machines.commands.provisioning.removal import remove_machine
+    from swarmlet.features.machines.commands.provisioning.removal import evict_node, remove_machine
+
+    if force:
+        evict_node(connect(), node, yes)
+        return
 
     with Logins(password_file) as logins:
-        removed_node = remove_machine(node, logins, yes)  # in a dry run, this only checks the host
+        removal = remove_machine(node, logins, yes)  # in a dry run, this only checks the host
 
-    volume_moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in removed_node.data)
-    host_action = "uninstall swarmlet" if removed_node.ssh else "delete its server"
-    plan = f"dry run: drain {removed_node.name}{volume_moves}, {host_action} and remove the node"
-    result = "removed, and swarmlet is uninstalled" if removed_node.ssh else "removed, and its pool deletes its server"
-    print_result(removed_node, plan if dry_run else f"{removed_node.name}: {result}")
+    name = removal.node.name
+    volume_moves = "".join(
+        f", move volume {volume} (or stop if no other node can take it)" for volume in removal.node.data
+    )
+    plan = f"dry run: drain {name}{volume_moves}, {removal.host_action} and remove the node"
+    print_result(removal.node, plan if dry_run else f"{name}: {removal.outcome}")
 
 
 def _check_settings(settings: list[str] | None, *, allows_cluster_settings: bool = False) -> list[str]:

@@ -7,11 +7,12 @@ Nothing is deleted until the host is confirmed to be that node, and all of its d
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.api.schema.nodes import NodeView
 from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
-from swarmlet.cli.output import ProgressPrinter, heartbeat
+from swarmlet.cli.output import ProgressPrinter, heartbeat, print_result
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient, NoAgentError
 from swarmlet.client.contexts import edit_contexts, read_contexts, select_context
@@ -24,6 +25,7 @@ from swarmlet.features.nodes.commands.draining import measure_voters, wait_until
 from swarmlet.features.nodes.endpoints import (
     CHANGE_NODE,
     DRAIN_NODE,
+    FORGET_NODE,
     GET_NODE,
     GET_STATUS,
     GET_VOTERS,
@@ -34,20 +36,63 @@ from swarmlet.features.nodes.schema.cluster import NodeChange, RoleChange
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 
 
-def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
-    """Remove a node that SSH or a pool set up, and return its former state. A dry run only checks the host."""
+class Removal(NamedTuple):
+    """A node as it was before its removal, and what happens to its host."""
+
+    node: NodeView
+    host_action: str
+    """For the plan, such as "delete its server"."""
+    outcome: str
+
+
+def remove_machine(name: str, logins: Logins, yes: bool) -> Removal:
+    """Remove a node without losing data. A dry run only checks the host."""
     client = ApiClient.from_environment(CONTEXT.get())
     # `client.latest` reads state that includes every committed change, rather than a node's possibly stale copy.
     node = client.latest.call(GET_NODE, name)
-    destination = node.ssh
-    # A node without an SSH destination can be removed here only if a node pool has created its server.
-    if not destination:
-        for pool in fetch_node_pools(client.latest):
-            if any(machine.node == node.id for machine in pool.machines):
-                return _remove_pool_machine(client, node, yes)
-        remedy = "record it with 'swarmlet machine add USER@HOST', or use 'swarmlet node rm'"
-        raise ActionFailed("NoDestination", f"the SSH destination of {node.name} is not known: {remedy}")
+    if node.ssh:
+        _uninstall_machine(client, node, logins, yes)
+        return Removal(node, "uninstall swarmlet", "removed, and swarmlet is uninstalled")
+    for pool in fetch_node_pools(client.latest):
+        if any(machine.node == node.id for machine in pool.machines):
+            _remove_pool_machine(client, node, yes)
+            return Removal(node, "delete its server", "removed, and its pool deletes its server")
+    _remove_node_only(client, node, yes)
+    return Removal(
+        node, "leave its host as it is", "removed; run 'swarmlet uninstall' on its host if that still exists"
+    )
 
+
+def evict_node(client: ApiClient, name: str, yes: bool) -> None:
+    """Remove a node and revoke its certificate at once, after stating what the cluster loses with it."""
+    loss_warnings = _describe_losses(client.call(GET_NODE, name))
+    confirm(" ".join([*loss_warnings, f"Permanently remove the node {name} from the cluster?"]), yes)
+    reply = client.call(REMOVE_NODE, name)
+    summary = f"{name}: removed; its certificate and its join token are revoked"
+    print_result(reply, [summary, *loss_warnings, *reply.warnings])
+
+
+def _describe_losses(view: NodeView) -> list[str]:
+    """Return warnings about the volumes, backups and images that the cluster would lose with the node."""
+    volume_warning = (
+        f"{view.name} holds the data of {', '.join(view.data)}. Services that mount it wait until you run "
+        "'swarmlet restore --volume', 'volume promote' or 'volume rm'."
+    )
+    image_warning = f"{view.name} holds the only copy of some pushed images, which must then be pushed again."
+    retained_warning = f"{view.name} holds {', '.join(view.retained_data)}, which the cluster loses with it."
+    warnings = []
+    if view.data:
+        warnings.append(volume_warning)
+    if view.last_blob_copies:
+        warnings.append(image_warning)
+    if view.retained_data:
+        warnings.append(retained_warning)
+    return warnings
+
+
+def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: bool) -> None:
+    """Drain a node that has an SSH destination, uninstall swarmlet there, and remove the node."""
+    destination = node.ssh
     data_warning = ""
     if node.retained_data:
         data_warning = f"The cluster loses {', '.join(node.retained_data)}, which stay on the host. "
@@ -66,7 +111,7 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     if host_node_id != node.id and not is_already_uninstalled:
         raise HostFailed(destination, f"it is not {node.name}: correct that with 'swarmlet machine add USER@HOST'")
     if DRY_RUN.get():
-        return node
+        return
 
     progress = ProgressPrinter()
     progress.update(f"{node.name}: draining")
@@ -78,23 +123,42 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     with heartbeat(progress.status):
         steps.uninstall(host)
     client.call(REMOVE_NODE, node.id)
-    return node
 
 
-def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> NodeView:
+def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> None:
     """Drain and remove a node, after which its pool deletes its server."""
     if node.retained_data:
         loss = f"deleting the server of {node.name} would destroy {', '.join(node.retained_data)}"
         raise ActionFailed("DataOnNode", f"{loss}: to give them up, drain the node and run 'swarmlet node rm'")
     confirm(f"Drain {node.name} and delete its server?", yes)
     if not DRY_RUN.get():
-        client = _connect_to_another_voter(client, node)
-        progress = ProgressPrinter()
-        progress.update(f"{node.name}: draining")
-        _drain(client, node, progress)
-        _demote(client, node, progress)
-        client.call(REMOVE_NODE, node.id)
-    return node
+        _drain_and_remove(client, node)
+
+
+def _remove_node_only(client: ApiClient, node: NodeView, yes: bool) -> None:
+    """Remove a node whose host swarmlet cannot log in to."""
+    is_down = node.status == "down"
+    # A drain moves volumes and images, but it needs the node, and it never moves backups.
+    if node.retained_data or (is_down and _describe_losses(node)):
+        remedy = f"To give that up, run 'swarmlet machine rm {node.name} --force'."
+        raise ActionFailed("DataOnNode", " ".join([f"{node.name} stays.", *_describe_losses(node), remedy]))
+    confirm(f"Permanently remove the node {node.name} from the cluster?", yes)
+    if DRY_RUN.get():
+        return
+    if is_down:
+        for warning in client.call(FORGET_NODE, node.id).warnings:
+            ProgressPrinter().update(warning)
+    else:
+        _drain_and_remove(client, node)
+
+
+def _drain_and_remove(client: ApiClient, node: NodeView) -> None:
+    client = _connect_to_another_voter(client, node)
+    progress = ProgressPrinter()
+    progress.update(f"{node.name}: draining")
+    _drain(client, node, progress)
+    _demote(client, node, progress)
+    client.call(REMOVE_NODE, node.id)
 
 
 def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:

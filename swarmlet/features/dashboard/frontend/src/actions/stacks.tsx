@@ -171,7 +171,7 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
     method: "POST",
     path: `/v1/${kind}s/${encodeURIComponent(name)}/rotate`,
     body: { value: encodeBase64(value) } satisfies Partial<api.SecretRotation>,
-    command: `swarmlet ${kind} rotate ${quote(name)}`,
+    command: `swarmlet secret rotate ${kind === "config" ? "--config " : ""}${quote(name)}`,
   }),
 });
 

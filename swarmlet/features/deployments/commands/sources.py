@@ -1,13 +1,11 @@
-"""`swarmlet stack source` and `diff`."""
+"""The Compose files of a deployment, for `swarmlet history --source` and `--diff`."""
 
 import difflib
 from collections.abc import Iterator
 from http import HTTPStatus
-from typing import Annotated
 
 import typer
 
-from swarmlet.cli.connection import connect
 from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.deployments.endpoints import (
@@ -18,22 +16,13 @@ from swarmlet.features.deployments.endpoints import (
     SourceView,
     StackDiffView,
 )
-from swarmlet.features.projects.commands.compose_files import StackArgument
 
 SIGNS = {"add": "+", "change": "~", "remove": "-"}
 
-app = typer.Typer()
 
-
-@app.command()
-def source(
-    stack: StackArgument,
-    deployment: Annotated[int | None, typer.Argument(min=1, help="The deployment. Default: the current one.")] = None,
-    reveal: Annotated[bool, typer.Option("--reveal", help="Also print values that look like credentials.")] = False,
-    file: Annotated[str | None, typer.Option("--file", "-f", metavar="NAME", help="Print only this file.")] = None,
-) -> None:
-    """Print the Compose files and variables that a deployment was deployed from."""
-    view = connect().call(GET_SOURCE, stack, query=SourceQuery(deployment=deployment, reveal=reveal))
+def print_source(client: ApiClient, stack: str, deployment: int | None, file: str | None, *, reveal: bool) -> None:
+    """Print the Compose files and variables of a deployment, by default the current one, or only one `file`."""
+    view = client.call(GET_SOURCE, stack, query=SourceQuery(deployment=deployment, reveal=reveal))
     if file is None:
         files = _list_source_files(view)
         lines = []
@@ -46,20 +35,9 @@ def source(
         raise typer.BadParameter(f"choose from {', '.join(view.files)}", param_hint="--file")
 
 
-@app.command()
-def diff(
-    stack: StackArgument,
-    first: Annotated[
-        int | None, typer.Argument(metavar="N", min=1, help="A deployment. Default: the current one.")
-    ] = None,
-    second: Annotated[
-        int | None, typer.Argument(metavar="M", min=1, help="A later deployment to compare N with.")
-    ] = None,
-) -> None:
-    """Show how a deployment has changed the services and the Compose files, or compare two deployments."""
-    client = connect()
-    query = DiffQuery(old=first, new=second) if second else DiffQuery(new=first)
-    view = client.call(DIFF_DEPLOYMENTS, stack, query=query)
+def print_diff(client: ApiClient, stack: str, old: int | None, new: int | None) -> None:
+    """Print how two deployments differ. `new` defaults to the current one, and `old` to the one before `new`."""
+    view = client.call(DIFF_DEPLOYMENTS, stack, query=DiffQuery(old=old, new=new))
     print_result(view, _format_diff(client, stack, view))
 
 
