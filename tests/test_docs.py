@@ -64,7 +64,7 @@ def test_the_compose_file_in_the_readme_passes_stack_check(tmp_path: Path, monke
     (tmp_path / "compose.yaml").write_text(text)
     monkeypatch.chdir(tmp_path)
 
-    result = CliRunner().invoke(app, ["stack", "check", "hello"])
+    result = CliRunner().invoke(app, ["config", "--quiet", "hello"])
 
     assert result.exit_code == 0, result.output
     assert "accepted, 0 warnings" in result.output

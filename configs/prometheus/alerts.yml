@@ -14,7 +14,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} cannot be scraped. Run 'swarmlet node ls'."
+          summary: "{{ $labels.node }} cannot be scraped. Run 'swarmlet machine ls'."
 
       - alert: SwarmletNoLeader
         expr: max by (cluster) (swarmlet_raft_leader) == 0

@@ -552,5 +552,5 @@ def _describe_image_mismatches(observed: ObservedState, service: Service, tasks:
     for images in by_architecture.values():
         if len(images) > 1:
             where = ", ".join(f"{id_} on {' and '.join(sorted(names))}" for id_, names in sorted(images.items()))
-            remedy = f"load one of them on all nodes, then 'swarmlet service restart {service.id}'"
+            remedy = f"load one of them on all nodes, then 'swarmlet restart --rolling {service.id}'"
             yield f"its tasks run different images named '{service.spec.template.image}', {where}: {remedy}"

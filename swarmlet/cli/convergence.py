@@ -142,7 +142,7 @@ def _check_rollout_continues(service: ServiceView, requested: str) -> None:
     """Raise `NotConverged` if a service cannot reach the `requested` revision without a person's action."""
     rollout = service.rollout
     if service.is_stopped:
-        raise NotConverged(f"{service.name} is stopped: changes take effect after 'swarmlet stack start {service.id}'")
+        raise NotConverged(f"{service.name} is stopped: changes take effect after 'swarmlet start {service.id}'")
     if service.revision != requested:
         if rollout is not None and rollout.rollback and rollout.reverts == requested:
             # The reason of a rollback begins with "back", as in "back to revision 3".
@@ -156,7 +156,7 @@ def _check_rollout_continues(service: ServiceView, requested: str) -> None:
 
 
 def _describe_next_steps(service: ServiceView) -> str:
-    return f"see 'swarmlet service rollout resume {service.id}' and 'swarmlet rollback {service.id}'"
+    return f"see 'swarmlet service resume {service.id}' and 'swarmlet rollback {service.id}'"
 
 
 def _format_unconverged_reason(service: ServiceView) -> str:

@@ -91,7 +91,7 @@ def _build_options() -> dict[str | None, Any]:
 
 
 def add_shared_options(command: Any, path: str) -> None:
-    """Add the shared options to a command, or to all commands in a group. `path` is its full name, like 'node ls'."""
+    """Add the shared options to a command, or to all commands in a group. `path` is its full name, like 'job ls'."""
     if isinstance(command, TyperGroup):
         for name, subcommand in command.commands.items():
             add_shared_options(subcommand, f"{path} {name}")

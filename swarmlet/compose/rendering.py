@@ -1,4 +1,4 @@
-"""Write a parsed stack as one Compose file, for `swarmlet stack config`.
+"""Write a parsed stack as one Compose file, for `swarmlet config`.
 
 The file is the tree from which the services were parsed, with the environment and labels of their specs, so it shows
 what a deploy uses. Relative paths stay relative to the first file's directory, because volumes are named after them.

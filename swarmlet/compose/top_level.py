@@ -363,7 +363,7 @@ class ConfigOrSecretFields(ExternalResourceFields):
     environment = key(_read_variable_content, None)
     """The variable in the deploying shell that holds the content."""
     external = key(_read_external, None, nested_fields=ExternalNameFields)
-    """Use a value that `swarmlet config create` or `swarmlet secret create` has stored for this stack."""
+    """Use a value that `swarmlet secret create --config` or `swarmlet secret create` has stored for this stack."""
     labels = ignored_key("have no effect, it is identified by its stack and name")
     template_driver = unsupported_key("remove it and write the final content")
 

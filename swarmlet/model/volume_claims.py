@@ -183,7 +183,7 @@ def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
             continue
         volume = stored.value
         if volume.lock:
-            return f"volume {name} is locked by a migration (see 'swarmlet stack unlock --help')"
+            return f"volume {name} is locked by a migration (see 'swarmlet kubernetes unlock --help')"
         operation = state.operation_of(volume)
         # Early steps of an operation let tasks run, unless the volume has no copy yet that they could mount.
         if operation and (operation.blocks_tasks or not volume.is_provisioned):

@@ -38,7 +38,7 @@ async def typed(api: Api, *argv: str, given: str = "") -> Result:
 async def test_a_file_from_standard_input_is_deployed_and_shown_without_its_secrets(api: Api) -> None:
     assert (await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)).exit_code == 0
 
-    shown = await typed(api, "stack", "inspect", "shop")
+    shown = await typed(api, "inspect", "shop")
 
     declared = json.loads(shown.stdout)["config"]["shop.web"]
     assert declared["image"] == "web:1" and declared["environment.MODE"] == "fast"
@@ -49,13 +49,13 @@ async def test_inspect_shows_a_long_command_whole_and_as_a_list(api: Api) -> Non
     web = {"image": "web:1", "command": ["serve", "x" * 300], "environment": {"PORTS": "[80]"}}
     await typed(api, "deploy", "shop", "-f", "-", "--detach", given=json.dumps({"services": {"web": web}}))
 
-    declared = json.loads((await typed(api, "stack", "inspect", "shop")).stdout)["config"]["shop.web"]
+    declared = json.loads((await typed(api, "inspect", "shop")).stdout)["config"]["shop.web"]
 
     assert (declared["command"], declared["environment.PORTS"]) == (web["command"], "[80]")
 
 
 async def test_non_numeric_replica_count_gets_a_clear_error(api: Api) -> None:
-    assert "'REPLICAS': expected an integer" in (await typed(api, "service", "scale", "shop.web", "x")).stderr
+    assert "'REPLICAS': expected an integer" in (await typed(api, "scale", "shop.web", "x")).stderr
 
 
 async def test_revision_hash_cannot_be_used_to_guess_a_password(api: Api) -> None:
@@ -76,7 +76,7 @@ async def test_restart_creates_a_new_revision_with_the_same_spec(api: Api) -> No
     await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
     before = await (await api.get("/v1/services/shop.web")).json()
 
-    assert (await typed(api, "service", "restart", "shop.web", "--detach")).exit_code == 0
+    assert (await typed(api, "restart", "--rolling", "shop.web", "--detach")).exit_code == 0
 
     after = await (await api.get("/v1/services/shop.web")).json()
     assert (after["image"], after["revision"] != before["revision"]) == (before["image"], True)
@@ -87,16 +87,16 @@ async def test_restart_creates_a_new_revision_with_the_same_spec(api: Api) -> No
 async def test_stack_name_given_as_a_service_gets_a_helpful_error(api: Api) -> None:
     await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
 
-    assert "'shop' is a stack" in str((await typed(api, "service", "scale", "shop", "3")).exception)
+    assert "'shop' is a stack" in str((await typed(api, "scale", "shop", "3")).exception)
 
 
 async def test_a_service_is_inspected_with_what_was_deployed(api: Api) -> None:
     assert (await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)).exit_code == 0
 
-    shown = json.loads((await typed(api, "service", "inspect", "shop.web")).stdout)
+    shown = json.loads((await typed(api, "inspect", "shop.web")).stdout)
 
     assert (shown["id"], shown["config"]["shop.web"]["image"]) == ("shop.web", "web:1")
-    assert "there is no stack 'web'" in str((await typed(api, "stack", "inspect", "web")).exception)
+    assert "there is no stack 'web'" in str((await typed(api, "inspect", "web")).exception)
 
 
 async def test_a_backup_replaces_a_file_only_by_force(api: Api, tmp_path: Path) -> None:
@@ -138,6 +138,6 @@ def test_errors_are_printed_as_json_with_json_output(
 
 
 async def test_a_node_is_inspected_by_its_name(api: Api) -> None:
-    shown = json.loads((await typed(api, "node", "inspect", "node1")).stdout)
+    shown = json.loads((await typed(api, "machine", "inspect", "node1")).stdout)
 
     assert shown["name"] == "node1"

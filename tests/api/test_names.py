@@ -15,13 +15,13 @@ from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
 COMPOSE = "services:\n  web: {image: web:1}\n"
 ODD_NAMES = ("s?x", "s#x", "s/x", "s%2Fx", "..", "s x", "sü", "s;x", "s+x", "s&x=1")
 COMMANDS = (
-    "stack rm",
-    "service restart",
-    "service history",
-    "service rollout status",
+    "rm",
+    "restart",
+    "service pause",
+    "history",
     "job run",
-    "service explain",
-    "stack export",
+    "explain",
+    "kubernetes export",
 )
 
 
@@ -68,4 +68,4 @@ async def test_a_service_may_have_capitals_and_dots(tmp_path: Path) -> None:
         assert task.id in await output("ps", "shop.App.worker")
         assert task.id in await output("ps", "shop.App.worker.2")
         assert task.id not in await output("ps", "shop.php.8")
-        assert "name: app-worker" in await output("stack", "export", "shop")
+        assert "name: app-worker" in await output("kubernetes", "export", "shop")

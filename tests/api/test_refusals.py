@@ -150,7 +150,7 @@ async def test_drain_dry_run_reports_unplaceable_tasks(
     await server.consensus.submit(Transaction((), (put(node.key, node), put(task.key, task))))
     capsys.readouterr()
 
-    status = await typed(api, monkeypatch, "node", "drain", "node1", "--dry-run", "--output", "json")
+    status = await typed(api, monkeypatch, "machine", "drain", "node1", "--dry-run", "--output", "json")
 
     reported = json.loads(capsys.readouterr().out)
     (service,) = reported["services"]

@@ -30,9 +30,9 @@ ANSWER = an_http_response(
     200, json.dumps({"revision": 1, "items": [ANYTHING | {"id": i, "name": n} for i, n in NAMES]})
 )
 COMPLETED = {
-    "stack rm sh": "stack rm shop",
-    "service scale sh": "service scale shop.web",
-    "task explain 01": "task explain 0123456789ab",
+    "rm sh": "rm shop",
+    "scale sh": "scale shop.web",
+    "explain 01": "explain 0123456789ab",
     "ps --node no": "ps --node node-one",
 }
 
@@ -69,7 +69,7 @@ def test_a_shell_completes_names(shell: str, raw_peer: Callable[..., RawPeer], t
             os.close(inner)
 
 
-@pytest.mark.parametrize("line", ["--context far node drain no", "node drain --context far no"])
+@pytest.mark.parametrize("line", ["--context far machine drain no", "machine drain --context far no"])
 def test_names_come_from_the_context_on_the_line(raw_peer: Callable[..., RawPeer], line: str) -> None:
     CliRunner().invoke(main.app, ["context", "create", "far", f"http://{raw_peer(ANSWER).address}"])
     env = {"_SWARMLET_COMPLETE": "complete_bash", "COMP_WORDS": f"swarmlet {line}", "COMP_CWORD": "5"}

@@ -23,24 +23,22 @@ SCENARIOS = {
     "cancel": "bank 2",
     "rollback": "updated --to 1",
     "restore": "--volume ledger --from monday",
-    "stack rm": "bank",
-    "stack env set": "bank RATE=2 --generate KEY",
-    "stack env unset": "bank VAULT_CODE",
-    "stack stop": "bank",
-    "stack start": "bank.stopped",
-    "stack restart": "bank.teller",
-    "stack clone": "updated copy",
-    "stack follow": "new https://git.invalid/new.git --force",
-    "stack unfollow": "bank",
-    "stack pause": "bank",
-    "stack resume": "bank",
-    "stack approve": f"bank {'a' * 40}",
-    "stack unlock": "closed",
-    "service scale": "bank.rolling 2",
-    "service restart": "bank.teller",
-    "service rollout pause": "bank.rolling",
-    "service rollout resume": "paused.web",
-    "task retry": FAILING_TASK,
+    "rm": "bank",
+    "env set": "--stack bank RATE=2 --generate KEY",
+    "env unset": "--stack bank VAULT_CODE",
+    "stop": "bank",
+    "start": "bank.stopped",
+    "restart": "bank.teller",
+    "preview create": "updated copy",
+    "git connect": "new https://git.invalid/new.git --force",
+    "git disconnect": "bank",
+    "git pause": "bank",
+    "git resume": "bank",
+    "git approve": f"bank {'a' * 40}",
+    "kubernetes unlock": "closed",
+    "scale": "bank.rolling 2",
+    "service pause": "bank.rolling",
+    "service resume": "paused.web",
     "job run": "bank.interest",
     "job cancel": "bank.interest",
     "image tag": "bank/teller:1 bank/teller:2",
@@ -64,25 +62,23 @@ SCENARIOS = {
     "backup repository set": "new /new",
     "backup repository take-over": "foreign",
     "backup repository rm": "foreign",
-    **{f"{kind} create": "new --stack bank --file value" for kind in ("secret", "config")},
-    **{f"{kind} rotate": "spare --file value" for kind in ("secret", "config")},
-    **{f"{kind} allow": "spare --stack shop" for kind in ("secret", "config")},
-    **{f"{kind} rm": "spare" for kind in ("secret", "config")},
+    "secret create": "new --stack bank --file value",
+    "secret rotate": "spare --file value",
+    "secret allow": "spare --stack shop",
+    "secret rm": "spare",
     "machine init": "new --provider provider.yaml",
     "machine add": "new --provider provider.yaml",
     "machine rm": "node3",
     "machine cloud-init": "--release new.tar",
     "machine pool set": "new --file pool.yaml --release new.tar",
     "machine pool rm": "workers",
-    "node cordon": "node2",
-    "node uncordon": "node4",
-    "node drain": "node2",
-    "node label": "node2 disk=ssd",
-    "node taint": "node2 gpu:no-schedule",
-    "node promote": "node3",
-    "node demote": "node2",
-    "node rm": "node3",
-    "node forget": "node4",
+    "machine cordon": "node2",
+    "machine uncordon": "node4",
+    "machine drain": "node2",
+    "machine label": "node2 disk=ssd",
+    "machine taint": "node2 gpu:no-schedule",
+    "machine promote": "node3",
+    "machine demote": "node2",
     "network cert import": "shop.example --cert chain.pem --key key.pem",
     "network cert renew": "bank.example",
     "network cert rm": "shop.example",
@@ -111,19 +107,27 @@ SCENARIOS = {
     "policy set": "--level restricted",
     "policy allow": "shop devices --owner ada --for 1h",
     "policy revoke": "bank devices",
-    "policy allow-path": "bank /opt",
-    "policy revoke-path": "bank /srv",
     "policy add-signer": "new --key public.pem",
     "policy rm-signer": "a --stack spare",
 }
 """The arguments with which each command would change something. `machine init`, `add` and `rm` take the paths
 that need no SSH; tests/system/test_provisioning.py has the dry run that logs in to hosts."""
+VARIANTS = [
+    ("restart", "--rolling bank.teller"),
+    ("restart", FAILING_TASK),
+    ("machine rm", "--force node3"),
+    ("machine rm", "node4"),
+    ("policy allow", "bank /opt"),
+    ("policy revoke", "bank /srv"),
+    *((name, f"--config {arguments}") for name, arguments in SCENARIOS.items() if name.startswith("secret ")),
+]
+"""Arguments with which a command makes another kind of change."""
 EXEMPTIONS = {
     "machine restore": (
         "it logs in to hosts, and then ends where `machine init` does",
         "tests/system/test_provisioning.py::test_dry_run_shows_the_plan_and_changes_nothing",
     ),
-    "stack migrate": (
+    "kubernetes migrate": (
         "it needs a Kubernetes cluster",
         "tests/system/test_migration.py::test_preflight_errors_change_nothing",
     ),
@@ -152,12 +156,12 @@ def list_files(cluster: PopulatedCluster) -> set[Path]:
 
 
 @pytest.mark.asyncio(loop_scope="module")
-@pytest.mark.parametrize("name", sorted(having("--dry-run") - EXEMPTIONS.keys()))
+@pytest.mark.parametrize(("name", "arguments"), [*SCENARIOS.items(), *VARIANTS])
 async def test_dry_run_prints_a_plan_and_changes_nothing(
-    cluster: PopulatedCluster, name: str, monkeypatch: pytest.MonkeyPatch
+    cluster: PopulatedCluster, name: str, arguments: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(cluster.files)
-    command = f"{name} {SCENARIOS[name].format_map(vars(cluster))} --dry-run"
+    command = f"{name} {arguments.format_map(vars(cluster))} --dry-run"
     environment = {"SWARMLET_ADDR": str(cluster.api.address), "SWARMLET_TOKEN": TOKEN}
     store, files = cluster.dump(), list_files(cluster)
 

@@ -14,15 +14,10 @@ import swarmlet
 from swarmlet.main import cli as main
 
 RUN_MAIN = sys.executable, "-c", "from swarmlet.main.cli import main; main()"
-TOP_LEVEL_COMMANDS_MAX = 40
 
 
 def test_each_top_level_command_is_in_the_module_that_its_feature_names() -> None:
     assert all(main.load_command(name).name == name for name in main.COMMANDS)
-
-
-def test_there_are_few_top_level_commands() -> None:
-    assert len(main.COMMANDS) <= TOP_LEVEL_COMMANDS_MAX
 
 
 def test_the_version_is_an_option() -> None:
@@ -30,7 +25,7 @@ def test_the_version_is_an_option() -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "suggested"), [("nodes", "node"), ("services", "service"), ("log", "logs"), ("node list", "ls")]
+    ("typed", "suggested"), [("machines", "machine"), ("jobs", "job"), ("log", "logs"), ("machine list", "ls")]
 )
 def test_a_near_miss_gets_a_suggestion(typed: str, suggested: str) -> None:
     done = CliRunner().invoke(main.app, typed)

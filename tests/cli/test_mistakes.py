@@ -54,10 +54,10 @@ def test_context_accepts_comma_separated_addresses() -> None:
     assert read_contexts().get_context("prod").addresses == ("https://10.0.0.1", "https://10.0.0.2")
 
 
-def test_inspecting_a_context_does_not_show_its_token() -> None:
+def test_listing_a_context_does_not_show_its_token() -> None:
     CliRunner().invoke(app, "context create prod 10.0.0.1 --token-stdin", input=TOKEN)
 
-    shown = CliRunner().invoke(app, "context inspect prod").stdout
+    shown = CliRunner().invoke(app, "context ls -o json").stdout
 
     assert "https://10.0.0.1" in shown and TOKEN not in shown
 
@@ -66,16 +66,13 @@ def test_inspecting_a_context_does_not_show_its_token() -> None:
     ("typed", "message"),
     [
         ("up -d", "no such command 'up': use 'swarmlet deploy'"),
-        ("down", "no such command 'down': use 'swarmlet stack rm STACK'"),
-        ("scale shop.web=2", "no such command 'scale': use 'swarmlet service scale'"),
-        ("restart web", "no such command 'restart': use 'swarmlet stack restart'"),
-        ("stop", "no such command 'stop': use 'swarmlet stack stop'"),
-        ("ls", "no such command 'ls': use 'swarmlet stack ls'"),
-        ("stack rollback shop", "no such command 'stack rollback': use 'swarmlet rollback'"),
-        ("service rollout abort a.b", "no such command 'service rollout abort': use 'swarmlet rollback STACK.SERVICE'"),
+        ("down", "no such command 'down': use 'swarmlet rm'"),
+        ("stack deploy -c compose.yaml shop", "no such command 'stack deploy': use 'swarmlet deploy'"),
+        ("stack ps shop", "no such command 'stack ps': use 'swarmlet ps'"),
+        ("node ls", "no such command 'node ls': use 'swarmlet machine ls'"),
+        ("node update", "no such command 'node': use 'swarmlet machine'"),
         ("volume restore data", "no such command 'volume restore': use 'swarmlet restore --volume VOLUME'"),
-        ("stack ps shop", "no such command 'stack ps': use 'swarmlet ps STACK'"),
-        ("service logs -f shop.web", "no such command 'service logs': use 'swarmlet logs STACK.SERVICE'"),
+        ("service logs -f shop.web", "no such command 'service logs': use 'swarmlet logs'"),
     ],
 )
 def test_docker_command_fails_with_its_equivalent(typed: str, message: str) -> None:

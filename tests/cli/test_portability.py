@@ -69,7 +69,7 @@ def test_cli_and_client_import_without_linux() -> None:
 def test_command_reaches_a_cluster_over_tcp_without_linux(raw_peer: Callable[..., RawPeer]) -> None:
     agent = raw_peer(an_http_response(200, '{"revision": 1, "items": []}'))
 
-    done = run_python(AS_ON_MACOS + RUN, "stack", "ls", SWARMLET_ADDR=agent.address)
+    done = run_python(AS_ON_MACOS + RUN, "ls", SWARMLET_ADDR=agent.address)
 
     assert (done.returncode, len(agent.asked)) == (0, 1), done.stderr
 

@@ -33,10 +33,8 @@ def test_non_idempotent_request_is_sent_once_and_its_outcome_is_unknown(raw_peer
     first, second = raw_peer(answer), raw_peer(DONE)
     client = ApiClient((first.address, second.address), None)
 
-    with pytest.raises(
-        OutcomeUnknown, match=r"may or may not have been applied: check 'swarmlet service history shop\.web'"
-    ):
-        client.call(an_endpoint("POST /v1/services/shop.web/rollback", shown_by="swarmlet service history shop.web"))
+    with pytest.raises(OutcomeUnknown, match=r"may or may not have been applied: check 'swarmlet explain shop\.web'"):
+        client.call(an_endpoint("POST /v1/services/shop.web/rollback", shown_by="swarmlet explain shop.web"))
 
     assert (len(first.asked), second.asked) == (1, [])
 
@@ -47,9 +45,7 @@ def test_request_that_was_certainly_not_applied_goes_to_the_next_agent(raw_peer:
         nobody = f"127.0.0.1:{held.getsockname()[1]}"
         client = ApiClient((nobody, raw_peer(NO_LEADER).address, raw_peer(DONE).address), None)
 
-        answer = client.call(
-            an_endpoint("POST /v1/services/shop.web/rollback", shown_by="swarmlet service history shop.web")
-        )
+        answer = client.call(an_endpoint("POST /v1/services/shop.web/rollback", shown_by="swarmlet explain shop.web"))
 
     assert answer.revision == 3
 
@@ -72,11 +68,11 @@ def test_idempotent_request_is_retried_on_the_next_agent(raw_peer: RawPeers, ans
     ("command", "asked", "shown_by"),
     [
         (
-            "service rollout resume shop.web",
+            "service resume shop.web",
             "POST /v1/services/shop.web/rollout",
-            "swarmlet service rollout status shop.web",
+            "swarmlet explain shop.web",
         ),
-        ("stack rm shop", "DELETE /v1/stacks/shop", "swarmlet stack ls"),
+        ("rm shop", "DELETE /v1/stacks/shop", "swarmlet ls"),
         ("job cancel r1", "POST /v1/runs/r1/cancel", "swarmlet job inspect r1"),
         ("cluster rebalance", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
     ],
@@ -98,7 +94,7 @@ def test_forgetting_a_node_is_sent_once(raw_peer: RawPeers, monkeypatch: pytest.
     first, second = raw_peer(NOTHING, to_reads=an_http_response(200, node.model_dump_json())), raw_peer(DONE)
     monkeypatch.setenv("SWARMLET_ADDR", f"{first.address},{second.address}")
 
-    failure = CliRunner().invoke(app, ["node", "forget", "node1"]).exception
+    failure = CliRunner().invoke(app, ["machine", "rm", "node1"]).exception
 
-    assert isinstance(failure, OutcomeUnknown) and failure.shown_by == "swarmlet node ls"
+    assert isinstance(failure, OutcomeUnknown) and failure.shown_by == "swarmlet machine ls"
     assert (first.asked, second.asked) == (["GET /v1/nodes/node1", "DELETE /v1/nodes/node1"], [])

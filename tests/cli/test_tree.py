@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from inspect import getsource, unwrap
+from pathlib import Path
 
 import pytest
 import typer
@@ -20,12 +21,12 @@ from swarmlet.main import cli as main
 from tests.cli.cli_builders import RawPeer, all_commands, an_http_response
 
 COMMANDS = all_commands()
+QUOTED_COMMAND = re.compile(r"(?:[`']|\$ )swarmlet ([a-z][a-z-]*(?: [a-z][a-z-]*)*)")
 ONLY_READ = {
     *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "status")),
-    "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
-    "auth roots", "auth whoami", "cluster backup verify", "agent check-config",
-    "agent example-config", "backup repository password", "image sbom", "cluster metrics", "stack config",
-    "stack diff", "stack source", "stack git", "task output",
+    "plan", "diagnose", "doctor", "config", "kubernetes export", "secret reveal", "network cert authority",
+    "auth roots", "auth whoami", "cluster backup verify", "agent check-config", "agent example-config",
+    "backup repository password", "image sbom", "cluster metrics", "task output",
 }  # fmt: skip
 """The read-only commands other than listings."""
 WITHOUT_DRY_RUN = {
@@ -59,23 +60,22 @@ WITHOUT_DRY_RUN = {
 }
 DESTROYING = {
     # The top-level `cancel` is not among them: like `rollback`, it discards no write.
-    **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke|forget| cancel|unset|unmap|prune", name)},
-    "node drain": "--deadline 0",
+    **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke| cancel|unset|unmap|prune", name)},
+    "machine drain": "--deadline 0",
     "cluster backup recipients": "--none",
     "cluster ca rotate": "",
     "restore": "x --before 1",
-    "stack unlock": "",
-    "stack unfollow": "",
-    "stack env unset": "",
+    "rm": "x",
+    "kubernetes unlock": "x",
+    "git disconnect": "x",
+    "env unset": "--stack x",
     "volume import": "--replace",
     "backup repository take-over": "",
 }
 """The destructive commands, with the options that make them destructive. See also tests/e2e for `volume promote`."""
 LISTING_LOST_DATA = {
     "machine rm",
-    "node rm",
-    "node forget",
-    "stack rm",
+    "rm",
     "volume rm",
     "backup rm",
     "volume prune",
@@ -96,7 +96,7 @@ BACKUPS = dict.fromkeys(StackBackupsView.model_fields, "1") | {"sets": [BACKUP_S
 POINT = {"id": "x", "kind": "snapshot", "taken_at": 1, "deployment": 1, "volumes": {}}
 VIEWS = {
     "restore": {"revision": 1, "stack": "x", "number": 3, "to": 1, "summary": "", "point": POINT},
-    "stack rm": {"revision": 1, "items": []},
+    "rm": {"revision": 1, "items": []},
     "volume rm": ANY_VIEW | PLAN,
     "backup rm": BACKUPS | {"volumes": [], "uncovered": []},
 }
@@ -122,10 +122,30 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], int]]
     os.close(outer)
 
 
+def test_the_commands_are_those_in_the_list() -> None:
+    """Users must learn each command, so adding one is a decision that shows in the diff of this list."""
+    assert sorted(COMMANDS) == Path(__file__).with_name("commands.txt").read_text().splitlines()
+
+
+def test_every_command_that_a_message_or_a_page_quotes_exists() -> None:
+    root = Path(__file__).parents[2]
+    files = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("swarmlet/**/*.py")]
+    files += root.glob("swarmlet/features/dashboard/frontend/src/**/*.ts*")
+
+    unknown = []
+    for file in files:
+        for quoted in QUOTED_COMMAND.findall(file.read_text()):
+            words = f"{quoted} "
+            if not any(words.startswith(f"{name} ") or f"{name} ".startswith(words) for name in COMMANDS):
+                unknown.append(f"{file.relative_to(root)}: {quoted}")
+
+    assert unknown == []
+
+
 def test_no_command_is_hidden_and_the_common_verbs_have_docker_s_names() -> None:
     assert [name for name, command in COMMANDS.items() if command.hidden] == []
     assert [name for name in COMMANDS if re.search(r" (list|show|describe|remove|delete)\b", name)] == []
-    for noun in ("stack", "service", "node", "job", "volume", "secret", "config", "context"):
+    for noun in ("machine", "job", "volume", "image", "secret"):
         assert {f"{noun} ls", f"{noun} inspect"} <= COMMANDS.keys()
 
 
@@ -196,7 +216,7 @@ def test_prompt_names_the_context_and_yes_skips_it(answering: Callable[[str], in
 def test_there_is_no_prompt_without_a_terminal(raw_peer: Callable[..., RawPeer]) -> None:
     agent = raw_peer(an_http_response(200, '{"revision": 1}'))
 
-    done = CliRunner().invoke(main.app, "stack rm shop --detach", input="n\n", env={"SWARMLET_ADDR": agent.address})
+    done = CliRunner().invoke(main.app, "rm shop --detach", input="n\n", env={"SWARMLET_ADDR": agent.address})
 
     assert (done.exit_code, done.stderr, agent.asked) == (0, "", ["DELETE /v1/stacks/shop"])
 
@@ -232,10 +252,10 @@ def test_every_name_of_a_stack_a_service_a_task_or_a_node_is_completed() -> None
 @pytest.mark.parametrize(
     ("words", "helps"),
     [
-        ("service scale", "service scale "),
-        ("service scale a b", "service scale "),
+        ("scale", "scale "),
+        ("scale a b", "scale "),
         ("ps --sort", "ps "),
-        ("node x", "node "),
+        ("machine x", "machine "),
         ("--x", ""),
     ],
 )

@@ -114,7 +114,7 @@ def test_rollout_that_waits_for_the_user_fails_and_names_the_resume_command(
 ) -> None:
     agent.services = [a_service(ServiceState.PROGRESSING, awaits_resume=True, **rollout)]
 
-    with pytest.raises(NotConverged, match=f"{message}.*'swarmlet service rollout resume shop.web'"):
+    with pytest.raises(NotConverged, match=f"{message}.*'swarmlet service resume shop.web'"):
         wait()
 
 

@@ -75,7 +75,7 @@ def test_task_that_exceeds_its_grace_period_is_reported(agent: Tasks) -> None:
 def test_a_time_out_ends_a_scale_before_the_grace_period_does(agent: Tasks) -> None:
     agent.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=120.0)]]
 
-    failure = CliRunner().invoke(app, ["service", "scale", "shop.web", "0", "--timeout", "0.05"]).exception
+    failure = CliRunner().invoke(app, ["scale", "shop.web", "0", "--timeout", "0.05"]).exception
 
     assert isinstance(failure, ActionFailed) and "1 task is still stopping" in str(failure)
 

@@ -1,4 +1,4 @@
-"""Random Compose projects, for comparisons with Docker Compose and with the output of `stack config`.
+"""Random Compose projects, for comparisons with Docker Compose and with the output of `config`.
 
 A case is one service with the files that it needs. All its names start with the case's name, so that many cases can be
 packed into one project. Each case is reproducible from its kind and number.

@@ -1,4 +1,4 @@
-"""The resolved file that `stack config` prints gives the same stack, and hides credentials."""
+"""The resolved file that `config` prints gives the same stack, and hides credentials."""
 
 import json
 

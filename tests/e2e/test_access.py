@@ -46,7 +46,7 @@ def test_a_deployer_works_through_a_worker_until_the_token_is_revoked(pair: Clus
 
     assert run(VOTER, "auth", "whoami", token=token).startswith("token:ci: deployer of hel*, until")
     run(WORKER, "deploy", "hello", "-f", str(EXAMPLE), token=token)
-    assert "hello.web" in run(WORKER, "stack", "inspect", "hello", token=token)
+    assert "hello.web" in run(WORKER, "inspect", "hello", token=token)
     assert "lacks the permission 'deploy'" in run(WORKER, "deploy", "other", "-f", str(EXAMPLE), token=token, status=1)
     assert "via node2" in voter.cli("auth", "audit").stdout
 
@@ -66,9 +66,20 @@ def test_t4_19_root_on_a_worker_is_a_viewer(pair: Cluster) -> None:
     assert "viewer of the cluster" in run(socket, "auth", "whoami")
     assert "use a voter (node1)" in run(socket, "auth", "token", "me", "--role", "admin", status=1)
     assert "use a voter (node1)" in run(socket, "network", "ports", "node1", status=1)
-    run(socket, "config", "create", "a", "--stack", "shop", "--command", "echo through the worker", token=pair.token)
+    run(
+        socket,
+        "secret",
+        "create",
+        "--config",
+        "a",
+        "--stack",
+        "shop",
+        "--command",
+        "echo through the worker",
+        token=pair.token,
+    )
     assert "a" in read_registers(pair.agents[0])
-    assert run(socket, "config", "reveal", "a", token=pair.token) == "through the worker"
+    assert run(socket, "secret", "reveal", "--config", "a", token=pair.token) == "through the worker"
 
 
 def test_client_certificate_survives_a_ca_rotation(pair: Cluster, tmp_path: Path) -> None:

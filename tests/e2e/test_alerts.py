@@ -34,7 +34,7 @@ def test_feed_and_deploy_results_survive_a_leader_change() -> None:
         lab.deploy("broken", json.dumps({"services": {"web": CRASHING}}))
         eventually("an alert fires without a receiver", lambda: shows("crash-loop is firing: broken.web"), WITHIN_S)
         eventually("the crash is recorded", lambda: shows("a task of broken.web crashed"), WITHIN_S)
-        other.cli("stack", "rm", "broken", "--yes")
+        other.cli("rm", "broken", "--yes")
 
         webhook.subscribe()
         webhook.status = 503
@@ -77,7 +77,7 @@ def test_an_outage_pages_although_a_dependency_has_a_warning() -> None:
             alerts = agent.get(f"/v1/alerts{query}")["items"]
             return {(alert["subject"], alert["severity"], alert["state"]) for alert in alerts}
 
-        agent.cli("service", "scale", "shop.cache", "2", "--detach")
+        agent.cli("scale", "shop.cache", "2", "--detach")
         eventually("the cache is degraded", lambda: list_states() == {("shop.cache", "warning", "firing")}, WITHIN_S)
         broken.touch()
 
@@ -114,7 +114,7 @@ def test_incident_is_sent_once_despite_receiver_failure_and_leader_change() -> N
         assert (attempts[0].body["severity"], attempts[0].body["command"]) == ("critical", "swarmlet diagnose shop.web")
         assert "crash-loop" in first.cli("alert", "ls").stdout
 
-        first.cli("service", "restart", "shop.web", "--dry-run")
+        first.cli("restart", "--rolling", "shop.web", "--dry-run")
 
         lab.leader().kill()
         eventually("the next leader tells of the last", lambda: webhook.of("node-lost"), WITHIN_S)

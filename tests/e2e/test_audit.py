@@ -48,7 +48,7 @@ def work_as_ada(lab: Cluster, provider: OpenIdProvider, home: Path) -> None:
     # on loopback a worker has no address of its own for a certificate
     run(f"context create lab http://{worker.host.address}")
     run("auth login")
-    run(f"node cordon {worker.name}")
+    run(f"machine cordon {worker.name}")
     run("auth oidc unset", status=1)
 
     records = json.loads(run("auth audit --who oidc:* --since 1h -o json"))["items"]

@@ -114,7 +114,7 @@ def test_certificates_survive_a_data_key_rotation(
 
     old = data_keys()
     assert old
-    agent.cli("node", "demote", five.agents[4].name)
+    agent.cli("machine", "demote", five.agents[4].name)
     eventually("the old data keys are retired", lambda: data_keys().isdisjoint(old), ISSUED_WITHIN_S)
 
     agent.stop()

@@ -62,7 +62,7 @@ def test_pipeline_deploys_and_previews_with_stored_variables(agent: Agent, tmp_p
     def describe(stack: str) -> str:
         return run([f"swarmlet run --entrypoint 'sh -c' {stack}.web 'echo $GREETING $RELEASE'"]).strip()
 
-    run(["swarmlet stack env set shop GREETING=hush-hush", "swarmlet deploy shop"])
+    run(["swarmlet env set --stack shop GREETING=hush-hush", "swarmlet deploy shop"])
 
     assert "Rehearsal of shop: PASSED" in run(jobs["production"], release=1)
     for release in (2, 3):  # only the first push clones

@@ -37,7 +37,11 @@ def address() -> Iterator[str]:
     with cluster(1, "process") as lab:
         lab.start()
         found = f"unix://{lab.agents[0].socket}"
-        for arguments in ("secret create db --stack *", "config create c --stack *", "auth token t --role viewer"):
+        for arguments in (
+            "secret create db --stack *",
+            "secret create --config c --stack *",
+            "auth token t --role viewer",
+        ):
             typed(found, arguments)
         for stack in ("shop", "bank"):
             typed(found, f"deploy {stack} -f - --detach", SHOP)
@@ -54,7 +58,7 @@ def test_the_example_of_the_docs_runs(address: str, tmp_path: Path) -> None:
 
     for expected in ("would create a task", "tour.counter: 2 of 2 ready", "tour.counter.2 on node1: ", "status 404"):
         assert expected in output
-    assert "tour" not in typed(address, "stack ls -o name")
+    assert "tour" not in typed(address, "ls -o name")
 
 
 def test_every_listing_prints_in_every_format(address: str) -> None:

@@ -129,7 +129,7 @@ def test_clones_share_one_wildcard(lab: Cluster, authority: CertificateAuthority
     issued_count = authority.logged(ISSUED)
 
     for name in ("one", "two"):
-        agent.cli("stack", "clone", "shop", name)
+        agent.cli("preview", "create", "shop", name)
         assert wait_for_certificate(lab, authority, f"{name}.shop.corp.internal") == ["*.shop.corp.internal"]
 
     assert authority.logged(ISSUED) == issued_count + 1

@@ -116,7 +116,7 @@ def shop(hosts: Cluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iter
     for agent in set(hosts.agents) - set(hosts.alive()):
         agent.start(hosts.addresses)
     hosts.wait_formed(WITHIN_S)
-    hosts.agents[0].cli("stack", "rm", "shop", "--yes", check=False)
+    hosts.agents[0].cli("rm", "shop", "--yes", check=False)
     kinds = ("stacks", "clones", "git-sources", "git-keys", "git-attempts", "credentials", "stack-variables")
     eventually("nothing is left", lambda: not any(shop.get(f"objects/{kind}")["items"] for kind in kinds), WITHIN_S)
 
@@ -195,7 +195,7 @@ def test_a_risky_commit_is_held_until_a_person_approves_it(shop: Shop) -> None:
 
     shop.wait_for(detaching, "healthy")
     eventually("the forge knows", lambda: shop.statuses(detaching)[-1] == "success")
-    shop.cli("stack", "rm", "shop", "--volumes", "--yes")  # the keys would last as long as the volume
+    shop.cli("rm", "shop", "--volumes", "--yes")  # the keys would last as long as the volume
 
 
 def test_a_newer_commit_supersedes_a_stuck_rollout(shop: Shop) -> None:
@@ -212,11 +212,11 @@ def test_what_a_checkout_lacks_is_refused_with_a_remedy_for_git(shop: Shop) -> N
     pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n"
     commit = shop.push({"Dockerfile": "FROM scratch", "art/logo.png": pointer})
     shop.follow()
-    assert "swarmlet stack follow shop --allow-builds" in shop.wait_for(commit, "failed")["remarks"][0]
+    assert "swarmlet git connect shop --allow-builds" in shop.wait_for(commit, "failed")["remarks"][0]
     assert "has failed" in str(shop.get("status"))
 
     view = shop.wait_for(shop.push({"compose.yaml": compose(env_file=".env.production")}), "failed")
-    assert "swarmlet stack env set shop" in view["remarks"][0] and "create it" not in view["output"]
+    assert "swarmlet env set --stack shop" in view["remarks"][0] and "create it" not in view["output"]
     assert "the commit has no .env.production" in str(shop.get("status")["problems"])
     view = shop.wait_for(shop.push({"compose.yaml": compose(volumes=["./art:/art:ro"])}), "failed")
     assert "is in Git LFS" in view["remarks"][0]
@@ -245,7 +245,7 @@ def test_a_bad_commit_is_rolled_back_once_and_a_rollback_by_hand_pauses(shop: Sh
     shop.wait_for(fixed, "paused")
     later = shop.push({"compose.yaml": compose(3)})
     assert shop.variables() == {"VERSION": "1"}
-    shop.cli("stack", "resume", "shop")
+    shop.cli("git", "resume", "shop")
     shop.wait_for(later, "healthy")
     assert shop.variables() == {"VERSION": "3"}
 
@@ -253,7 +253,7 @@ def test_a_bad_commit_is_rolled_back_once_and_a_rollback_by_hand_pauses(shop: Sh
 def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> None:
     shop.start()
     assert not shop.get("stacks/shop/git")["remarks"], "a remark outlasts the stack's health"
-    shop.cli("service", "scale", "shop.web", "2")
+    shop.cli("scale", "shop.web", "2")
     shop.wait_for_remark("web was scaled from 1 to 2")
     shop.wait_for(shop.push({"README.md": ""}), "unchanged")
     shop.forge.is_down = True
@@ -263,10 +263,10 @@ def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> N
     shop.forge.is_down = False
     assert len(shop.tasks()) == 2 and shop.count_events("cannot read its repository") == 1
 
-    shop.cli("stack", "stop", "shop")
+    shop.cli("stop", "shop")
     commit = shop.push({"compose.yaml": compose(2)})
     shop.wait_for_remark("services are stopped")
-    shop.cli("stack", "start", "shop", "--detach")  # the waiting commit may supersede this rollout
+    shop.cli("start", "shop", "--detach")  # the waiting commit may supersede this rollout
     shop.wait_for(commit, "healthy")
 
 
@@ -275,7 +275,7 @@ def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_p
     shop.forge.create("settings")
     settings = shop.forge.check_out(tmp_path / "settings", "settings")
     recipient = shop.follow(path="deploy", submodules=["team/settings"])["age_recipient"]
-    shop.cli("stack", "env", "set", "shop", "VERSION=stored")
+    shop.cli("env", "set", "--stack", "shop", "VERSION=stored")
     (plain := tmp_path / "plain.env").write_text("WORD=quill\n")
     encrypted = run("env", "SOPS_DISABLE_VERSION_CHECK=1", str(sops), "encrypt", f"--age={recipient}", str(plain))
     files = {
@@ -294,7 +294,7 @@ def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_p
         shop.wait_for(commit, "healthy")
         assert shop.variables() == {"VERSION": "stored", "COLOR": color, "WORD": "quill"}
 
-    shop.cli("stack", "env", "set", "shop", "VERSION=changed")
+    shop.cli("env", "set", "--stack", "shop", "VERSION=changed")
     eventually("it is deployed again", lambda: shop.variables()["VERSION"] == "changed", WITHIN_S)
     shop.push({"deploy/.env.production": encrypted.replace(recipient, "age1other")})
     shop.wait_for_remark("is encrypted for other keys")
@@ -408,7 +408,7 @@ def test_the_log_of_a_failed_task_is_only_in_the_output(shop: Shop) -> None:
 
 
 def test_the_output_has_no_stored_variable_even_if_an_error_quotes_it(shop: Shop) -> None:
-    shop.cli("stack", "env", "set", "shop", "LICENCE=hunter2-licence")
+    shop.cli("env", "set", "--stack", "shop", "LICENCE=hunter2-licence")
     misplaced = shop.push({"compose.yaml": compose(restart="${LICENCE}")})
     shop.follow()
     view = shop.wait_for(misplaced, "failed")
@@ -440,11 +440,11 @@ def test_previews_are_limited_forks_need_approval_and_closing_removes_them(shop:
     shop.notify()
     shop.wait_for(own, "healthy", "shop-pr-1")
     assert shop.variables("shop-pr-1") == {"VERSION": "shop-pr-1.preview.test"}
-    shop.wait_for_remark(f"swarmlet stack approve shop {foreign}", "shop-pr-2")
+    shop.wait_for_remark(f"swarmlet git approve shop {foreign}", "shop-pr-2")
     with pytest.raises(ApiFailure):
         shop.get("stacks/shop-pr-2")
 
-    shop.cli("stack", "approve", "shop", foreign)
+    shop.cli("git", "approve", "shop", foreign)
     shop.wait_for(foreign, "healthy", "shop-pr-2")
     later = shop.push({"compose.yaml": compose("unread")}, f"{refs}/2/head")
     third = shop.push({}, "topic3")

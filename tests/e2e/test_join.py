@@ -174,7 +174,7 @@ async def test_t1_10_removed_node_cannot_rejoin_with_its_key_or_token(voter: Age
     token, removed = a_token(voter, uses=5), Joiner(name="stolen")
     await removed.join(voter, token)
 
-    voter.cli("node", "rm", "stolen")
+    voter.cli("machine", "rm", "--force", "stolen")
 
     await removed.is_refused(voter, a_token(voter), "was removed")
     await Joiner().is_refused(voter, token, "known to a removed node")

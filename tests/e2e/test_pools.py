@@ -138,7 +138,7 @@ def as_viewer(agent: Agent, token: str) -> ApiClient:
 
 
 def explain(agent: Agent, expected: str) -> str:
-    text = agent.cli("machine", "pool", "explain", "workers").stdout
+    text = agent.cli("machine", "pool", "inspect", "workers").stdout
     return text if expected in text else ""
 
 

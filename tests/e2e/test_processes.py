@@ -205,7 +205,7 @@ def test_a_deploy_that_cant_succeed_says_why_and_fails(hello: Cluster, tmp_path:
 
     assert done.returncode == 1
     assert reason in done.stderr
-    hello.agents[0].cli("stack", "rm", "failing")
+    hello.agents[0].cli("rm", "failing")
 
 
 def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path) -> None:
@@ -233,7 +233,7 @@ def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path)
     assert services == {"merged.app", "merged.debug", "merged.other"}
     again = agent.cli("deploy", *merged)
     assert "removed: merged.debug" in again.stdout
-    agent.cli("stack", "rm", "merged")
+    agent.cli("rm", "merged")
 
 
 def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
@@ -265,13 +265,13 @@ def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
     assert len(messages) > 10
     for text in messages:
         assert not any(secret in text for secret in shown)
-    agent.cli("stack", "rm", "hidden")
+    agent.cli("rm", "hidden")
 
 
 def test_a_task_is_inspected_by_its_id(hello: Cluster) -> None:
     task = hello.tasks(WEB)[0]
 
-    shown = json.loads(hello.agents[1].cli("task", "inspect", task["id"]).stdout)
+    shown = json.loads(hello.agents[1].cli("inspect", task["id"]).stdout)
 
     assert (shown["id"], shown["node"]) == (task["id"], task["node"])
 
@@ -281,7 +281,7 @@ def test_an_agent_warns_where_tasks_are_processes_of_root(hello: Cluster) -> Non
 
 
 def test_every_listing_prints_json(hello: Cluster) -> None:
-    for command in ("status", "node ls", "cluster voters", "stack ls", "service ls", "ps --all"):
+    for command in ("status", "machine ls", "cluster voters", "ls", "service ls", "ps --all"):
         assert json.loads(hello.agents[1].cli(*command.split(), "--output", "json").stdout)
 
 
@@ -296,7 +296,7 @@ def test_voters_can_be_set_manually_and_reset_to_automatic(hello: Cluster) -> No
     assert "no more failures than 1" in done.stderr
     assert voters() == names
     eventually("one of them leads", lambda: first.get("/v1/voters")["leader"] in names)
-    first.cli("service", "scale", WEB, str(REPLICAS))
+    first.cli("scale", WEB, str(REPLICAS))
 
     refused = first.cli("cluster", "voters", "--set", "nobody", check=False)
     assert refused.returncode == 1 and "there is no node 'nobody'" in refused.stderr
@@ -311,7 +311,9 @@ def test_waiting_command_survives_a_restart_of_its_agent(hello: Cluster) -> None
     agent = hello.agents[0]
     env = {**os.environ, "SWARMLET_ADDR": f"unix://{agent.socket}"}
 
-    with subprocess.Popen([SWARMLET, "service", "restart", WEB], stdout=subprocess.PIPE, text=True, env=env) as command:
+    with subprocess.Popen(
+        [SWARMLET, "restart", "--rolling", WEB], stdout=subprocess.PIPE, text=True, env=env
+    ) as command:
         assert command.stdout is not None
         command.stdout.readline()
         agent.kill()

@@ -64,13 +64,13 @@ def test_run_before_the_first_deploy_starts_only_the_dependencies_and_hides_its_
 
 def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> None:
     agent.cli("deploy")
-    assert "stop" in agent.cli("stack", "stop", "--dry-run").stdout
+    assert "stop" in agent.cli("stop", "--dry-run").stdout
     assert statuses(agent) == {"db": "healthy", "web": "healthy"}
 
-    with at_a_terminal([SWARMLET, "stack", "stop", "web"], client_environment(agent)) as terminal:
+    with at_a_terminal([SWARMLET, "stop", "web"], client_environment(agent)) as terminal:
         terminal.expect(r"shop\.web: stopped after")
-    assert "partly stopped" in agent.cli("stack", "ls").stdout
-    agent.cli("stack", "stop")
+    assert "partly stopped" in agent.cli("ls").stdout
+    agent.cli("stop")
 
     assert statuses(agent) == {"db": "stopped", "web": "stopped"}
     assert agent.get("/v1/stacks/shop")["state"] == "stopped"
@@ -79,18 +79,18 @@ def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> 
     bundle = Path("bundle.json")
     agent.cli("diagnose", "--bundle", str(bundle))
     assert json.loads(bundle.read_text())["facts"]["scope"] == {"services": ["shop.db", "shop.web"]}, "and no node"
-    assert "shop.web is stopped" in agent.cli("service", "explain", "web").stdout
-    assert "swarmlet stack start shop.web" in error_of(agent, "service", "scale", "web=2")
+    assert "shop.web is stopped" in agent.cli("explain", "web").stdout
+    assert "swarmlet start shop.web" in error_of(agent, "scale", "web=2")
     assert "shop.web is stopped" in error_of(agent, "exec", "web", "true")
 
-    with at_a_terminal([SWARMLET, "stack", "start"], client_environment(agent)) as terminal:
+    with at_a_terminal([SWARMLET, "start"], client_environment(agent)) as terminal:
         terminal.expect(r"shop: healthy after")
     assert agent.get("/v1/services/shop.web")["ready"] == 2
 
 
 def test_a_restart_replaces_the_tasks_before_it_reports_health_and_is_audited(agent: Agent) -> None:
     before = set(agent.cli("ps", "-o", "name").stdout.split())
-    agent.cli("stack", "restart")
+    agent.cli("restart")
     after = set(agent.cli("ps", "-o", "name").stdout.split())
 
     assert len(after) == len(before) and after.isdisjoint(before)
@@ -107,16 +107,16 @@ def test_a_viewer_cannot_stop_a_stack(agent: Agent) -> None:
 def test_a_short_name_with_two_meanings_is_refused(agent: Agent) -> None:
     agent.cli("deploy", "db", "--no-start")
 
-    assert "'shop.db' for this project's service, or 'db.'" in error_of(agent, "stack", "stop", "db")
-    assert "one stack" in error_of(agent, "stack", "stop", "shop", "web")
+    assert "'shop.db' for this project's service, or 'db.'" in error_of(agent, "stop", "db")
+    assert "one stack" in error_of(agent, "stop", "shop", "web")
     assert statuses(agent) == {"db": "healthy", "web": "healthy"}
     assert agent.cli("ps", "db.", "-o", "name").stdout == ""
-    assert "shop.db," in agent.cli("service", "rollout", "status", "db").stdout, "it takes no stack"
+    assert "shop.db," in agent.cli("explain", "db").stdout, "it takes no stack"
 
 
 def test_a_short_name_outside_the_project_gets_the_full_names(agent: Agent, tmp_path: Path) -> None:
-    assert json.loads(agent.cli("task", "inspect", "web.1").stdout)["service"] == "shop.web"
+    assert json.loads(agent.cli("inspect", "web.1").stdout)["service"] == "shop.web"
     (tmp_path / "compose.yaml").unlink()
 
-    for command in (["logs", "web"], ["exec", "web", "sh"], ["service", "scale", "web=1"], ["stack", "stop", "web"]):
+    for command in (["logs", "web"], ["exec", "web", "sh"], ["scale", "web=1"], ["stop", "web"]):
         assert "write 'db.web' or 'shop.web'" in error_of(agent, *command)

@@ -62,6 +62,6 @@ def test_backup_is_restored_with_a_deployment_that_has_left_the_history(tmp_path
         assert read_stack(voter, "shop", tmp_path) == ("1", b"monday")
         assert "Nothing changes" in voter.cli("restore", "shop", "--from", monday, "--yes").stderr
 
-        voter.cli("stack", "rm", "shop", "--volumes", "--yes")
+        voter.cli("rm", "shop", "--volumes", "--yes")
         voter.cli("restore", "shop", "--at", "now", "--as", "drill", timeout_s=180)
         assert read_stack(voter, "drill", tmp_path) == (str(ACTIVATED_KEPT_MAX + 2), b"tuesday")

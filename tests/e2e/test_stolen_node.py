@@ -220,7 +220,7 @@ def test_a_client_of_a_worker_wakes_a_sleeping_service(hosts_lab: Cluster) -> No
 
 def test_offline_worker_follows_a_leader_promoted_in_its_absence(hosts_lab: Cluster) -> None:
     first, _, _, promoted, away = hosts_lab.agents
-    assert first.cli("node", "ls").stdout.count(" worker ") == 2
+    assert first.cli("machine", "ls").stdout.count(" worker ") == 2
     away.stop()
     config = (
         "--config",
@@ -232,7 +232,7 @@ def test_offline_worker_follows_a_leader_promoted_in_its_absence(hosts_lab: Clus
     assert (
         "not have the role voter" in away.cli("cluster", "recover", "--survivor", "--yes", *config, check=False).stderr
     )
-    first.cli("node", "promote", promoted.name)
+    first.cli("machine", "promote", promoted.name)
     first.request("PUT", "/v1/voters", {"voters": [promoted.name]})
     wait_for_voters(first, promoted)
 
@@ -245,7 +245,7 @@ async def test_t2_10_demoted_leader_steps_down_and_cannot_write(hosts_lab: Clust
     *voters, demoted, _ = hosts_lab.agents
     (known_root,) = load_trust_bundle(demoted.data_directory).roots
     async with posing_as(demoted, hosts_lab) as thief:
-        assert "was a voter" in voters[0].cli("node", "demote", demoted.name).stdout
+        assert "was a voter" in voters[0].cli("machine", "demote", demoted.name).stdout
 
         # the latter if its root CA is already retired
         with pytest.raises(CallFailed, match=r"its role does not allow it|unavailable"):
@@ -269,7 +269,7 @@ async def test_t2_8_a_removed_node_is_cut_off_everywhere_and_stays_so(hosts_lab:
         ways = [(proxy, id_of(agent), tasks[agent.name], 8080) for agent in others]
         relays = [await hold_relay(*way) for way in ways]
 
-        assert "removed" in others[0].cli("node", "rm", stolen.name).stdout
+        assert "removed" in others[0].cli("machine", "rm", "--force", stolen.name).stdout
 
         await asyncio.wait_for(asyncio.gather(*(relay.ended for relay in relays)), WITHIN_S)
         others[3].stop()
@@ -291,7 +291,7 @@ def test_cluster_survives_the_removal_of_its_leader(hosts_lab: Cluster) -> None:
     others = [agent for agent in hosts_lab.agents[:4] if agent is not leader]
     others[0].request("PUT", f"/v1/nodes/{others[2].name}/role", {"role": "voter"})
 
-    assert "rotate every secret" in others[0].cli("node", "rm", leader.name).stdout
+    assert "rotate every secret" in others[0].cli("machine", "rm", "--force", leader.name).stdout
 
     wait_for_voters(others[0], *others)
     wait_until_it_knows(leader)

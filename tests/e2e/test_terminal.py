@@ -33,9 +33,9 @@ services:
 SPARE_SERVICE = "services: {spare: {image: 'swarmlet-demo:latest', entrypoint: [sleep, '600']}}"
 LISTINGS = having("--watch")
 WITHOUT_ARGUMENTS = (
-    "plan, ps, status, diagnose, stack ls, stack check, stack config, service ls, task crashes, job ls, image ls, "
+    "plan, ps, status, diagnose, ls, config, service ls, task crashes, job ls, image ls, "
     "image logins, image scan, image db inspect, volume ls, backup ls, backup repository ls, secret ls, "
-    "config ls, machine ls, machine pool ls, node ls, network ls, network ports, network ingress ls, network cert ls, "
+    "machine ls, machine pool ls, network ls, network ports, network ingress ls, network cert ls, "
     "network cert authority, alert ls, alert receiver ls, alert silence ls, cluster voters, cluster metrics, "
     "cluster join-token ls, cluster ca status, cluster settings ls, context ls, auth whoami, "
     "auth ls, auth roots, auth audit, policy inspect, policy check, agent example-config"
@@ -45,41 +45,42 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "events": "shop",
     "top": "--sort cpu",
     "doctor": "cluster",
-    "stack inspect": "shop",
+    "inspect": "shop",
     "history": "shop",
-    "stack diff": "shop",
-    "stack source": "shop",
-    "stack clones": "",
-    "stack follows": "",
-    "stack git": "later",
-    "stack env ls": "shop",
-    "stack export": "shop",
-    "service inspect": "shop.web",
-    "service history": "shop.web",
-    "service explain": "shop.web",
-    "service rollout status": "shop.web",
-    "task inspect": "{task}",
-    "task explain": "{task}",
+    "preview ls": "",
+    "git status": "later",
+    "env ls": "--stack shop",
+    "kubernetes export": "shop",
+    "explain": "shop.web",
     "task output": "{report}",
     "job inspect": "shop.report",
     "job logs": "shop.report",
     "volume inspect": "shop_data",
     "secret inspect": "password",
     "secret reveal": "password",
-    "config inspect": "settings",
-    "config reveal": "settings",
-    "node inspect": "{node}",
+    "machine inspect": "{node}",
     "cluster backup verify": "backup",
-    "context inspect": "lab",
     "agent check-config": "node.toml",
 }
+VARIANTS = [
+    ("config", "--quiet"),
+    ("history", "shop --diff"),
+    ("history", "shop --source"),
+    ("git status", "--all-stacks"),
+    ("inspect", "shop.web"),
+    ("inspect", "{task}"),
+    ("explain", "{task}"),
+    ("secret ls", "--config"),
+    ("secret inspect", "--config settings"),
+    ("secret reveal", "--config settings"),
+]
+"""Arguments with which a command shows something else."""
 MISSING_OBJECTS = {
     "auth oidc inspect": "",
     "image inspect": "none:1",
     "image sbom": "none:1",
     "backup repository password": "none",
     "machine pool inspect": "none",
-    "machine pool explain": "none",
 }
 """Commands whose objects need Podman, a registry, a backup program or a provider. Only their error is seen here."""
 
@@ -119,11 +120,11 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         shop = Shop(agent, folder, names)
         for command in (
             "secret create password --file spare.yaml --stack shop",
-            "config create settings --file spare.yaml --stack shop",
+            "secret create --config settings --file spare.yaml --stack shop",
             "volume create shop_data --stack shop",
-            "stack env set shop --generate KEY",
-            "stack follow later http://127.0.0.1:1/later.git --force",
-            "stack pause later",
+            "env set --stack shop --generate KEY",
+            "git connect later http://127.0.0.1:1/later.git --force",
+            "git pause later",
             "cluster backup save backup",
             f"context create lab unix://{agent.socket}",
         ):

@@ -95,8 +95,8 @@ def test_data_is_imported_moved_restored_drained_exported_and_removed(shell: She
     assert rows_in(shell.run("volume export shop_data -").stdout) == (b"tuesday", OWNER)
     shell.run("restore --volume shop_data --from monday --yes")
 
-    assert "volume shop_data: moves from node2 to node" in shell.text("node drain node2 --dry-run")
-    assert "drained" in shell.text("node drain node2")
+    assert "volume shop_data: moves from node2 to node" in shell.text("machine drain node2 --dry-run")
+    assert "drained" in shell.text("machine drain node2")
     assert shell.volumes()["shop_data"]["node"] != "node2"
     shell.run(f"volume export shop_data {tmp_path}/out.tar")
     assert rows_in((tmp_path / "out.tar").read_bytes()) == (ROWS, OWNER)
@@ -198,5 +198,5 @@ def test_a_locked_replicated_volume_is_exported_and_unlocked(shell: Shell) -> No
 
     assert rows_in(shell.run("volume export shop_data -").stdout) == (ROWS, OWNER)
     assert [shell.volumes()["shop_data"][key] for key in ("volume_class", "state")] == ["replicated", "locked"]
-    shell.run("stack unlock shop --yes")
+    shell.run("kubernetes unlock shop --yes")
     eventually("it is ready again", lambda: shell.volumes()["shop_data"]["state"] == "ready", 60)

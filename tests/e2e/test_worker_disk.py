@@ -126,7 +126,7 @@ def test_a_worker_stores_nothing_that_a_git_deploy_prints(hosts: Cluster, tmp_pa
         return {"compose.yaml": json.dumps({"services": {"web": web}})}
 
     shop, printed, misplaced = Shop(hosts, tmp_path), private("printed"), private("misplaced")
-    shop.cli("stack", "env", "set", "shop", f"DATABASE_URL=postgres://app:{private('databaseurl')}@db/app")
+    shop.cli("env", "set", "--stack", "shop", f"DATABASE_URL=postgres://app:{private('databaseurl')}@db/app")
     with closing(shop.forge):
         first = shop.push(describe("exec sleep 600"))
         previews = {"data_from": "shop", "sanitizer": ["web", private("previewsanitizer")]}

@@ -63,7 +63,7 @@ class Stack:
         return self.cli(verb, self.name, "-f", str(file), *options, check=check)
 
     def remove(self, *options: str) -> None:
-        self.cli("stack", "rm", self.name, "--yes", *options)
+        self.cli("rm", self.name, "--yes", *options)
 
     def ledger(self) -> Ledger:
         return Ledger(self.cluster, next(_PORTS))
@@ -118,10 +118,10 @@ def a_stack(cluster: Cluster, directory: Path) -> Iterator[Stack]:
     first = cluster.agents[0]
     for node in first.get("/v1/nodes")["items"]:
         if node["cordoned"]:
-            first.cli("node", "uncordon", node["name"])
+            first.cli("machine", "uncordon", node["name"])
     for stack in first.get("/v1/stacks")["items"]:
         if not is_test_copy(stack["name"]):  # it is removed when its test has ended
-            first.cli("stack", "rm", stack["name"], "--yes")
+            first.cli("rm", stack["name"], "--yes")
 
     def is_empty() -> bool:
         names = [volume["name"] for volume in first.get("/v1/volumes")["items"]]

@@ -103,7 +103,7 @@ def test_loading_a_dump_follows_no_link_in_a_host_path(shop: Stack) -> None:
     directories = [host_of(agent).srv / "shop/conf" for agent in shop.cluster.agents]
     for directory in directories:
         directory.mkdir(parents=True)
-    shop.cli("policy", "allow-path", "shop", "/srv/shop")
+    shop.cli("policy", "allow", "shop", "/srv/shop")
     mounts = [f"data:{DATA}", "/srv/shop/conf:/conf:ro"]
     shop.deploy({"db": POSTGRES.service | {"volumes": mounts}}, data=BACKED_UP)
     assert wait_for_first_backup(shop)["state"] == "ok"
@@ -186,12 +186,12 @@ def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) 
     run_client(shop, "db", POSTGRES, "write(1)")
     shop.cli("volume", "export", "shop_second", old_wal)
     run_client(shop, "db", POSTGRES, "write(2); cursor.execute('SELECT pg_switch_wal()')")
-    shop.cli("stack", "stop", "shop")
+    shop.cli("stop", "shop")
     shop.cli("volume", "export", "shop_second", wal)
     shop.cli("volume", "import", "shop_second", old_wal, "--replace", "--yes")
     shop.cli("backup", "shop")
     shop.cli("volume", "import", "shop_second", wal, "--replace", "--yes")
-    shop.cli("stack", "start", "shop")
+    shop.cli("start", "shop")
 
     failed = shop.cli("backup", "test", "shop", check=False)
 
@@ -211,7 +211,7 @@ def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: S
     volumes = {"data": {"x-swarmlet": {"backup": {"repository": "usb"}}}, "cache": {"x-swarmlet": {"backup": False}}}
     shop.deploy(services, **volumes)
     wait_for_first_backup(shop)
-    assert "kept" not in output(shop.cli("stack", "rm", "shop", "--volumes", "--dry-run"))
+    assert "kept" not in output(shop.cli("rm", "shop", "--volumes", "--dry-run"))
     shop.remove("--volumes")
     assert "starts EMPTY, but a removed one has backups" in output(shop.deploy(services, verb="plan", **volumes))
 

@@ -310,7 +310,7 @@ def test_build_on_a_node_has_limits_and_its_own_network(project: Project) -> Non
 
 def test_build_arguments_come_from_stored_variables(project: Project) -> None:
     project.write("ARG A B\nRUN echo $A $B >/out", {"args": ["A", "B=${STORED}"]})
-    project.cli("stack", "env", "set", project.stack, "A=bare", "STORED=interpolated")
+    project.cli("env", "set", "--stack", project.stack, "A=bare", "STORED=interpolated")
 
     project.build()
 

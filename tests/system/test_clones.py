@@ -84,7 +84,7 @@ def test_failed_deploy_is_undone_with_its_data_and_a_clone_has_that_data(shop: S
     assert "swarmlet restore shop --before 2" in output(failed)
     shop.cli("restore", "shop", "--before", "2", "--yes")
     assert describe(shop) == "1: 1"
-    shop.cli("stack", "clone", "shop", "copy")
+    shop.cli("preview", "create", "shop", "copy")
     assert describe(a_clone(shop)) == "1: 1", "the init service has not run again"
 
 
@@ -117,7 +117,7 @@ def test_clone_reaches_neither_its_parent_nor_the_outside_also_after_a_deploy(sh
     )
     assert shop.shell("worker", reach(" ".join(targets))).split() == targets
 
-    cloned, copy = shop.cli("stack", "clone", "shop", "copy"), a_clone(shop)
+    cloned, copy = shop.cli("preview", "create", "shop", "copy"), a_clone(shop)
 
     assert "copy.shop.test" in cloned.stdout and "port 8080" not in cloned.stdout
     for _ in range(2):
@@ -136,8 +136,8 @@ def test_routes_open_only_after_the_sanitizer_and_the_clone_expires(shop: Stack)
     shop.deploy({"web": {**WEB, "volumes": ["data:/data"]}}, data=BTRFS)
     shop.shell("web", "echo ada@example.com >/data/emails")
 
-    failed = shop.cli("stack", "clone", "shop", "bad", "--sanitize", "web sh -c 'exit 4'", check=False)
-    shop.cli("stack", "clone", "shop", "copy", "--sanitize", "web sh -c 'echo nobody >/data/emails'", "--ttl", "40s")
+    failed = shop.cli("preview", "create", "shop", "bad", "--sanitize", "web sh -c 'exit 4'", check=False)
+    shop.cli("preview", "create", "shop", "copy", "--sanitize", "web sh -c 'echo nobody >/data/emails'", "--ttl", "40s")
 
     assert failed.returncode == 1 and "its sanitizer did not succeed" in output(failed)
     assert not [task for task in a_clone(shop, "bad").tasks("web") if not task["is_one_off"]]
@@ -196,7 +196,7 @@ def test_size_is_a_limit_that_can_be_raised(shop: Stack) -> None:
 def test_clones_and_snapshots_give_way_when_the_pool_fills(shop: Stack) -> None:
     shop.deploy(release(1), data=BTRFS)
     shop.shell("worker", "busybox dd if=/dev/urandom of=/data/old bs=1M count=150 conv=fsync 2>/dev/null")
-    shop.cli("stack", "clone", "shop", "copy")
+    shop.cli("preview", "create", "shop", "copy")
 
     shop.shell(
         "worker", "rm /data/old; busybox dd if=/dev/zero of=/data/new bs=1M count=400 conv=fsync 2>/dev/null || true"

@@ -122,7 +122,7 @@ def test_a_container_that_is_stuck_in_stopping_is_removed_with_its_stack(three_h
     host_of(agent).start_engine()
     assert inspect_container(agent, container)["State"]["Status"] == "stopping"
 
-    agent.cli("stack", "rm", "shop")
+    agent.cli("rm", "shop")
 
     eventually("it is gone", lambda: container not in run(*podman, "ps", "--all", "--quiet"), 30)
 
@@ -210,9 +210,9 @@ def test_revision_keeps_its_image_when_the_tag_is_updated(three_hosts: Cluster, 
         three_hosts.wait_converged("shop", 60)
         publish("new")
 
-        second.cli("service", "scale", APP, "3")
+        second.cli("scale", APP, "3")
         assert len({task["node"] for task in three_hosts.tasks(APP, agent=second)}) > 1
         eventually("all run the old one", lambda: versions() == ["old"] * 3)
 
-        second.cli("service", "restart", APP)
+        second.cli("restart", "--rolling", APP)
         eventually("all run the new one", lambda: versions() == ["new"] * 3)

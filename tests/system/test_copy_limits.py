@@ -74,7 +74,7 @@ def a_service(shop: Stack, node: int = -1, **settings: Any) -> dict[str, Any]:
 
 
 def clone(shop: Stack, name: str = "copy") -> Stack:
-    shop.cli("stack", "clone", "shop", name)
+    shop.cli("preview", "create", "shop", name)
     return Stack(shop.cluster, name, shop.directory)
 
 
@@ -228,7 +228,7 @@ def test_copy_that_does_not_fit_costs_no_snapshot(shop: Stack) -> None:
         size_mib = count_spare_mib(shop.cluster) * 55 // 100
         execute(shop, f"busybox dd if=/dev/urandom of=/data/big bs=1M count={size_mib} conv=fsync")
 
-        assert "reached its disk limit" in output(shop.cli("stack", "clone", "shop", "copy", check=False))
+        assert "reached its disk limit" in output(shop.cli("preview", "create", "shop", "copy", check=False))
 
 
 def test_test_restore_at_a_limit_does_not_blame_the_backup(shop: Stack) -> None:

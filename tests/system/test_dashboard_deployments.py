@@ -180,7 +180,7 @@ def follow_new_repository(lab: Cluster, stack: str, directory: Path, files: dict
     checkout.push(files)
     agent = lab.agents[0]
     options = ("--allow-builds", "--ca-file", str(gitea.ca_file), "--token-stdin")
-    command = [str(agent.release.program), "stack", "follow", stack, gitea.url(f"ada/{stack}"), *options]
+    command = [str(agent.release.program), "git", "connect", stack, gitea.url(f"ada/{stack}"), *options]
     environment = {"SWARMLET_ADDR": f"unix://{agent.socket}"}
     subprocess.run(command, input=gitea.tokens["ada"], env=environment, text=True, check=True)
     return checkout

@@ -72,9 +72,9 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     assert entry_agent.cli("run", DB, "cat", "/data/rows").stdout == "monday\n"
 
     # A drain moves the data with it.
-    assert "store_data" in entry_agent.cli("node", "drain", home.name, "--dry-run", check=False).stdout
-    entry_agent.cli("node", "drain", home.name)
-    entry_agent.cli("node", "uncordon", home.name)
+    assert "store_data" in entry_agent.cli("machine", "drain", home.name, "--dry-run", check=False).stdout
+    entry_agent.cli("machine", "drain", home.name)
+    entry_agent.cli("machine", "uncordon", home.name)
     (moved,) = eventually("it runs again", lambda: [task for task in tasks() if task["ready"]], 90)
     assert moved["node"] != home.name
     entry_agent, home = home, next(agent for agent in cluster.agents if agent.name == moved["node"])
@@ -82,11 +82,11 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
 
     # A deploy to a cordoned node leaves the old task running.
     (before,) = tasks()
-    entry_agent.cli("node", "cordon", home.name)
+    entry_agent.cli("machine", "cordon", home.name)
     entry_agent.cli("deploy", "--detach", "store", "-f", database("2"))
     wait_for_problem("is not replaced yet")
     assert [task["id"] for task in tasks()] == [before["id"]]
-    entry_agent.cli("node", "uncordon", home.name)
+    entry_agent.cli("machine", "uncordon", home.name)
     check_rows("2")
 
     # Preempted, it waits although two nodes are empty.
@@ -94,7 +94,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     entry_agent.cli("deploy", "urgent", "-f", compose_file(tmp_path, {"deploy": there, "x-swarmlet": {"priority": 5}}))
     wait_for_problem("CPU")
     assert tasks() == []
-    entry_agent.cli("stack", "rm", "urgent")
+    entry_agent.cli("rm", "urgent")
     check_rows("2")
 
     # It waits for a lost host, while a service with a replicated volume fails over.
@@ -129,10 +129,10 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     home.kill()
     home.host.power_off()
     wait_for_problem("(is down)")
-    assert "store_data" in entry_agent.cli("node", "rm", home.name).stdout
+    assert "store_data" in entry_agent.cli("machine", "rm", "--force", home.name).stdout
     wait_for_problem("was removed from the cluster")
     assert tasks() == []
-    entry_agent.cli("stack", "rm", "store")
+    entry_agent.cli("rm", "store")
     entry_agent.cli("volume", "rm", "store_data", "--yes")
     entry_agent.cli("deploy", "store", "-f", database("2"))
     eventually("it starts elsewhere", lambda: [task for task in tasks() if task["ready"]], 90)
@@ -175,7 +175,7 @@ def test_image_volume_and_existing_host_path_are_kept_and_never_recreated(three_
     entry_agent.cli("exec", DB, "sh", "-c", "echo monday >/data/inner/rows")
     deploy("two")
     check_rows()
-    entry_agent.cli("stack", "rm", "store")
+    entry_agent.cli("rm", "store")
     deploy("three")
     check_rows()
 

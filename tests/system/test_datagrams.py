@@ -118,11 +118,11 @@ def test_flows_resume_after_a_service_sleeps_and_a_dns_lookup_wakes_it(three_hos
 
 def test_no_flow_is_black_holed_after_a_scale_to_zero_and_back(three_hosts: Cluster) -> None:
     with answered_flows(three_hosts) as ways:
-        three_hosts.agents[0].cli("service", "scale", "flows.echo", "0")
+        three_hosts.agents[0].cli("scale", "flows.echo", "0")
         eventually("it has no task", lambda: has_no_task(three_hosts), 30)
         send_into_the_void(ways)
 
-        three_hosts.agents[0].cli("service", "scale", "flows.echo", "1")
+        three_hosts.agents[0].cli("scale", "flows.echo", "1")
 
         assert_all_are_answered(ways, b"after")
 

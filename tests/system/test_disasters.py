@@ -81,7 +81,7 @@ class Operator:
                 settings = ("--config", str(config), *agent.settings(self._peers))
                 is_report = "recover" in command and "--yes" not in command
                 return output(agent.cli(*command[1:], *settings, check=not is_report))
-            case ["node", "rm", _] | ["restore", *_] | [*_, "take-over", _]:
+            case ["machine", "rm", "--force", _] | ["restore", *_] | [*_, "take-over", _]:
                 command = [*command, "--yes"]  # the operator confirms
         return output(agent.cli(*command[1:], timeout_s=3 * WITHIN_S))
 
@@ -162,10 +162,10 @@ def test_the_site_returns_after_two_of_three_voters_are_lost_with_its_data_and_i
         holder_names = eventually("the image has two copies", find_holders, WITHIN_S)
         lost = [agent for agent in lab.agents if agent.name in holder_names]
         (survivor,) = (agent for agent in lab.agents if agent not in lost)
-        leader.cli("node", "cordon", survivor.name)
+        leader.cli("machine", "cordon", survivor.name)
         deploy(leader, tmp_path, COMPOSE.replace("IMAGE", reference))
         write_page_and_back_up(leader, "nodes")
-        leader.cli("node", "uncordon", survivor.name)
+        leader.cli("machine", "uncordon", survivor.name)
         eventually("the survivor knows all", lambda: survivor.get("/v1/stack-backups/shop?consistency=linearizable"))
         for agent in lost:
             agent.lose_host()

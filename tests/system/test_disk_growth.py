@@ -65,7 +65,7 @@ def test_disk_use_levels_off_after_many_builds_and_deploys(tmp_path: Path, monke
         assert max(last_quarter) - max(third_quarter) < QUARTER * LAYER_MIB / 2
         project.cli("rollback")
 
-        project.cli("stack", "rm", "--yes", project.stack)
+        project.cli("rm", "--yes", project.stack)
         project.cli("image", "rm", "--yes", *(f"{project.stack}/web:{tag}" for tag in project.tags()))
 
         def list_images() -> list[str]:

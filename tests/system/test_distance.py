@@ -35,7 +35,7 @@ def test_traffic_stays_near_until_only_a_distant_task_is_left() -> None:
         eventually("the distance is measured", lambda: list_distant() == {distant.name}, WITHIN_S)
         eventually("the deploy warns", lambda: f"shop.web on {distant.name} is" in deploy(), WITHIN_S, 1.0)
         hosts.wait_converged("shop", WITHIN_S, first)
-        assert " ms" in first.cli("node", "ls").stdout
+        assert " ms" in first.cli("machine", "ls").stdout
         eventually("the near tasks share the traffic", lambda: list_responders() == {first.name, second.name}, WITHIN_S)
 
         web["deploy"] = {"mode": "global", "placement": {"constraints": [f"node.hostname == {distant.name}"]}}

@@ -79,7 +79,7 @@ def test_hung_engine_is_reported_promptly_and_pending_tasks_start_afterwards(
         assert any(
             line.startswith(f"{other.name}: podman is not responding") for line in agent.get("/v1/status")["problems"]
         )
-        agent.cli("service", "scale", "--detach", APP, "2")
+        agent.cli("scale", "--detach", APP, "2")
         assert other.name in fetch_body(agent.host.address, PORT)
         eventually("the second one is assigned", lambda: len(three_hosts.tasks(APP)) == 2)
 
@@ -111,7 +111,7 @@ def test_engine_crash_and_restart_does_not_affect_tasks(three_hosts: Cluster, tm
     assert before["id"] in fetch_body(agent.host.address, PORT)
     host_of(agent).start_engine()
 
-    agent.cli("service", "scale", APP, "2")
+    agent.cli("scale", APP, "2")
     tasks = {task["id"]: task for task in three_hosts.tasks(APP, agent=agent)}
     assert len(tasks) == 2 and tasks[before["id"]]["restarts"] == 0
 
@@ -124,7 +124,7 @@ def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_agai
     before = only_task(three_hosts)["id"]
 
     with host_of(agent).engine_replaced():
-        agent.cli("service", "scale", APP, "2")
+        agent.cli("scale", APP, "2")
         run(*host_of(agent).podman(), "kill", container_of(agent, before))
 
         def states() -> list[tuple[int, bool]]:
@@ -132,7 +132,7 @@ def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_agai
 
         eventually("the end is seen and mended", lambda: states() == [(0, True), (1, True)], 30)
 
-    agent.cli("service", "scale", APP, "3")
+    agent.cli("scale", APP, "3")
 
 
 def test_outbound_traffic_recovers_after_a_firewall_flush(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_parked_task_runs_immediately_after_a_retry_or_redeploy(
         deploy(agent, tmp_path, **service)
     else:
         task = reported["id"] if command == "retry-by-id" else f"{reported['service']}.{reported['slot']}"
-        three_hosts.agents[1].cli("task", "retry", task)
+        three_hosts.agents[1].cli("restart", task)
         eventually("it runs", lambda: only_task(three_hosts)["ready"], 20)
 
     assert only_task(three_hosts)["id"] == reported["id"]
@@ -208,7 +208,7 @@ def test_grace_period_longer_than_the_engine_call_timeout_is_honored(three_hosts
     service = {"command": command, "volumes": [f"{notes}:/notes"], "stop_grace_period": "2m"}
     deploy(agent, tmp_path, **service, deploy=pinned(agent))
 
-    agent.cli("stack", "rm", "shop")
+    agent.cli("rm", "shop")
 
     assert (notes / "end").read_text() == "done\n"
 

@@ -58,7 +58,7 @@ def test_clone_is_limited_under_systemd_and_from_its_sandboxes(tmp_path: Path) -
         server.load_image()
         run(lab, "deploy", "shop", "-f", str(file), "--timeout", "90")
 
-        run(lab, "stack", "clone", "shop", "copy", "--timeout", "90")
+        run(lab, "preview", "create", "shop", "copy", "--timeout", "90")
 
         group = server.run("find /sys/fs/cgroup -path '*swarmlet_copies*' -name memory.stat | grep 'slice/memory'")
         limit = f"cd {Path(group).parent}; ls -d libpod-* >&2; cat memory.max || cat memory.limit_in_bytes"
@@ -67,5 +67,5 @@ def test_clone_is_limited_under_systemd_and_from_its_sandboxes(tmp_path: Path) -
         assert "quota exceeded" in run(lab, "exec", "copy.app", "sh", "-c", allocate)
         run(lab, "exec", "copy.app", "sh", "-c", "echo layer >/note")
         assert server.run("cat /var/lib/swarmlet-volumes/stack.copies/*/disk/tasks/*/*/diff/note") == "layer"
-        run(lab, "stack", "rm", "copy", "--yes")
+        run(lab, "rm", "copy", "--yes")
         eventually("its disk is deleted", lambda: not server.run("ls /var/lib/swarmlet-volumes/stack.copies"), 60, 0.5)

@@ -47,7 +47,7 @@ def follow(release: str) -> None:
             host.type(f"systemctl start podman.socket; podman import /root/image.tar {PUBLIC_IMAGE}")
         reported: dict[str, str] = {}
         for where, commands in rest:
-            if commands.startswith("swarmlet node ls"):
+            if commands.startswith("swarmlet machine ls"):
                 wait_formed(first)
             token = "".join(TOKEN.findall(reported.get("swarmlet init", "")))
             confirmed = commands.replace("TOKEN", token).replace("swarmlet uninstall", "swarmlet uninstall --yes")
@@ -55,6 +55,6 @@ def follow(release: str) -> None:
 
         assert "runs as a service" in reported["swarmlet init"]
         assert "hello from node" in reported["swarmlet deploy hello -f docs/examples/hello/compose.yaml"]
-        assert "node3" not in first.type("swarmlet node ls")
+        assert "node3" not in first.type("swarmlet machine ls")
         assert "7 of 7 ready" in first.type("swarmlet status")
         assert not [*hosts[2].root.glob("var/lib/swarmlet*"), *hosts[2].root.glob("opt/*")]

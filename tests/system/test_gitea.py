@@ -37,7 +37,7 @@ class Team:
         self.checkout = Checkout(lab.workspace.path / "checkout", gitea.url("ada/guestbook", "ada"))
         run("cp", "-rT", str(ROOT / "docs/examples/guestbook"), str(self.checkout.directory))
         self.first = self.checkout.push({})
-        self.agent.cli("stack", "env", "set", "guestbook", "--generate", "DB_PASSWORD")
+        self.agent.cli("env", "set", "--stack", "guestbook", "--generate", "DB_PASSWORD")
         setup = self.follow(f"ssh://git@{gitea.host}:{gitea.ssh_port}/ada/guestbook.git")
         gitea.request(
             "POST", f"{REPOSITORY}/keys", {"title": "swarmlet", "key": setup["deploy_key"], "read_only": True}
@@ -49,7 +49,7 @@ class Team:
 
     def follow(self, url: str, *options: str) -> Any:
         forge = ("--forge-url", self.gitea.url("ada/guestbook"), "--ca-file", str(self.gitea.ca_file), "--token-stdin")
-        argv = ("stack", "follow", "guestbook", url, "--allow-builds", "--previews", *forge, *options, "-o", "json")
+        argv = ("git", "connect", "guestbook", url, "--allow-builds", "--previews", *forge, *options, "-o", "json")
         environment = {"SWARMLET_ADDR": f"unix://{self.agent.socket}"}
         command = [str(self.agent.release.program), *argv]
         token = self.gitea.tokens["ada"]
@@ -192,7 +192,7 @@ def test_over_https_a_rehearsal_guards_production_and_a_fork_waits_for_a_copy_of
     commit = team.edit("hanks for", "hanks from Eve for", "refs/for/main/eve")
     eventually("it waits", lambda: f"approve guestbook {commit}" in str(team.agent.get("/v1/follows")), WITHIN_S, 0.5)
     assert not [clone for clone in team.agent.get("/v1/clones")["items"] if "-pr-" in clone["name"]]
-    team.agent.cli("stack", "approve", "guestbook", commit)
+    team.agent.cli("git", "approve", "guestbook", commit)
     status = team.wait_for_status(commit, "success")
     page = team.visit_preview(status["target_url"])
     assert "Ada" in page and "from Eve" in page

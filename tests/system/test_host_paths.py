@@ -40,7 +40,7 @@ def srv(shop: Stack) -> Iterator[Path]:
     directory = host_of(shop.cluster.agents[0]).srv
     (directory / "shop/sub").mkdir(parents=True, exist_ok=True)
     (directory / "outside").mkdir(exist_ok=True)
-    shop.cli("policy", "allow-path", "shop", "/srv/shop")
+    shop.cli("policy", "allow", "shop", "/srv/shop")
     yield directory
     shop.remove()
     run("rm", "-r", str(directory / "shop"), str(directory / "outside"))
@@ -68,7 +68,7 @@ def test_directory_that_is_swapped_for_a_link_is_never_mounted(shop: Stack, srv:
 
         def restart_and_count_runs() -> bool:
             assert not (srv / "outside/runs").exists(), "the task has written outside its allowed path"
-            shop.cli("service", "restart", "shop.reader", "--timeout", "3", check=False)
+            shop.cli("restart", "--rolling", "shop.reader", "--timeout", "3", check=False)
             runs.seek(0)
             return len(runs.readlines()) >= RUNS_MIN
 
@@ -96,7 +96,7 @@ def test_allowed_path_inside_another_stacks_path_is_not_followed(shop: Stack, sr
     (srv / "shop/blog").symlink_to("/srv/outside")
     blog = Stack(shop.cluster, "blog", shop.directory)
     shop.deploy({"app": IDLE})
-    blog.cli("policy", "allow-path", "blog", "/srv/shop/blog")
+    blog.cli("policy", "allow", "blog", "/srv/shop/blog")
 
     blog.deploy({"app": script("touch /in/written; sleep 3600", "/srv/shop/blog:/in")}, "--detach")
 
@@ -138,8 +138,8 @@ def test_container_from_before_a_policy_change_is_created_again(shop: Stack, srv
     list_containers = (*podman, "ps", "--quiet", "--filter", "label=io.swarmlet.service=monitor.app")
     unconfined_container = run(*list_containers).strip()
 
-    shop.cli("policy", "allow-path", "shop", "/srv/outside")
+    shop.cli("policy", "allow", "shop", "/srv/outside")
     (srv / "outside/logs/stop").touch()
 
     eventually("it is replaced", lambda: run(*list_containers).strip() not in ("", unconfined_container), WITHIN_S)
-    shop.cli("policy", "revoke-path", "shop", "/srv/outside", "--yes")
+    shop.cli("policy", "revoke", "shop", "/srv/outside", "--yes")

@@ -36,7 +36,7 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
     yield
     start_missing(three_hosts)  # a stopped agent cannot report that a removed task has exited
     for stack in three_hosts.alive()[0].get("/v1/stacks")["items"]:
-        three_hosts.alive()[0].cli("stack", "rm", stack["name"])
+        three_hosts.alive()[0].cli("rm", stack["name"])
 
 
 def deploy(

@@ -93,6 +93,6 @@ def test_every_line_is_kept_and_shipped_through_deploys_a_restart_rotations_and_
             eventually("the alert ends", lambda: not is_alerting(), PATIENCE_S, 0.5)
 
         worker.stop()
-        voter.cli("node", "rm", worker.name, "--yes")
+        voter.cli("machine", "rm", "--force", worker.name, "--yes")
         nothing_left = voter.cli("logs", "count", check=False)
         assert nothing_left.returncode and f"{worker.name} was removed" in nothing_left.stderr

@@ -172,11 +172,11 @@ def test_a_lost_hosts_tasks_run_elsewhere_and_it_is_used_again(hello: Cluster) -
     )
     lost.host.power_on()
     restore(hello)
-    leader.cli("service", "scale", WEB, "9")
+    leader.cli("scale", WEB, "9")
     eventually(
         "the returned host runs new tasks", lambda: any(task["node"] == lost.name for task in ready(hello, leader))
     )
-    leader.cli("service", "scale", WEB, str(REPLICAS))
+    leader.cli("scale", WEB, str(REPLICAS))
     hello.wait_converged("hello")
 
 
@@ -231,7 +231,7 @@ def test_a_write_is_accepted_after_the_leader_is_killed(hello: Cluster) -> None:
         return survivor.get("/v1/status")["term"] > term
 
     eventually("a write is accepted in a later term", accepted)
-    survivor.cli("service", "scale", WEB, str(REPLICAS))
+    survivor.cli("scale", WEB, str(REPLICAS))
 
 
 def test_tasks_are_rescheduled_when_the_leaders_host_is_lost(hello: Cluster) -> None:
@@ -301,7 +301,7 @@ def test_unavailable_image_fails_the_deploy_with_the_reason(hello: Cluster, tmp_
 
     assert done.returncode == 1
     assert "no-such-image" in done.stderr
-    hello.agents[0].cli("stack", "rm", "ghost")
+    hello.agents[0].cli("rm", "ghost")
 
 
 @pytest.mark.cluster
@@ -370,7 +370,7 @@ def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy
     assert "changed: optional.seen" in again.stdout
     eventually("every host has the new secret", lambda: printed(others[1]).count("secondbox") == len(hello.agents))
     assert task_files(hello)
-    agent.cli("stack", "rm", "optional")
+    agent.cli("rm", "optional")
     eventually("files go with their containers", lambda: not task_files(hello))
 
 
@@ -379,7 +379,7 @@ def test_the_command_tries_several_addresses_in_turn(hello: Cluster) -> None:
     addresses = f"unix:///nowhere.sock,127.0.0.1:1,unix://{agent.socket}"
 
     listing = run(
-        str(Path(sys.executable).with_name("swarmlet")), "node", "ls", "--output", "json",
+        str(Path(sys.executable).with_name("swarmlet")), "machine", "ls", "--output", "json",
         env={**os.environ, "SWARMLET_ADDR": addresses},
     )  # fmt: skip
 
@@ -388,7 +388,7 @@ def test_the_command_tries_several_addresses_in_turn(hello: Cluster) -> None:
 
 @pytest.mark.cluster
 def test_a_removed_stack_is_gone_from_every_host(hello: Cluster) -> None:
-    hello.agents[1].cli("stack", "rm", "hello")
+    hello.agents[1].cli("rm", "hello")
 
     def left() -> list[str]:
         hosts = [agent.host for agent in hello.agents if isinstance(agent.host, NamespaceHost)]

@@ -73,7 +73,7 @@ def guestbook() -> Iterator[GuestbookProject]:
         lab.start(timeout_s=60)
         project = GuestbookProject(lab)
         del project.environment["DB_PASSWORD"]
-        lab.agents[0].cli("stack", "env", "set", "guestbook", f"DB_PASSWORD={PASSWORD}", f"MAILER={MAIL_KEY}")
+        lab.agents[0].cli("env", "set", "--stack", "guestbook", f"DB_PASSWORD={PASSWORD}", f"MAILER={MAIL_KEY}")
         compose = project.directory / "compose.yaml"
         compose.write_text(
             compose.read_text().replace("    build: ./app\n", "    build: ./app\n    environment: [MAILER]\n")

@@ -108,15 +108,15 @@ def test_an_edit_of_the_mounted_source(shop: Shop) -> None:
 
 def test_a_restart(shop: Shop) -> None:
     with shop.with_waiting_orders("restart"):
-        shop.cli("stack", "restart", "orders")
+        shop.cli("restart", "orders")
 
 
 @pytest.mark.parametrize("service", ["queue", "worker"])
 def test_a_drain(shop: Shop, service: str) -> None:
     host = shop.host_of(service)
     with shop.with_waiting_orders(f"drain-{service}"):
-        shop.cli("node", "drain", host.name)
-        shop.cli("node", "uncordon", host.name)
+        shop.cli("machine", "drain", host.name)
+        shop.cli("machine", "uncordon", host.name)
 
     assert shop.host_of(service) is not host
 
@@ -124,10 +124,10 @@ def test_a_drain(shop: Shop, service: str) -> None:
 def test_a_drain_while_the_stack_is_stopped(shop: Shop) -> None:
     host = shop.host_of("queue")
     with shop.with_waiting_orders("stopped"):
-        shop.cli("stack", "stop", "orders")
-        shop.cli("node", "drain", host.name)
-        shop.cli("node", "uncordon", host.name)
-        shop.cli("stack", "start", "orders")
+        shop.cli("stop", "orders")
+        shop.cli("machine", "drain", host.name)
+        shop.cli("machine", "uncordon", host.name)
+        shop.cli("start", "orders")
 
     assert shop.host_of("queue") is not host
 

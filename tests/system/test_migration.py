@@ -1,4 +1,4 @@
-"""`swarmlet stack migrate` from one Podman host to a real kubelet."""
+"""`swarmlet kubernetes migrate` from one Podman host to a real kubelet."""
 
 import itertools
 import json
@@ -82,7 +82,7 @@ class Move:
     ) -> str:
         """Run the command and return its output. `do` gets its process group once it has printed `at`."""
         kubernetes, output = self.kubernetes, ""
-        argv = [SWARMLET, "stack", "migrate", self.project.stack, f"--kubeconfig={kubernetes.kubeconfig}", "--yes"]
+        argv = [SWARMLET, "kubernetes", "migrate", self.project.stack, f"--kubeconfig={kubernetes.kubeconfig}", "--yes"]
         argv += [f"--registry={kubernetes.registry}/{self.namespace}", f"--namespace={self.namespace}", *options]
         environment = os.environ | kubernetes.environment | {"SWARMLET_ADDR": f"unix://{self.agent.socket}"}
         with subprocess.Popen(
@@ -203,7 +203,7 @@ def test_the_guestbook_behaves_the_same_and_keeps_every_acknowledged_row(host: C
     assert move.project.environment["DB_PASSWORD"] not in output
     assert "last-applied" not in move.kubectl("get", "secrets", "--output=json")
     move.kubectl("delete", "namespace", move.namespace, "--wait=false")
-    move.agent.cli("stack", "unlock", "guestbook", "--yes")
+    move.agent.cli("kubernetes", "unlock", "guestbook", "--yes")
     eventually("the source's database is back", lambda: fetch_body(*move.source), DEADLINE_S, 0.5)
     assert check_guestbook(move.source, "Grace") == migrated
 
@@ -406,13 +406,13 @@ def test_an_interrupted_migration_resumes_and_overwrites_no_write_of_either_side
     assert "notes_data: already copied" in notes.overtake(at="waiting for statefulset")
 
     assert notes.project.cluster.tasks() == [], "the superseded command did not unlock the source"
-    assert "stack unlock notes" in notes.agent.cli("diagnose", "notes", check=False).stdout
+    assert "kubernetes unlock notes" in notes.agent.cli("diagnose", "notes", check=False).stdout
     (copied,) = notes.claim_path().glob("*/notes")
     assert describe_files(copied.parent) == describe_files(notes.volume_path())
     assert [path.read_text() for path in notes.claim_path().glob(".swarmlet-migration/before-*/notes")] == ["first\n"]
     assert add_note(notes.target(), "third") == ["first", "second", "third"]
     assert "already migrated" in notes.migrate()
-    notes.agent.cli("stack", "unlock", "notes", "--yes")
+    notes.agent.cli("kubernetes", "unlock", "notes", "--yes")
     assert add_note(notes.source, "other") == ["first", "second", "other"]
     assert "both sides may have new data" in notes.migrate(status=1)
     assert add_note(notes.target(), "fourth") == ["first", "second", "third", "fourth"]

@@ -68,7 +68,7 @@ def wait_for(cloud: ServerCloud, what: str, condition: Callable[[], object]) -> 
     try:
         eventually(what, lambda: cloud.check_boots() or condition(), WITHIN_S, 1)
     finally:
-        cloud.cli("machine", "pool", "explain", "workers")
+        cloud.cli("machine", "pool", "inspect", "workers")
 
 
 @contextmanager

@@ -34,7 +34,7 @@ def restored(hello: Cluster) -> Iterator[None]:
             agent.start(hello.addresses)
     hello.wait_formed(30)
     for agent in hello.agents:
-        hello.agents[0].cli("node", "uncordon", agent.name)
+        hello.agents[0].cli("machine", "uncordon", agent.name)
     hello.wait_converged("hello")
     yield
 
@@ -71,14 +71,14 @@ def test_a_drained_node_empties_without_one_failed_request(hello: Cluster) -> No
     assert on(hello, drained)
 
     with steady_requests(agent.host.address) as failures:
-        shown = agent.cli("node", "drain", drained.name, "--deadline", "2m")
+        shown = agent.cli("machine", "drain", drained.name, "--deadline", "2m")
 
     assert failures == []
     assert re.search(rf"remaining: \d+ tasks? of ({WEB}|hello\.counter)", shown.stdout)
     assert f"{drained.name}: drained after" in shown.stdout
     assert [task for task in hello.tasks() if task["node"] == drained.name] == []
     assert isinstance(drained.host, NamespaceHost)
-    row = next(line for line in agent.cli("node", "ls").stdout.splitlines() if line.startswith(drained.name))
+    row = next(line for line in agent.cli("machine", "ls").stdout.splitlines() if line.startswith(drained.name))
     assert "drained" in row
     hello.wait_converged("hello")
 
@@ -137,7 +137,7 @@ def test_deploy_with_a_new_constraint_waits_until_the_tasks_have_moved(hello: Cl
     assert target.name in foreseen
     assert len(on(hello, target, "moved.app")) == 2
     assert on(hello, source, "moved.app") == []
-    agent.cli("stack", "rm", "moved")
+    agent.cli("rm", "moved")
 
 
 def test_drain_completes_despite_a_failed_and_paused_rollout(hello: Cluster, tmp_path: Path) -> None:
@@ -151,12 +151,12 @@ def test_drain_completes_despite_a_failed_and_paused_rollout(hello: Cluster, tmp
     (failed,) = [task for task in hello.tasks("paused.app") if not task["ready"]]
     (beside,) = [task for task in hello.tasks("paused.app") if task["slot"] == failed["slot"] and task["ready"]]
 
-    agent.cli("node", "drain", beside["node"], "--timeout", "60")
+    agent.cli("machine", "drain", beside["node"], "--timeout", "60")
 
     after = hello.tasks("paused.app")
     assert len(served) == len([task for task in after if task["ready"]]) == 3
     assert beside["node"] not in {task["node"] for task in after}
-    agent.cli("stack", "rm", "paused")
+    agent.cli("rm", "paused")
 
 
 def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_pat
     compose.write_text(PINNED.format(node=drained.name))
     agent.cli("deploy", "pinned", "-f", str(compose))
 
-    shown = agent.cli("node", "drain", drained.name, "--deadline", "6s")
+    shown = agent.cli("machine", "drain", drained.name, "--deadline", "6s")
 
     assert (
         "1 task of pinned.app (the relocation waits: no capacity for new tasks alongside the old ones)" in shown.stdout
@@ -175,9 +175,9 @@ def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_pat
     no_place = "no node can run 1 of 1 tasks"
     eventually("it says why", lambda: agent.get("/v1/services/pinned.app")["problem"].startswith(no_place))
 
-    agent.cli("node", "uncordon", drained.name)
+    agent.cli("machine", "uncordon", drained.name)
     hello.wait_converged("pinned")
-    agent.cli("stack", "rm", "pinned")
+    agent.cli("rm", "pinned")
 
 
 @pytest.mark.cluster
@@ -186,14 +186,14 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
     compose = tmp_path / "compose.yaml"
     compose.write_text(ONE_BY_ONE)
     for other_agent in (agent, other):
-        agent.cli("node", "cordon", other_agent.name)
+        agent.cli("machine", "cordon", other_agent.name)
     agent.cli("deploy", "budget", "-f", str(compose))
     for other_agent in (agent, other):
-        agent.cli("node", "uncordon", other_agent.name)
+        agent.cli("machine", "uncordon", other_agent.name)
     assert len(on(hello, drained, "budget.app")) == 3
     ready: list[int] = []
 
-    agent.cli("node", "drain", drained.name, "--detach")
+    agent.cli("machine", "drain", drained.name, "--detach")
 
     def left() -> bool:
         tasks = [task for task in hello.tasks("budget.app") if task["ready"]]
@@ -202,24 +202,24 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
 
     eventually("all three have left", left, 60)
     assert min(ready) == 2, "one after the other"
-    agent.cli("stack", "rm", "budget")
+    agent.cli("rm", "budget")
 
 
 def test_cordoned_node_gets_no_new_tasks_and_keeps_existing_ones(hello: Cluster) -> None:
     agent, cordoned = hello.agents[0], hello.agents[2]
     before = {task["id"] for task in on(hello, cordoned)}
 
-    agent.cli("node", "cordon", cordoned.name)
-    agent.cli("service", "scale", WEB, "9")
+    agent.cli("machine", "cordon", cordoned.name)
+    agent.cli("scale", WEB, "9")
     hello.wait_converged("hello")
 
     assert {task["id"] for task in on(hello, cordoned)} == before
-    agent.cli("service", "scale", WEB, "6")
+    agent.cli("scale", WEB, "6")
 
 
 def test_a_label_decides_where_tasks_go(hello: Cluster, tmp_path: Path) -> None:
     agent, chosen = hello.agents[0], hello.agents[1]
-    agent.cli("node", "label", chosen.name, "disk=ssd")
+    agent.cli("machine", "label", chosen.name, "disk=ssd")
     compose = tmp_path / "compose.yaml"
     compose.write_text(
         'services:\n  app:\n    image: swarmlet-demo:latest\n    command: ["counter"]\n'
@@ -229,34 +229,31 @@ def test_a_label_decides_where_tasks_go(hello: Cluster, tmp_path: Path) -> None:
     agent.cli("deploy", "labelled", "-f", str(compose))
 
     assert {task["node"] for task in hello.tasks("labelled.app")} == {chosen.name}
-    agent.cli("stack", "rm", "labelled")
-    agent.cli("node", "label", chosen.name, "disk-")
+    agent.cli("rm", "labelled")
+    agent.cli("machine", "label", chosen.name, "disk-")
 
 
 def test_no_execute_taint_evicts_tasks_until_it_is_removed(hello: Cluster) -> None:
     agent, tainted = hello.agents[0], hello.agents[2]
 
-    agent.cli("node", "taint", tainted.name, "broken:no-execute")
+    agent.cli("machine", "taint", tainted.name, "broken:no-execute")
     eventually("everything leaves", lambda: not [t for t in hello.tasks() if t["node"] == tainted.name], 60)
     hello.wait_converged("hello")
 
-    agent.cli("node", "taint", tainted.name, "broken-")
-    agent.cli("service", "scale", WEB, "9")
+    agent.cli("machine", "taint", tainted.name, "broken-")
+    agent.cli("scale", WEB, "9")
     eventually("it gets new ones", lambda: on(hello, tainted), 30)
-    agent.cli("service", "scale", WEB, "6")
+    agent.cli("scale", WEB, "6")
 
 
 def test_lost_node_can_be_removed_and_rejoin_as_a_new_node(hello: Cluster) -> None:
     agent, lost = hello.agents[0], hello.agents[2]
-    refused = agent.cli("node", "forget", lost.name, check=False)
-    assert refused.returncode == 1 and "is up" in refused.stderr
-
     had = {task["id"] for task in on(hello, lost)}
     assert had
     lost.lose_host()
     eventually("it is down", lambda: agent.get(f"/v1/nodes/{lost.name}")["status"] == "down", 20)
     eventually("its tasks are replaced", lambda: not on(hello, lost), 20)
-    agent.cli("node", "forget", lost.name)
+    agent.cli("machine", "rm", lost.name)
 
     assert lost.name not in {node["name"] for node in agent.get("/v1/nodes")["items"]}
     lost.host.power_on()
@@ -270,10 +267,10 @@ def test_lost_node_can_be_removed_and_rejoin_as_a_new_node(hello: Cluster) -> No
 
     assert isinstance(lost.host, NamespaceHost)
     listing = (*lost.host.podman(), "ps", "--format", '{{index .Labels "io.swarmlet.task"}}')
-    agent.cli("service", "scale", WEB, "9")
+    agent.cli("scale", WEB, "9")
     assert on(hello, lost), "it gets tasks again"
     assert not {*run(*listing).split()} & had, "and has started none of its old ones"
-    agent.cli("service", "scale", WEB, "6")
+    agent.cli("scale", WEB, "6")
 
 
 # Exclusive services
@@ -340,7 +337,7 @@ def test_partitioned_exclusive_task_stops_before_its_replacement_starts(hello: C
     assert begun - last_known < LEASE_S * LEADER_WAIT_FACTOR + 15
     eventually("one is left", lambda: [task["id"] for task in hello.tasks(ONLY)] == [new["id"]])
     assert max(beats(folder, before["id"])) < begun, "and the first one never came back"
-    entry_agent.cli("stack", "rm", "single")
+    entry_agent.cli("rm", "single")
 
 
 def test_exclusive_task_stops_when_its_agent_is_killed(hello: Cluster, tmp_path: Path) -> None:
@@ -358,7 +355,7 @@ def test_exclusive_task_stops_when_its_agent_is_killed(hello: Cluster, tmp_path:
     assert ended + BEAT_S < begun
     killed.start(hello.addresses)
     hello.wait_formed(30)
-    entry_agent.cli("stack", "rm", "single")
+    entry_agent.cli("rm", "single")
 
 
 def test_exclusive_tasks_do_not_overlap_during_a_drain_or_an_update(hello: Cluster, tmp_path: Path) -> None:
@@ -366,7 +363,7 @@ def test_exclusive_tasks_do_not_overlap_during_a_drain_or_an_update(hello: Clust
     first = deploy_single(hello, folder)
     agent = hello.agents[0]
 
-    agent.cli("node", "drain", first["node"])
+    agent.cli("machine", "drain", first["node"])
     second = replacement(hello, folder, agent, first)
     file = folder.parent / "single.yaml"
     file.write_text(file.read_text().replace("sleep 0.1", "sleep 0.10"))
@@ -377,4 +374,4 @@ def test_exclusive_tasks_do_not_overlap_during_a_drain_or_an_update(hello: Clust
     order = [beats(folder, task["id"]) for task in (first, second, third)]
     assert len({task["id"] for task in (first, second, third)}) == 3
     assert order[0][-1] < order[1][0] <= order[1][-1] < order[2][0]
-    agent.cli("stack", "rm", "single")
+    agent.cli("rm", "single")

@@ -55,7 +55,7 @@ def test_finished_service_neither_blocks_a_drain_nor_runs_again(hosts: Cluster, 
     assert deploy(hosts, tmp_path, WORKS).returncode == 0
     [seed] = hosts.tasks("mail.seed", everything=True)
 
-    hosts.agents[0].cli("node", "drain", seed["node"], "--timeout", "90")
+    hosts.agents[0].cli("machine", "drain", seed["node"], "--timeout", "90")
 
     [after] = hosts.tasks("mail.seed", everything=True)
     assert (after["id"], after["phase"], after["restarts"]) == (seed["id"], "exited", 0)

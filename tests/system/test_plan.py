@@ -92,7 +92,7 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     assert {task["replaces"] for task in plan["tasks"] if task["replaces"]} == before.keys() - after.keys()
 
     # The deployed stack can be exported, without its secret.
-    manifests = second.cli("stack", "export", "shop").stdout
+    manifests = second.cli("kubernetes", "export", "shop").stdout
     documents = {
         (document["kind"], document["metadata"]["name"]): document for document in yaml.safe_load_all(manifests)
     }
@@ -110,4 +110,4 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     assert all(f"{agent.name}: needs 900 GiB of memory" in shown for agent in three_hosts.agents)
     assert "it would not converge to the desired state" in shown
 
-    first.cli("stack", "rm", "shop")
+    first.cli("rm", "shop")

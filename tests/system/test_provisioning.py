@@ -128,6 +128,11 @@ def laptop() -> Iterator[Laptop]:
         yield Laptop(lab)
 
 
+def read_context_addresses(laptop: Laptop) -> list[str]:
+    (context,) = laptop.read("context", "ls", "--filter", "name=default")
+    return list(context["addresses"])
+
+
 def test_wrong_host_key_stops_all_hosts(laptop: Laptop) -> None:
     known = laptop.lab.known_hosts.read_text()
     first, second, third = known.splitlines()
@@ -212,7 +217,7 @@ def test_add_resumes_after_an_interruption_at_each_step(laptop: Laptop) -> None:
     assert [(node["liveness"], node["node_role"], node["ssh"]) for node in machines] == [
         ("alive", "voter", destination) for destination in laptop.destinations
     ]
-    addresses = laptop.read("context", "inspect", "default")["addresses"]
+    addresses = read_context_addresses(laptop)
     assert sorted(addresses) == sorted(f"ssh://{destination}" for destination in laptop.destinations)
     for token in laptop.read("cluster", "join-token", "ls"):
         assert token["uses"] == 1 and token["expires_at"] < time.time() + TOKEN_TTL_S
@@ -255,7 +260,7 @@ def test_cluster_runs_the_example(laptop: Laptop) -> None:
         request = partial(direct.open, f"http://{server.address}:8080/", timeout=5)
         with eventually(f"{server.name} responds", request, 30, 0.5) as response:
             assert b"hello from node" in response.read()
-    laptop.run("stack", "rm", "hello")
+    laptop.run("rm", "hello")
 
 
 def test_rm_refuses_while_data_cannot_move(laptop: Laptop) -> None:
@@ -264,7 +269,7 @@ def test_rm_refuses_while_data_cannot_move(laptop: Laptop) -> None:
 
     laptop.assert_refused("data would be lost", "machine", "rm", "node3")
 
-    assert not laptop.read("node", "inspect", "node3")["cordoned"]
+    assert not laptop.read("machine", "inspect", "node3")["cordoned"]
 
 
 def test_rm_moves_the_data_and_resumes_after_interruptions(laptop: Laptop) -> None:
@@ -276,7 +281,7 @@ def test_rm_moves_the_data_and_resumes_after_interruptions(laptop: Laptop) -> No
 
     laptop.wait_for_nodes("node1", "node2")
     assert laptop.run("exec", "shop.db", "cat", "/data/origin").strip() == "node3"
-    assert f"ssh://{laptop.destinations[2]}" not in laptop.read("context", "inspect", "default")["addresses"]
+    assert f"ssh://{laptop.destinations[2]}" not in read_context_addresses(laptop)
     leftovers = "ls -d /opt/swarmlet /etc/swarmlet /var/lib/swarmlet; podman ps -aq; pgrep -f 'swarmle[t][. ]a'"
     assert laptop.servers[2].run(f"set +e; {leftovers}", check=False) == ""
 
@@ -315,5 +320,5 @@ def test_rm_removes_the_founder(laptop: Laptop) -> None:
     laptop.run("machine", "rm", "node1")
 
     laptop.wait_for_nodes("node2")
-    assert laptop.read("context", "inspect", "default")["addresses"] == [f"ssh://{laptop.destinations[1]}"]
+    assert read_context_addresses(laptop) == [f"ssh://{laptop.destinations[1]}"]
     assert laptop.run("exec", "shop.db", "cat", "/data/origin").strip() == "node3"

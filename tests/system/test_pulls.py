@@ -74,8 +74,8 @@ def test_update_stops_the_old_task_only_if_the_new_image_can_be_pulled(lab: Pull
     (layer,) = (file for file in lab.home.glob("images/**/data") if file.stat().st_size == len(lab.root) + 1024)
     layer.unlink()
     lab.deploy("updated", f"{broken.name}:1")
-    history = ("service", "history", "updated.web", "-o", "json")
-    eventually("it rolls back", lambda: "pull the new image" in lab.cluster.agents[0].cli(*history).stdout, 90, 2)
+    history = "/v1/services/updated.web/history"
+    eventually("it rolls back", lambda: "pull the new image" in str(lab.cluster.agents[0].get(history)), 90, 2)
     assert lab.container("updated")["Id"] == serving["Id"]
 
 
@@ -108,7 +108,7 @@ def test_t8_3_verified_image_runs_even_after_its_tag_has_moved(lab: PullLab) -> 
     lab.deploy("shop", f"{moved.name}:1", scale=0)
 
     moved.push("1", "evil")
-    agent.cli("service", "scale", "shop.web", "1")
+    agent.cli("scale", "shop.web", "1")
 
     assert "VERSION=1" in lab.container("shop")["Config"]["Env"]
     debug = ("task", "debug", "shop.web", "/bin/echo", "hello", "--image", f"{tools.name}:1")

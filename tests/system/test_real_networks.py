@@ -190,8 +190,8 @@ def test_rejecting_firewall_is_refused_with_a_fix(laptop: Laptop) -> None:
 def test_server_behind_nat_founds_a_cluster_at_its_public_address(laptop: Laptop) -> None:
     assert "1 machine ready" in laptop.set_up("init", "cloud")
 
-    assert laptop.read("node", "inspect", "cloud")["address"] == f"{laptop.servers['cloud'].address}:8421"
-    assert laptop.read("stack", "ls") == []
+    assert laptop.read("machine", "inspect", "cloud")["address"] == f"{laptop.servers['cloud'].address}:8421"
+    assert laptop.read("ls") == []
 
 
 @pytest.mark.parametrize("verdict", ["drop", "reject"])
@@ -207,7 +207,7 @@ def test_host_whose_containers_are_cut_off_is_not_ready_until_that_is_corrected(
         error = laptop.set_up("add", "public", status=1)
 
     assert "public: a container there cannot reach a service on cloud" in error and "machine ready" not in error
-    assert STACK not in laptop.run("stack", "ls")
+    assert STACK not in laptop.run("ls")
     assert "1 machine ready; nothing was changed" in laptop.set_up("add", "public")
 
 
@@ -215,7 +215,7 @@ def test_home_servers_become_outbound_only_workers(laptop: Laptop) -> None:
     output = laptop.set_up("add", "home1", "home2")
 
     assert output.count("works over connections that it opens") == 2 and "2 machines ready" in output
-    nodes = {node["name"]: (node["node_role"], node["is_outbound_only"]) for node in laptop.read("node", "ls")}
+    nodes = {node["name"]: (node["node_role"], node["is_outbound_only"]) for node in laptop.read("machine", "ls")}
     assert nodes == {
         "public": ("voter", False),
         "cloud": ("voter", False),
@@ -225,11 +225,11 @@ def test_home_servers_become_outbound_only_workers(laptop: Laptop) -> None:
 
 
 def test_cordoned_host_is_not_called_ready(laptop: Laptop) -> None:
-    laptop.run("node", "cordon", "home1")
+    laptop.run("machine", "cordon", "home1")
     try:
         output = laptop.set_up("add", "home1")
     finally:
-        laptop.run("node", "uncordon", "home1")
+        laptop.run("machine", "uncordon", "home1")
 
     assert "home1 was not tested with a container: it is cordoned" in output and "0 machines ready" in output
 

@@ -257,7 +257,7 @@ def test_reboot_stops_when_a_host_does_not_return(lab: ServerLab) -> None:
     assert any(failure in problem for problem in connect(witness).call(GET_STATUS).problems)
     eventually("it alerts", lambda: {"node-lost", "reboot-failed"} <= set(list_alerts(witness)), DEADLINE_S, 1)
     assert not any(server.has_shut_down for server in lab.servers)
-    nodes = json.loads(witness.run("swarmlet node ls -o json"))
+    nodes = json.loads(witness.run("swarmlet machine ls -o json"))
     assert [(node["cordoned"], node["reboot_step"]) for node in nodes] == [(False, "")] * 3
     assert f"{lost.name} cannot be rebooted" in witness.run("! swarmlet machine reboot 2>&1")
     assert witness.run("swarmlet machine reboot --abort") == "There is no reboot."

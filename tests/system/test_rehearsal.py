@@ -132,8 +132,8 @@ def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(gues
         "healthy",
         guestbook.history()[-1]["images"],
     )
-    assert "quill" not in guestbook.cli("stack", "source", "guestbook", "--reveal").stdout
-    assert "DROP name" in guestbook.cli("stack", "diff", "guestbook", "1", "3").stdout
+    assert "quill" not in guestbook.cli("history", "--source", "guestbook", "--reveal").stdout
+    assert "DROP name" in guestbook.cli("history", "--diff", "guestbook", "1", "3").stdout
 
 
 def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
@@ -149,7 +149,7 @@ def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
 
     guestbook.cli("restore", "guestbook", "--at", before, "--as", "earlier")
     assert guestbook.cli("exec", "earlier.db", *PSQL, "SELECT name FROM guests ORDER BY id").stdout.split() == rows
-    guestbook.cli("stack", "rm", "earlier", "--yes")
+    guestbook.cli("rm", "earlier", "--yes")
     guestbook.cli("restore", "guestbook", "--at", before, "--yes")
 
     assert guestbook.visit() == rows
@@ -157,7 +157,7 @@ def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
 
 
 def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_converts_it(guestbook: Guestbook) -> None:
-    guestbook.cli("stack", "rm", "guestbook", "--volumes", "--yes")
+    guestbook.cli("rm", "guestbook", "--volumes", "--yes")
     guestbook.write(CREATE, btrfs=False)
     guestbook.deploy()
     guestbook.visit(name="Ada")
@@ -174,7 +174,7 @@ def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_conver
 
 
 def test_deploy_that_only_converts_a_volume_waits_for_the_restart(guestbook: Guestbook) -> None:
-    guestbook.cli("stack", "rm", "guestbook", "--volumes", "--yes")
+    guestbook.cli("rm", "guestbook", "--volumes", "--yes")
     guestbook.write(CREATE, btrfs=False)
     guestbook.deploy()
     guestbook.write(CREATE)

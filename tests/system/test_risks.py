@@ -397,7 +397,7 @@ def test_removed_stack_is_held_if_it_returns_with_another_volume(agent: Agent, t
     shop = ReturningShop(agent, tmp_path, ExitStack())
     shop.compose = describe("data")
     shop.create()
-    assert shop.run_cli("stack", "rm", shop.stack, "--yes") == 0
+    assert shop.run_cli("rm", shop.stack, "--yes") == 0
 
     shop.write(describe("fresh"))
     shop.send(expects_hold=True)

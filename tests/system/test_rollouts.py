@@ -36,7 +36,7 @@ SERVE = "busybox mkdir -p /tmp/w; echo $$SWARMLET_TASK $$VERSION >/tmp/w/index.h
 @pytest.fixture(autouse=True)
 def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
-    three_hosts.agents[0].cli("stack", "rm", "roll", check=False)
+    three_hosts.agents[0].cli("rm", "roll", check=False)
 
 
 class Roll:
@@ -121,13 +121,13 @@ def test_canary_holds_at_its_step_until_resumed_and_can_be_rolled_back(three_hos
     eventually("two are replaced", lambda: (roll.service()["updated"], roll.service()["outdated"]) == (2, 4))
     assert roll.versions(60) == {"1", "2"}
 
-    assert "6 of 6 ready" in agent.cli("service", "rollout", "resume", WEB).stdout
+    assert "6 of 6 ready" in agent.cli("service", "resume", WEB).stdout
     roll.wait_only("2")
 
     output = agent.cli("rollback", WEB, "--to", "1").stdout
     assert "back to deployment 1" in output
     roll.wait_only("1")
-    assert "healthy" in agent.cli("service", "history", "roll").stdout
+    assert "healthy" in agent.cli("history", "roll").stdout
 
 
 def test_rollout_can_be_paused_resumed_and_aborted(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -138,18 +138,18 @@ def test_rollout_can_be_paused_resumed_and_aborted(three_hosts: Cluster, tmp_pat
     roll.deploy("2", SERVE, "--detach")
     eventually("it has begun", lambda: 0 < roll.service()["outdated"] < 6, 30)
 
-    agent.cli("service", "rollout", "pause", WEB)
+    agent.cli("service", "pause", WEB)
     # Six: an old task is stopped only a moment after its successor is ready.
     eventually("who was on the way is there", lambda: [t["ready"] for t in three_hosts.tasks(WEB)] == [True] * 6, 30)
     held = {task["id"] for task in three_hosts.tasks(WEB)}
-    shown = other.cli("service", "rollout", "status", WEB).stdout
+    shown = other.cli("explain", WEB).stdout
     assert "paused" in shown, shown
     paused_at = time.monotonic()
     while time.monotonic() < paused_at + 5:
         assert {task["id"] for task in three_hosts.tasks(WEB)} == held, "longer than two turns: nothing moves"
         roll.versions(6)
 
-    other.cli("service", "rollout", "resume", WEB, "--detach")
+    other.cli("service", "resume", WEB, "--detach")
     eventually("it goes on", lambda: {task["id"] for task in three_hosts.tasks(WEB)} != held, 30)
     assert "back to deployment 1, healthy" in agent.cli("rollback", WEB).stdout
 

@@ -85,15 +85,13 @@ def test_services_scale_up_keep_their_size_across_a_leader_change_and_scale_down
 
     first.cli("deploy", "load", "-f", str(compose))
     eventually("all have grown to their max", lambda: running(three_hosts) == [3, 3, 3], 90)
-    burner, kept, worker = (
-        json.loads(first.cli("service", "explain", service, "-o", "json").stdout) for service in SERVICES
-    )
+    burner, kept, worker = (json.loads(first.cli("explain", service, "-o", "json").stdout) for service in SERVICES)
     assert {change["after"] for change in burner["changes"]} >= {3}
     assert all(change["why"].startswith("cpu ") for change in burner["changes"])
     assert all(change["why"].startswith("memory ") for change in kept["changes"])
     assert worker["changes"][-1]["why"].startswith("jobs_waiting 30 on average over 1 task, target 10 -> 3 replicas")
     assert "nothing changed" in first.cli("deploy", "load", "-f", str(compose)).stdout
-    refused = first.cli("service", "scale", "load.burner", "1", check=False)
+    refused = first.cli("scale", "load.burner", "1", check=False)
     assert refused.returncode == 1 and "change 'min' and 'max'" in refused.stderr
 
     leader = three_hosts.leader()
@@ -106,9 +104,9 @@ def test_services_scale_up_keep_their_size_across_a_leader_change_and_scale_down
     load.set(busy=False, jobs=1)
 
     eventually("all have shrunk to their min", lambda: running(three_hosts) == [1, 1, 1], 90)
-    shown = first.cli("service", "explain", "load.worker").stdout
+    shown = first.cli("explain", "load.worker").stdout
     assert "load.worker: 1 task, between 1 and 3" in shown
     assert "from 3 to 1: jobs_waiting 1 on average" in shown or "to 1: jobs_waiting" in shown
     measured = first.cli("top", "load").stdout
     assert re.search(r"\d [KM]iB +load\.burner\.1 ", measured), measured
-    first.cli("stack", "rm", "load")
+    first.cli("rm", "load")

@@ -47,20 +47,20 @@ def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
     agent = three_hosts.alive()[0]
     for stack in agent.get("/v1/stacks")["items"]:
-        agent.cli("stack", "rm", stack["name"])
+        agent.cli("rm", stack["name"])
 
 
 def verdicts(cluster: Cluster, service: str) -> dict[str, dict[str, dict[str, Any]]]:
     """Return the scheduler's verdicts for one more task, by node and rule."""
-    placement = json.loads(cluster.agents[0].cli("service", "explain", service, "-o", "json").stdout)["placement"]
+    placement = json.loads(cluster.agents[0].cli("explain", service, "-o", "json").stdout)["placement"]
     return {node["node"]: {rule["rule"]: rule for rule in node["rules"]} for node in placement["nodes"]}
 
 
 @pytest.mark.cluster
 def test_labels_taints_and_affinities_decide_where_tasks_run(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
-    agent.cli("node", "label", "node2", "disk=ssd")
-    agent.cli("node", "taint", "node3", "dedicated=batch:no-schedule")
+    agent.cli("machine", "label", "node2", "disk=ssd")
+    agent.cli("machine", "taint", "node3", "dedicated=batch:no-schedule")
     file = a_file(
         tmp_path,
         a_service("fast", 2, "{constraints: [node.labels.disk==ssd]}"),
@@ -76,12 +76,12 @@ def test_labels_taints_and_affinities_decide_where_tasks_run(three_hosts: Cluste
     assert where(three_hosts, "placed.shy") == ["node1"]
     assert where(three_hosts, "placed.batch") == ["node3"]
 
-    agent.cli("node", "taint", "node3", "dedicated-")
-    agent.cli("node", "label", "node2", "disk-")
-    agent.cli("node", "label", "node3", "disk=ssd")
+    agent.cli("machine", "taint", "node3", "dedicated-")
+    agent.cli("machine", "label", "node2", "disk-")
+    agent.cli("machine", "label", "node3", "disk=ssd")
     eventually("tasks follow the label", lambda: where(three_hosts, "placed.fast") == ["node3", "node3"], 40)
-    agent.cli("node", "label", "node3", "disk-")
-    agent.cli("stack", "rm", "placed")
+    agent.cli("machine", "label", "node3", "disk-")
+    agent.cli("rm", "placed")
 
 
 def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -90,8 +90,8 @@ def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluste
     agent.cli("deploy", "--detach", "why", "-f", file)
     task = eventually("it runs", lambda: next(task for task in three_hosts.tasks("why.web") if task["ready"]))
 
-    shown = agent.cli("task", "explain", task["id"]).stdout
-    lost = json.loads(agent.cli("service", "explain", "why.lost", "-o", "json").stdout)["placement"]
+    shown = agent.cli("explain", task["id"]).stdout
+    lost = json.loads(agent.cli("explain", "why.lost", "-o", "json").stdout)["placement"]
 
     assert f"task {task['id']} on {task['node']} should be running; running, healthy" in shown
     assert f"{task['node']} (rank 1, current node)" in shown
@@ -101,7 +101,7 @@ def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluste
         "node.labels.disk==tape is not satisfied: it has no such label"
     }
     assert not any(node["accepted"] for node in lost["nodes"])
-    agent.cli("stack", "rm", "why")
+    agent.cli("rm", "why")
 
 
 def test_high_priority_task_preempts_no_more_than_it_needs(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -120,16 +120,16 @@ def test_high_priority_task_preempts_no_more_than_it_needs(three_hosts: Cluster,
     assert len(displaced) == 1 and displaced[0]["id"] in before
     assert where(three_hosts, "vip.big") == [displaced[0]["node"]]
     assert len(where(three_hosts, "many.small")) == 5
-    agent.cli("stack", "rm", "vip")
+    agent.cli("rm", "vip")
     eventually("the displaced one's slot is filled again", lambda: len(where(three_hosts, "many.small")) == 6)
-    agent.cli("stack", "rm", "many")
+    agent.cli("rm", "many")
 
 
 def test_rebalance_evens_out_an_unbalanced_cluster(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
-    agent.cli("node", "cordon", "node3")
+    agent.cli("machine", "cordon", "node3")
     agent.cli("deploy", "even", "-f", a_file(tmp_path, a_service("web", 6)))
-    agent.cli("node", "uncordon", "node3")
+    agent.cli("machine", "uncordon", "node3")
     assert Counter(where(three_hosts, "even.web")) == {"node1": 3, "node2": 3}
 
     shown = agent.cli("cluster", "rebalance", "--dry-run").stdout
@@ -139,7 +139,7 @@ def test_rebalance_evens_out_an_unbalanced_cluster(three_hosts: Cluster, tmp_pat
 
     assert Counter(where(three_hosts, "even.web")) == {"node1": 2, "node2": 2, "node3": 2}
     assert "nothing to move" in agent.cli("cluster", "rebalance").stdout
-    agent.cli("stack", "rm", "even")
+    agent.cli("rm", "even")
 
 
 def test_each_node_limit_rejects_excess_tasks(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_each_node_limit_rejects_excess_tasks(three_hosts: Cluster, tmp_path: Pa
 def test_tasks_are_spread_over_a_label_or_binpacked(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     for node, rack in {"node1": "a", "node2": "b", "node3": "b"}.items():
-        agent.cli("node", "label", node, f"rack={rack}")
+        agent.cli("machine", "label", node, f"rack={rack}")
     file = a_file(
         tmp_path,
         a_service("spread", 4, "{preferences: [{spread: node.labels.rack}]}"),
@@ -190,7 +190,7 @@ def test_tasks_are_spread_over_a_label_or_binpacked(three_hosts: Cluster, tmp_pa
     assert Counter(where(three_hosts, "shape.spread")) == {"node1": 2, "node2": 1, "node3": 1}
     assert len(set(where(three_hosts, "shape.packed"))) == 1
     for node in ("node1", "node2", "node3"):
-        agent.cli("node", "label", node, "rack-")
+        agent.cli("machine", "label", node, "rack-")
 
 
 def test_task_prefers_the_node_that_has_its_volume_or_image(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -207,7 +207,7 @@ def test_task_prefers_the_node_that_has_its_volume_or_image(three_hosts: Cluster
 
     volumes = "volumes: {data: {name: kept}}\n"
     agent.cli("deploy", "first", "-f", a_file(tmp_path, service("image", 1, here), service("data", 1, here), volumes))
-    agent.cli("stack", "rm", "first")
+    agent.cli("rm", "first")
     agent.cli("deploy", "again", "-f", a_file(tmp_path, service("image", 0, "{}"), service("data", 0, "{}"), volumes))
     for name, rule in (("image", "image-locality"), ("data", "data-locality")):
 
@@ -217,10 +217,10 @@ def test_task_prefers_the_node_that_has_its_volume_or_image(three_hosts: Cluster
             return bool(reported["node2"] < min(reported["node1"], reported["node3"]))
 
         eventually(f"the leader knows where the {name} is", known, 40)
-        agent.cli("service", "scale", f"again.{name}", "1")
+        agent.cli("scale", f"again.{name}", "1")
         (node,) = eventually(f"the one with the {name} runs", lambda name=name: where(three_hosts, f"again.{name}"))
         assert node == "node2"
-        agent.cli("service", "scale", f"again.{name}", "0")
+        agent.cli("scale", f"again.{name}", "0")
 
 
 def test_preempted_job_completes_later(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -255,11 +255,11 @@ def test_preempted_job_completes_later(three_hosts: Cluster, tmp_path: Path) -> 
 def test_cluster_rebalances_automatically_when_configured(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     agent.cli("cluster", "settings", "set", "scheduling.rebalance=gentle")
-    agent.cli("node", "cordon", "node1")
+    agent.cli("machine", "cordon", "node1")
     agent.cli("deploy", "even", "-f", a_file(tmp_path, a_service("web", 3)))
     before = {task["id"] for task in three_hosts.tasks("even.web")}
     deployed_at = time.time()
-    agent.cli("node", "uncordon", "node1")
+    agent.cli("machine", "uncordon", "node1")
 
     eventually("it is even", lambda: where(three_hosts, "even.web") == ["node1", "node2", "node3"], 120)
 

@@ -137,7 +137,7 @@ def test_t6_3_secrets_are_found_only_on_the_node_that_runs_their_task(shop: Shop
     voter, idle, runner = shop.hosts.agents
     found_in, task = shop.planted.found_in, shop.container()
     shop.cli("cluster", "backup", "save", str(shop.folder / "backup"))
-    shop.cli("stack", "inspect", "shop")
+    shop.cli("inspect", "shop")
     assert voter.cli("secret", "reveal", "shop:s3").stdout == shop.planted.values[3]
     assert isinstance(runner.host, NamespaceHost)
     snapshot = f"tasks/{task.task}/snapshot"
@@ -224,6 +224,6 @@ def test_secrets_survive_voter_and_agent_crashes_and_return_after_a_reboot(shop:
         agent.start(shop.hosts.addresses)
     eventually("it has them after the reboot", lambda: values_in(shop.container()) == expected, WITHIN_S)
 
-    voter.cli("stack", "rm", "shop")
+    voter.cli("rm", "shop")
     eventually("they go with the task", lambda: not on_tmpfs(runner), WITHIN_S)
     eventually("and with the stack", lambda: len(voter.get("/v1/objects/secret_values")["items"]) == 2, WITHIN_S)

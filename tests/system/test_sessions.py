@@ -185,7 +185,7 @@ def test_short_command_that_ignores_its_input_never_loses_output_silently(lab: S
 
 
 def test_inspect_adds_what_the_tasks_node_knows(lab: SessionLab) -> None:
-    found = json.loads(lab.cli("task", "inspect", lab.sessions.resolve_task(f"{APP}.1")).stdout)
+    found = json.loads(lab.cli("inspect", lab.sessions.resolve_task(f"{APP}.1")).stdout)
 
     assert found["node"] == lab.node.name and '["web"]' in json.dumps(found["snapshot"])
 

@@ -63,7 +63,7 @@ def test_a_fresh_server_joins_by_user_data_and_a_second_run_changes_nothing() ->
         output = fresh.run(f"export token=inherited; {{ {document['runcmd'][0]}; }} 2>&1", timeout_s=900)
 
         assert "fresh has joined" in output
-        assert "fresh" in voter.run("swarmlet node ls -o name").split()
+        assert "fresh" in voter.run("swarmlet machine ls -o name").split()
         assert fresh.run("readlink /opt/swarmlet/current; ls /var/tmp | grep swarmlet-setup || true") == (
             f"releases/{release.id}"
         )

@@ -99,7 +99,7 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
     host.type(f"swarmlet init --set name=node1 --set 'outbound.allow={ALLOW_LOOPBACK}' {settings}", user)
     host.type("swarmlet policy set --vulnerabilities ignore", user)  # or it would download the database
-    host.type(f"mkdir -p /tmp/files-{port}/device; swarmlet policy allow-path shop /tmp/files-{port}", user)
+    host.type(f"mkdir -p /tmp/files-{port}/device; swarmlet policy allow shop /tmp/files-{port}", user)
     # Another import has another image id, so that Podman has to pull this one from the agent.
     pushed = "podman --remote import -c ENV=PUSHED=1 /image.tar web && podman --remote save web"
     host.type(f"{pushed} | swarmlet image push - shop/web:1 && podman --remote rmi web", user)
@@ -124,11 +124,11 @@ def deploy_from_git(host: SystemdHost, user: str) -> None:
     serve = f"{sys.executable} -P /forge.py /{user}.url"
     host.type(f"systemd-run -p DefaultDependencies=no -E PYTHONPATH={ROOT}/tools {serve}")
     url = eventually("the repository is served", host.path(f"/{user}.url").read_text, 60)
-    follow = f"echo {TOKEN} | swarmlet stack follow blog {url} --token-stdin"
+    follow = f"echo {TOKEN} | swarmlet git connect blog {url} --token-stdin"
     eventually("it follows the repository", lambda: host.type(follow, user), 60, 0.5)
     eventually(
         "it is deployed",
-        lambda: host.type("swarmlet stack git blog | awk '1; /^blog: succeeded/ {ok=1} END {exit !ok}'", user),
+        lambda: host.type("swarmlet git status blog | awk '1; /^blog: succeeded/ {ok=1} END {exit !ok}'", user),
         90,
         1,
     )

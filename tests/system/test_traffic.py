@@ -42,7 +42,7 @@ def test_no_request_fails_while_all_tasks_are_replaced_neither_by_name_nor_by_po
     with ExitStack() as loads:
         by_port = loads.enter_context(three_hosts.under_load(RATE))
         by_name = loads.enter_context(three_hosts.under_load(RATE, own=(agent, address)))
-        agent.cli("service", "restart", "busy.web")
+        agent.cli("restart", "--rolling", "busy.web")
         restarted = serving(three_hosts)
         three_hosts.deploy("busy", web(2))
         three_hosts.wait_converged("busy", 60)

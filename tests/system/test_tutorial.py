@@ -246,7 +246,7 @@ def test_deleted_rows_come_back_with_a_restore(reader: Reader) -> None:
 
 def test_push_is_rehearsed_and_deployed(reader: Reader) -> None:
     reader.follow("git init")
-    reader.follow("stack follow")
+    reader.follow("git connect")
     reader.wait_until_deployed("main")
 
     reader.follow("git push")

@@ -110,7 +110,7 @@ def lab(one_host: Lab) -> Iterator[Lab]:
     one_host.cli("cluster", "settings", "set", *AT_ONCE)
     yield one_host
     for stack in one_host.agent.get("/v1/stacks")["items"]:
-        one_host.cli("stack", "rm", stack["name"], "--yes", check=False)
+        one_host.cli("rm", stack["name"], "--yes", check=False)
 
 
 def write_and_update(lab: Lab, application: Application) -> Any:
@@ -139,7 +139,7 @@ def test_giteas_patch_release_is_applied_unattended_with_one_notification(lab: L
     assert (waiting["status"], waiting["target"]) == ("scheduled", "1.25.5") and "after" in waiting["remark"]
     assert (deployment["status"], deployment["rehearsal"]["outcome"]) == ("healthy", "passed")
     assert "1.25.5" in lab.fetch("/api/v1/version") and gitea.read() == gitea.acknowledged
-    assert "gitea:1.25.5 # the application" in lab.cli("stack", "source", "gitea")
+    assert "gitea:1.25.5 # the application" in lab.cli("history", "--source", "gitea")
     eventually("the owner is told", lambda: lab.list_notifications("deployment 2 of gitea", "deploy"), 60)
     (notification,) = lab.list_notifications("deployment 2 of gitea", "deploy")
     assert "web from 1.25.4 to 1.25.5" in notification["summary"] and "Rehearsal: passed" in notification["summary"]
@@ -241,29 +241,29 @@ def test_services_with_one_version_variable_move_together_and_keep_their_scale(l
     services["api"]["ports"] = ["8000:8080"]
     (tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
     deploy = ("deploy", "pair", "--file", str(tmp_path / "compose.yaml"))
-    lab.cli("stack", "env", "set", "pair", "RELEASE=v1.0")
+    lab.cli("env", "set", "--stack", "pair", "RELEASE=v1.0")
     lab.cli(*deploy)
-    lab.cli("service", "scale", "pair.worker=2")
+    lab.cli("scale", "pair.worker=2")
 
     row, _unmatched = lab.list_updates("pair")
     lab.cli("update", "pair.api", "--apply")
 
     assert (row["services"], row["target"]) == (["api", "worker"], "v1.1")
     assert lab.fetch() == "api:v1.1" and len(lab.hosts.tasks("pair.worker")) == 2
-    variables = lambda: lab.cli("stack", "env", "ls", "pair", "--reveal")  # noqa: E731
+    variables = lambda: lab.cli("env", "ls", "--stack", "pair", "--reveal")  # noqa: E731
     eventually("the stored variable follows", lambda: "v1.1" in variables(), 30, 0.5)
     assert "downgrades" not in lab.cli(*deploy)
 
 
 def test_an_update_changes_nothing_but_images(lab: Lab) -> None:
     lab.publish("drifting:1")
-    lab.cli("stack", "env", "set", "drifting", "MODE=safe")
+    lab.cli("env", "set", "--stack", "drifting", "MODE=safe")
     lab.deploy("drifting", "drifting:1", environment={"MODE": "${MODE}"})
-    lab.cli("stack", "env", "set", "drifting", "MODE=fast")
+    lab.cli("env", "set", "--stack", "drifting", "MODE=fast")
     lab.publish("drifting:1", version="rebuilt")
 
     refused = lab.cli("update", "drifting", "--apply", check=False)
-    lab.cli("stack", "env", "set", "drifting", "MODE=safe")
+    lab.cli("env", "set", "--stack", "drifting", "MODE=safe")
     lab.cli("update", "drifting", "--apply")
 
     assert "would also change web (environment" in refused
@@ -299,7 +299,7 @@ def test_an_update_keeps_mounted_files_and_built_images(lab: Lab, tmp_path: Path
 def test_a_data_directory_that_follows_the_version_holds_the_update(lab: Lab) -> None:
     lab.publish("moving:1.0")
     lab.publish("moving:1.1")
-    lab.cli("stack", "env", "set", "moving", "V=1.0")
+    lab.cli("env", "set", "--stack", "moving", "V=1.0")
     lab.deploy("moving", "moving:${V}", environment={"PGDATA": "/data/${V}"})
 
     held = lab.cli("update", "moving", "--apply", check=False)

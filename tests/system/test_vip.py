@@ -73,11 +73,11 @@ def test_floating_ip_fails_over_from_a_frozen_agent(hosts: Cluster) -> None:
 def test_floating_ip_and_dns_entry_leave_a_drained_node(hosts: Cluster) -> None:
     holder, standby = holder_and_standby(hosts)
 
-    holder.cli("node", "drain", holder.name)
+    holder.cli("machine", "drain", holder.name)
 
     wait_served_by(hosts, standby)
     eventually("one is listed", lambda: standby.get("/v1/ingress")["round_robin"] == [standby.host.address])
-    holder.cli("node", "uncordon", holder.name)
+    holder.cli("machine", "uncordon", holder.name)
 
 
 @pytest.mark.cluster

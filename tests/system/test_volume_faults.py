@@ -114,8 +114,8 @@ def test_a_move_and_a_drain_under_load_lose_no_commit(shop: Stack, replicas: int
         old_data = volumes_directory(source) / volume.inspect()["id"] / "data"
         eventually("the source has no live data", lambda: not old_data.exists(), WITHIN_S)
 
-        assert volume.name in output(shop.cli("node", "drain", target.name, "--dry-run"))
-        shop.cli("node", "drain", target.name, "--yes")
+        assert volume.name in output(shop.cli("machine", "drain", target.name, "--dry-run"))
+        shop.cli("machine", "drain", target.name, "--yes")
         assert volume.wait_until_settled(replicas - 1) is not target
         ledger.verify()
     assert volume.loss_windows() == []
@@ -126,7 +126,7 @@ def test_mariadb_moves_with_its_rows(shop: Stack) -> None:
     shop.shell("db", f"{MARIADB_CLIENT} 'CREATE OR REPLACE TABLE days AS SELECT \"monday\" AS day'")
     (before,) = shop.tasks()
 
-    shop.cli("node", "drain", before["node"], "--yes")
+    shop.cli("machine", "drain", before["node"], "--yes")
 
     assert shop.shell("db", f"{MARIADB_CLIENT} 'SELECT day FROM days'") == "monday"
     assert [task["node"] for task in shop.tasks()] != [before["node"]]
@@ -154,9 +154,9 @@ def test_a_move_survives_the_loss_of_its_source_its_target_or_the_leader_at_each
 def test_a_move_to_a_full_disk_fails_clearly_and_a_cut_stream_is_resumed(shop: Stack) -> None:
     cluster, ledger, volume = shop.cluster, shop.ledger(), shop.volume()
     target = cluster.agents[-1]
-    shop.cli("node", "cordon", target.name)
+    shop.cli("machine", "cordon", target.name)
     shop.deploy({"db": ledger.service(f"data:{DATA}")}, data={})
-    shop.cli("node", "uncordon", target.name)
+    shop.cli("machine", "uncordon", target.name)
     ledger.create()
     source, digest, directory = volume.primary(), shop.shell("db", BALLAST), volumes_directory(target)
 
@@ -303,11 +303,11 @@ def test_after_all_hosts_lose_power_databases_return_by_themselves_with_every_co
     cluster, local, replicated = shop.cluster, shop.ledger(), shop.ledger()
     home, *others = cluster.agents
     for agent in others:
-        shop.cli("node", "cordon", agent.name)
+        shop.cli("machine", "cordon", agent.name)
     services = {"local": local.service(f"local:{DATA}"), "db": replicated.service(f"data:{DATA}")}
     shop.deploy(services, local={}, data={"x-swarmlet": {"replicas": 2}})
     for agent in others:
-        shop.cli("node", "uncordon", agent.name)
+        shop.cli("machine", "uncordon", agent.name)
     local.create()
     replicated.create()
     volume = shop.volume()
@@ -346,11 +346,11 @@ def test_a_full_pool_stays_writable_and_replication_resumes(shop: Stack) -> None
 def test_pruning_in_the_gap_of_a_restart_keeps_a_database(shop: Stack) -> None:
     """https://github.com/coollabsio/coolify/issues/5343"""
     ledger, volume = shop.start_database()
-    shop.cli("service", "scale", "shop.db=0")
+    shop.cli("scale", "shop.db=0")
     eventually("it has stopped", lambda: not ledger.servers(), WITHIN_S, 0.1)
 
     shop.cli("volume", "prune", "--yes")
     run(*host_of(volume.primary()).podman(), "system", "prune", "--volumes", "--force")
 
-    shop.cli("service", "scale", "shop.db=1")
+    shop.cli("scale", "shop.db=1")
     ledger.verify()

@@ -59,7 +59,7 @@ def test_every_kind_of_mount_keeps_its_rows_through_deploys_restarts_scaling_and
     deploy(2)
     verify()
     for name in ledgers:
-        shop.cli("service", "restart", f"shop.{name}")
+        shop.cli("restart", "--rolling", f"shop.{name}")
     verify()
     deploy(2, scale=0)
     eventually("all have stopped", lambda: not any(ledger.servers() for ledger in ledgers.values()), WITHIN_S, 0.2)
@@ -99,11 +99,11 @@ def test_a_cordon_a_larger_reservation_preemption_and_rebalancing_leave_a_databa
     ledger.create()
     home = shop.volume().primary()
     with ledger.writing():
-        shop.cli("node", "cordon", home.name)
+        shop.cli("machine", "cordon", home.name)
         deploy(2, 0.3, "--detach")
-        shop.wait_for_problem(f"swarmlet node uncordon {home.name}")
+        shop.wait_for_problem(f"swarmlet machine uncordon {home.name}")
         ledger.wait_for_commit()
-        shop.cli("node", "uncordon", home.name)
+        shop.cli("machine", "uncordon", home.name)
         verify_at_home()
 
         occupy(0.5, priority=0)
@@ -172,7 +172,7 @@ def test_services_and_jobs_that_share_a_volume_are_placed_and_moved_together(sho
     shop.deploy(services, uploads={}, cache={})
     shop.shell("web", "echo cat >/uploads/photo")
     shop.shell("proxy", "echo small >/cache/photo")
-    shop.cli("service", "scale", "shop.web=3")
+    shop.cli("scale", "shop.web=3")
 
     def verify_on(node: str) -> None:
         shop.cluster.wait_converged("shop", WITHIN_S)
@@ -211,9 +211,9 @@ def test_two_servers_never_run_on_one_volume(shop: Stack) -> None:
             ledger.wait_for_commit()
             ledger.verify()
 
-        assert "volume_mode" in output(shop.cli("service", "scale", "shop.postgres=2", check=False))
+        assert "volume_mode" in output(shop.cli("scale", "shop.postgres=2", check=False))
         assert "volume_mode" in output(deploy("postgres", 5, check=False, scale=2))
-        shop.cli("stack", "rm", "shop", "--yes", "--detach")
+        shop.cli("rm", "shop", "--yes", "--detach")
         eventually("it is deployed again", lambda: deploy("db", 6, check=False).returncode == 0, WITHIN_S, 0.2)
         ledger.verify()
 
@@ -239,8 +239,8 @@ def test_a_host_path_is_used_where_it_exists_and_cannot_be_swapped(shop: Stack) 
         (host_of(last).srv / "shop" / name).mkdir(parents=True)
         (host_of(last).srv / "shop" / name / "rows").write_text(name)
     services = {"app": IDLE | {"volumes": ["/srv/shop/old:/data"]}}
-    assert "swarmlet policy allow-path" in output(shop.deploy(services, check=False))
-    shop.cli("policy", "allow-path", "shop", "/srv/shop")
+    assert "swarmlet policy allow" in output(shop.deploy(services, check=False))
+    shop.cli("policy", "allow", "shop", "/srv/shop")
 
     shop.deploy(services)
     assert shop.shell("app", "cat /data/rows") == "old"

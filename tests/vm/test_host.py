@@ -160,13 +160,14 @@ def test_second_machine_init_changes_nothing(node: VirtualMachine) -> None:
 
 
 def test_example_is_deployed_through_the_ssh_context(node: VirtualMachine) -> None:
-    assert json.loads(node.cli("context", "inspect", "default", "-o", "json"))["addresses"] == [f"ssh://root@{ADDRESS}"]
+    (context,) = json.loads(node.cli("context", "ls", "--filter", "name=default", "-o", "json"))
+    assert context["addresses"] == [f"ssh://root@{ADDRESS}"]
 
     node.cli("deploy", "hello", "-f", str(ROOT / "docs/examples/hello/compose.yaml"), "--detach")
 
     node.wait_until("all tasks are ready", lambda: node.get("/v1/status")["tasks_ready"] == 7)
     node.wait_until("it is served", lambda: "hello from node1" in node.fetch(8080))
-    node.cli("stack", "rm", "hello")
+    node.cli("rm", "hello")
 
 
 def test_processes_of_a_task_signal_each_other_under_apparmor(host: VirtualMachine, release: str) -> None:

@@ -151,11 +151,11 @@ class Swarmlet:
         }
         others = [agent.name for agent in self.cluster.agents if agent is not host]
         for name in others:
-            entry_agent.cli("node", "cordon", name)
+            entry_agent.cli("machine", "cordon", name)
         self.cluster.deploy("web", json.dumps({"services": services}), entry_agent)
         self.cluster.wait_converged("web", REPAIR_DEADLINE_S, entry_agent)
         for name in others:
-            entry_agent.cli("node", "uncordon", name)
+            entry_agent.cli("machine", "uncordon", name)
 
     def bring_back(self, lost: Agent) -> None:
         """Rejoin a host as a new node, because the scheduler avoids a node that has failed repeatedly."""

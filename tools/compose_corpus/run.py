@@ -1,4 +1,4 @@
-"""Validate all Compose files under some directories like `swarmlet stack check`, and group rejections by cause.
+"""Validate all Compose files under some directories like `swarmlet config --quiet`, and group rejections by cause.
 
 Each file is checked alone. Unset variables get plausible values, and missing env files count as empty, since the user
 would supply both. Files that include or extend a missing file are counted separately. The exit status is 1 if fewer

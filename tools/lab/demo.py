@@ -61,7 +61,7 @@ def show_the_main_job(cluster: Cluster) -> None:
     first = cluster.agents[0]
     say("1. Start an agent on each of three hosts, from configs/node1.toml … node3.toml")
     timed("all three nodes are up and have elected a leader", lambda: cluster.start(timeout_s=STEP_TIMEOUT_S))
-    say(first.cli("node", "ls").stdout)
+    say(first.cli("machine", "ls").stdout)
 
     say("2. swarmlet deploy hello -f tools/lab/hello.yaml")
     timed(
@@ -115,7 +115,7 @@ def show_the_main_job(cluster: Cluster) -> None:
         return any(node["name"] == lost.name and node["status"] == "up" for node in leader.get("/v1/nodes")["items"])
 
     timed(f"{lost.name} has rejoined", lambda: eventually("the node is up", returned, STEP_TIMEOUT_S))
-    leader.cli("service", "scale", WEB, "9")
+    leader.cli("scale", WEB, "9")
 
     def used() -> bool:
         ready = ready_tasks(cluster, leader)
@@ -157,13 +157,13 @@ def show_a_project_with_data(cluster: Cluster) -> None:
 
     say("10. Drain the node that has the volume")
     (before,) = cluster.tasks("notes.web")
-    timed(f"{before['node']} is empty", lambda: first.cli("node", "drain", before["node"]))
+    timed(f"{before['node']} is empty", lambda: first.cli("machine", "drain", before["node"]))
     cluster.wait_converged("notes", STEP_TIMEOUT_S)
     (after,), notes = cluster.tasks("notes.web"), visit()
     assert after["node"] != before["node"], after
     assert "buy-milk" in notes, notes
     say(f"            the service runs on {after['node']}, and still has its note: buy-milk")
-    first.cli("node", "uncordon", before["node"])
+    first.cli("machine", "uncordon", before["node"])
     say(first.cli("volume", "ls").stdout)
 
     say("11. swarmlet deploy notes --rehearse, with a migration that fails only on the real data")

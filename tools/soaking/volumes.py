@@ -155,7 +155,7 @@ class VolumeSoak:
         first = self._cluster.agents[0]
         for node in first.get("/v1/nodes?consistency=linearizable")["items"]:
             if node["cordoned"]:
-                first.cli("node", "uncordon", node["name"])
+                first.cli("machine", "uncordon", node["name"])
 
         def has_settled() -> bool:
             deployments = first.get(f"/v1/stacks/{STACK}/deployments?consistency=linearizable")["items"]

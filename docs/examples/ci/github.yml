@@ -39,7 +39,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - run: pipx install "$SWARMLET_SOURCE"
-      - run: swarmlet stack inspect "$PREVIEW" >/dev/null || swarmlet stack clone shop "$PREVIEW"
+      - run: swarmlet inspect "$PREVIEW" >/dev/null || swarmlet preview create shop "$PREVIEW"
       - run: swarmlet deploy "$PREVIEW"
 
   remove-preview:
@@ -47,4 +47,4 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - run: pipx install "$SWARMLET_SOURCE"
-      - run: swarmlet stack rm "$PREVIEW"
+      - run: swarmlet rm "$PREVIEW"

@@ -31,7 +31,7 @@ preview:
     on_stop: remove-preview
     auto_stop_in: 1 week
   script:
-    - swarmlet stack inspect "$PREVIEW" >/dev/null || swarmlet stack clone shop "$PREVIEW"
+    - swarmlet inspect "$PREVIEW" >/dev/null || swarmlet preview create shop "$PREVIEW"
     - swarmlet deploy "$PREVIEW"
 
 remove-preview:
@@ -46,4 +46,4 @@ remove-preview:
   variables:
     GIT_STRATEGY: none  # the branch may be gone
   script:
-    - swarmlet stack rm "$PREVIEW"
+    - swarmlet rm "$PREVIEW"

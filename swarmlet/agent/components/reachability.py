@@ -80,7 +80,7 @@ class ReachabilityComponent(AgentComponent):
         if self._membership.is_outbound_only and self._cluster.is_voter(self._cluster.node_id):
             problems.append(
                 f"this node reaches the voters, but they cannot connect to it at {self._local}, so it is unfit to "
-                f"vote: allow {describe_peer_ports(self._local.port)}, or `swarmlet node demote` it"
+                f"vote: allow {describe_peer_ports(self._local.port)}, or `swarmlet machine demote` it"
             )
         return problems
 

@@ -229,7 +229,7 @@ def build_node_registration(state: ClusterState, vault: Vault, new: NodeIdentity
     for other in TrustedNodes.from_state(state).identities.values():
         if other.name == new.name and not other.is_removed:
             raise JoinRefused(
-                f"the name {new.name} is taken: choose another one, or run `swarmlet node rm {new.name}` first"
+                f"the name {new.name} is taken: choose another, or run `swarmlet machine rm --force {new.name}` first"
             )
         shares_key = not set(other.keys).isdisjoint(new.keys)
         if shares_key:

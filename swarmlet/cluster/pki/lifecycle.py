@@ -53,7 +53,8 @@ def peer_certificate_warnings(state: ClusterState, trusted: TrustedNodes, local_
         if now > issued_at + ALARM_AFTER_S:
             warnings.append(
                 f"the certificate of {identity.name} was not renewed and is valid until "
-                f"{format_time(expires_at, 'day')}: start its agent, or run `swarmlet node rm {identity.name}`"
+                f"{format_time(expires_at, 'day')}: start its agent, or run "
+                f"`swarmlet machine rm --force {identity.name}`"
             )
     return warnings
 

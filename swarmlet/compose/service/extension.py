@@ -163,7 +163,7 @@ class CanaryFields(ConvertibleMapping[Canary]):
     steps = required_key(_read_canary_steps, "[10%, 50%]")
     """Increasing percentages of the tasks, such as [10%, 50%]. Required."""
     hold_s = key(lambda node: None if read.scalar_as_text(node) == "manual" else read.duration(node), None, name="hold")
-    """How long to observe each step, or `manual` (the default) to wait for `swarmlet service rollout resume`."""
+    """How long to observe each step, or `manual` (the default) to wait for `swarmlet service resume`."""
     analysis = key(CanaryAnalysisFields.read, None)
     """Evaluate each step by the ingress requests to the new tasks.
 

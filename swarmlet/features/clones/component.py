@@ -120,7 +120,7 @@ class _ParentFollower:
         if not closure.transaction.operations or await self._term.commit(closure.transaction):
             return closure.problem
         name = stored.value.name
-        return f"the clone {name} may be more open than its parent ({cause}): remove it with 'swarmlet stack rm {name}'"
+        return f"the clone {name} may be more open than its parent ({cause}): remove it with 'swarmlet rm {name}'"
 
 
 def _compute_version(state: ClusterState) -> tuple[int, int]:

@@ -65,7 +65,7 @@ CLONE_STACK = Endpoint(
     body=CloneRequest,
     reply=CloneView,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet stack clones",
+    shown_by="swarmlet preview ls",
 )
 """It also needs the permission `deploy` on the new name."""
 SET_CLONE_LIFETIME = Endpoint(

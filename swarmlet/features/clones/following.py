@@ -77,7 +77,7 @@ def plan_closure(state: ClusterState, stored: Versioned[Clone], cause: str) -> C
     record = clone.restrictions.model_copy(update={"is_closed": True})
     problem = (
         f"the clone {clone.name} admits no client, because it cannot get the restrictions of {clone.parent} "
-        f"({cause}): remove it with 'swarmlet stack rm {clone.name}'"
+        f"({cause}): remove it with 'swarmlet rm {clone.name}'"
     )
     return CloneUpdate(stored, _build_writes(state, stored, record, closed), problem)
 
@@ -118,7 +118,7 @@ def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, sto
         return CloneUpdate(stored, transaction)
     problem = (
         f"the clone {clone.name} has data on {excluded_node}, which the placement constraints of {parent} now exclude: "
-        f"remove it with 'swarmlet stack rm {clone.name}', and clone again"
+        f"remove it with 'swarmlet rm {clone.name}', and clone again"
     )
     # The new placement constraints would strand the clone's data, so apply only the other restrictions.
     partial_update = update_recorded_restrictions(clone.restrictions, parent_restrictions, updates_constraints=False)

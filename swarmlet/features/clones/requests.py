@@ -161,9 +161,9 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     """
     name = request.name
     if name in state.clones and name in state.stacks and state.clones[name].value.step is CloneStep.FAILED:
-        raise refuse(name, f"an earlier attempt has failed: remove it with 'swarmlet stack rm {name}', and try again")
+        raise refuse(name, f"an earlier attempt has failed: remove it with 'swarmlet rm {name}', and try again")
     if name in state.clones:
-        raise refuse(name, "it exists, or is being removed: choose another name, or see 'swarmlet stack clones'")
+        raise refuse(name, "it exists, or is being removed: choose another name, or see 'swarmlet preview ls'")
     is_held = any(service.hold for service in list_services(state, parent))  # a held service may not start yet
     is_incomplete = parent in state.clones and state.clones[parent].value.step is not CloneStep.CREATED
     if is_held or is_incomplete or is_test_copy(parent) or is_rehearsal(parent):
@@ -184,7 +184,7 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     rehearsals = [other for other in state.clones if other in state.stacks and is_rehearsal(other)]
     rehearsal_count = sum(find_governing_stack(other) == governing_stack for other in rehearsals)
     if is_rehearsal(name) and rehearsal_count >= REHEARSALS_MAX:
-        raise refuse(name, f"{governing_stack} has {REHEARSALS_MAX} rehearsals: wait, or see 'swarmlet stack clones'")
+        raise refuse(name, f"{governing_stack} has {REHEARSALS_MAX} rehearsals: wait, or see 'swarmlet preview ls'")
 
 
 def _list_first_volumes(state: ClusterState, usage: VolumeUsage, stack: StackName) -> Iterator[Volume]:

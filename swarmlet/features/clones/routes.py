@@ -49,7 +49,7 @@ async def set_clone_lifetime(call: Call[CloneLifetime]) -> WriteReply:
 
     def build(state: ClusterState) -> Transaction:
         if name not in state.clones or name not in state.stacks:
-            raise refuse(name, "there is no such clone: see 'swarmlet stack clones'", RefusalKind.UNKNOWN)
+            raise refuse(name, "there is no such clone: see 'swarmlet preview ls'", RefusalKind.UNKNOWN)
         expires_at = compute_expiry(name, call.body.ttl_s, call.agent.take_snapshot().now)
         return state.clones[name].build_update(f"clone {name}: new lifetime", expires_at=expires_at)
 

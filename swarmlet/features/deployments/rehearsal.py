@@ -117,7 +117,9 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
 
 async def _expire() -> None:
     await asyncio.sleep(TIMEOUT_S)
-    raise Obstacle(f"It has not ended within {TIMEOUT_S / 3600:g} hours. Try the release on a 'swarmlet stack clone'.")
+    raise Obstacle(
+        f"It has not ended within {TIMEOUT_S / 3600:g} hours. Try the release on a 'swarmlet preview create'."
+    )
 
 
 class _Rehearsal:

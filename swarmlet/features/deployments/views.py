@@ -64,6 +64,6 @@ def _describe_pause(state: ClusterState, deployment: Deployment) -> str:
             situation = f"its rollout is paused: {rollout.reason}"
         else:
             continue  # it was paused by a failure
-        commands = f"'swarmlet service rollout resume {service.id}' and 'swarmlet rollback {service.id}'"
+        commands = f"'swarmlet service resume {service.id}' and 'swarmlet rollback {service.id}'"
         return f"{service.spec.name}: {situation}: see {commands}"
     return ""

@@ -250,7 +250,7 @@ async def receive_webhook(call: Call) -> WriteReply:
         with suppress(TimeoutError):
             is_valid = await asyncio.wait_for(_is_signed(call.request, secret), WEBHOOK_TIMEOUT_S)
     if not is_valid:
-        raise web.HTTPForbidden(text="the signature is wrong or missing: use the secret from 'swarmlet stack follow'")
+        raise web.HTTPForbidden(text="the signature is wrong or missing: use the secret from 'swarmlet git connect'")
     await call.agent.get(GitComponent).request_poll(stack)
     return WriteReply(revision=0)
 
@@ -389,5 +389,5 @@ def _format_api_url(agent: AgentContext, path: str) -> str:
 
 def _require_source(state: ClusterState, stack: str) -> Versioned[GitSource]:
     if (stored := state.tables[GIT_SOURCES].objects.get(stack)) is None:
-        raise NotFound(f"{stack!r} follows no repository: see 'swarmlet stack follows'")
+        raise NotFound(f"{stack!r} follows no repository: see 'swarmlet git status -A'")
     return stored

@@ -58,7 +58,7 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
         if options.node in (None, node, snapshot.node_name(node)):
             nodes.add(node)
     if options.node is not None and not nodes:
-        raise NotFound(f"there is no node {options.node!r}: see 'swarmlet node ls'")
+        raise NotFound(f"there is no node {options.node!r}: see 'swarmlet machine ls'")
     down = {}
     for node in nodes:
         if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):

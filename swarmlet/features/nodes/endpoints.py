@@ -90,14 +90,14 @@ FORGET_NODE = Endpoint(
     in_cluster(Permission.OPERATE),
     reply=RoleChangeReply,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet node ls",
+    shown_by="swarmlet machine ls",
 )
 REMOVE_NODE = Endpoint(
     "POST /v1/nodes/{node}/remove",
     in_cluster(Permission.ADMINISTER),
     reply=RoleChangeReply,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet node ls",
+    shown_by="swarmlet machine ls",
 )
 SET_NODE_ROLE = Endpoint(
     "PUT /v1/nodes/{node}/role",

@@ -73,7 +73,7 @@ def _node_view(
     problems = list(reported.messages)
     if ignored_keys:
         problems.append(
-            f"a worker's own labels are ignored ({', '.join(ignored_keys)}): set them with `swarmlet node label`"
+            f"a worker's own labels are ignored ({', '.join(ignored_keys)}): set them with `swarmlet machine label`"
         )
     for port, reason in sorted(reported.ports.items()):
         problems.append(f"published port {port}: {reason}")

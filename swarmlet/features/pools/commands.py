@@ -67,7 +67,7 @@ def set_pool(
     if release and not dry_run:
         upload_release(client, read_release(release), make_current=True)
     reply = client.call(SET_NODE_POOL, name, body=request)
-    print_result(reply, f"node pool {name} is saved: follow it with 'swarmlet machine pool explain {name}'")
+    print_result(reply, f"node pool {name} is saved: follow it with 'swarmlet machine pool inspect {name}'")
 
 
 @app.command("ls")

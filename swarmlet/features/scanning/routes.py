@@ -34,7 +34,7 @@ from swarmlet.model.policy import CLUSTER_SCOPE, VulnerabilityAction
 from swarmlet.model.scans import DATABASE_AGE_MAX_S, ScanReport, ScanStatus, Severity
 from swarmlet.workloads.admission.policies import vulnerabilities
 
-NO_SCANNER = "no voter that runs Podman is reachable: see 'swarmlet node ls'"
+NO_SCANNER = "no voter that runs Podman is reachable: see 'swarmlet machine ls'"
 
 routes = Routes()
 

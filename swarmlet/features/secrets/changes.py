@@ -24,6 +24,7 @@ from swarmlet.model.secrets import (
     VALUE_BYTES_MAX,
     Ciphertext,
     Secret,
+    SecretKind,
     SecretValue,
     secret_owner_stack,
 )
@@ -236,7 +237,7 @@ def require_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
     stored = state.tables[SECRETS].objects.get(id_)
     if stored is None:
         kind, _, name = id_.partition("/")
-        message = f"there is no {kind} '{name}': see `{kind.format_command('ls')}`"
+        message = f"there is no {kind} '{name}': see `{SecretKind(kind).format_command('ls')}`"
         raise AdmissionError(AdmissionRefusal("unknown-secret", SECRETS + id_, message, RefusalKind.UNKNOWN))
     return stored
 

@@ -55,7 +55,7 @@ REMOVE_STACK = Endpoint(
     in_stack(Permission.DEPLOY),
     reply=StackRemovalReply,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet stack ls",
+    shown_by="swarmlet ls",
 )
 LIST_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env", in_stack(Permission.READ), reply=list[VariableView])
 REVEAL_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env/values", in_stack(Permission.DEPLOY), reply=list[VariableView])
@@ -99,7 +99,7 @@ RESTART_SERVICE = Endpoint(
     "POST /v1/services/{service}/restart",
     in_stack(Permission.DEPLOY),
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet service rollout status {service}",
+    shown_by="swarmlet explain {service}",
 )
 LIST_SERVICE_REVISIONS = Endpoint(
     "GET /v1/services/{service}/history", in_stack(Permission.READ), reply=list[RevisionView]
@@ -109,7 +109,7 @@ CONTROL_ROLLOUT = Endpoint(
     in_stack(Permission.DEPLOY),
     body=RolloutRequest,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet service rollout status {service}",
+    shown_by="swarmlet explain {service}",
 )
 
 RETRY_TASK = Endpoint("POST /v1/tasks/{task}/retry", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)

@@ -1,4 +1,4 @@
-"""The part of admission that needs no cluster, for `swarmlet stack check`."""
+"""The part of admission that needs no cluster, for `swarmlet config --quiet`."""
 
 import math
 

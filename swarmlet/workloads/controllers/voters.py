@@ -337,7 +337,7 @@ def _check_voter_list(
     for node, name in names_by_node.items():
         if state.role_of(node) is not NodeRole.VOTER:
             raise _refused(
-                "not-a-voter", f"'{name}' does not have the role voter: run `swarmlet node promote {name}` first"
+                "not-a-voter", f"'{name}' does not have the role voter: run `swarmlet machine promote {name}` first"
             )
 
     # A current voter may be listed while it is down, as long as a majority of the list is alive. A new voter must be

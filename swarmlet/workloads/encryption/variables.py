@@ -29,7 +29,7 @@ def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> di
     values = _decrypt_values(state, vault, stored.value)
     lost_names = [name for name in stored.value.names if name not in values]
     if lost_names:
-        raise _refuse(stack, f"has lost {format_name_list(lost_names)} in a restore: use 'swarmlet stack env set'")
+        raise _refuse(stack, f"has lost {format_name_list(lost_names)} in a restore: use 'swarmlet env set'")
     return values
 
 

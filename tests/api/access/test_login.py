@@ -91,7 +91,7 @@ async def test_an_admin_sees_and_removes_mappings(provider: OpenIdProvider) -> N
     assert "deployer of shop-*" in await run("auth oidc inspect --context admin")
     await run("auth oidc unset --dry-run --context admin")
     await run("auth oidc unmap shop --context admin")
-    assert "no role" in await run("stack ls")
+    assert "no role" in await run("ls")
     await run("auth oidc unset --context admin")
     assert "has no OpenID provider" in await run("auth login")
 

@@ -1,4 +1,4 @@
-"""`GET /v1/stacks/X/export/kubernetes` and `swarmlet stack export`, from an agent and from files."""
+"""`GET /v1/stacks/X/export/kubernetes` and `swarmlet kubernetes export`, from an agent and from files."""
 
 import asyncio
 import gzip
@@ -45,7 +45,7 @@ async def test_a_deployed_stack_is_exported_without_contents_of_secrets(api: Tes
 
     view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
     environment = cli_environment(api)
-    shown = await asyncio.to_thread(CliRunner().invoke, app, ["stack", "export", "shop"], env=environment)
+    shown = await asyncio.to_thread(CliRunner().invoke, app, ["kubernetes", "export", "shop"], env=environment)
 
     assert list(yaml.safe_load_all(shown.stdout)) == view["documents"]
     assert {document["kind"] for document in view["documents"]} == {"Secret", "NetworkPolicy", "Service", "Deployment"}
@@ -167,7 +167,7 @@ async def test_stack_inspect_shows_the_deployed_settings(api: TestClient[Any, An
     }
     await api.put("/v1/stacks/shop", json={"compose": yaml.dump({"services": {"web": web}, "networks": {"back": {}}})})
 
-    shown = await asyncio.to_thread(CliRunner().invoke, app, "stack inspect shop --settings", env=cli_environment(api))
+    shown = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop --settings", env=cli_environment(api))
 
     assert set(shown.stdout.splitlines()) >= {
         "shop.web",
@@ -191,7 +191,7 @@ def test_files_are_exported_without_an_agent(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("hunter2")
     (tmp_path / "compose.yaml").write_text(f"name: market\n{COMPOSE}")
 
-    done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
+    done = CliRunner().invoke(app, ["kubernetes", "export", "-f", str(tmp_path / "compose.yaml")])
 
     documents = list(yaml.safe_load_all(done.stdout))
     assert done.exit_code == 0
@@ -213,7 +213,7 @@ async def test_files_are_exported_as_a_deploy_would_store_them(api: TestClient[A
     await api.put("/v1/stacks/shop", json={"compose": PODS})
     view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
 
-    arguments = ["stack", "export", "shop", "-f", str(tmp_path / "compose.yaml")]
+    arguments = ["kubernetes", "export", "shop", "-f", str(tmp_path / "compose.yaml")]
     done = await asyncio.to_thread(CliRunner().invoke, app, arguments)
 
     exported = list(yaml.safe_load_all(done.stdout))
@@ -228,7 +228,7 @@ def without_revisions(documents: object) -> str:
 def test_services_that_deploy_would_reject_are_not_exported(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(PODS.replace("{image: x, x", "{image: x, deploy: {replicas: 2}, x", 1))
 
-    done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
+    done = CliRunner().invoke(app, ["kubernetes", "export", "-f", str(tmp_path / "compose.yaml")])
 
     assert done.exit_code == 1
     assert "use the same number for both" in str(done.exception)
@@ -237,11 +237,11 @@ def test_services_that_deploy_would_reject_are_not_exported(tmp_path: Path) -> N
 def test_invalid_file_is_rejected_with_line_and_column(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services:\n  web: {image: x, prots: []}\n")
 
-    done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
+    done = CliRunner().invoke(app, ["kubernetes", "export", "-f", str(tmp_path / "compose.yaml")])
 
     assert done.exit_code == 1
     assert "compose.yaml:2:19" in str(done.exception)
 
 
 def test_nothing_to_export_is_a_usage_error() -> None:
-    assert CliRunner().invoke(app, ["stack", "export"]).exit_code == 2
+    assert CliRunner().invoke(app, ["kubernetes", "export"]).exit_code == 2

@@ -44,7 +44,7 @@ async def test_a_refusal_names_the_line_and_the_command_that_allows_it(api: Api)
     await typed(api, DEPLOY)
 
     assert "no running service would be refused" in await typed(api, "policy check")
-    await typed(api, "policy revoke-path shop /srv/www")
+    await typed(api, "policy revoke shop /srv/www")
     await typed(api, "policy allow shop.web host-paths --owner ann --for 1h")
     assert "exception: ann, until" in await typed(api, "policy check")
     assert "exception of ann from the policy rule host-paths ends" in await (await api.get("/v1/status")).text()
@@ -64,13 +64,13 @@ async def test_the_fewest_commands_allow_a_file_for_good(api: Api, tmp_path: Pat
     )
     deploy = f"deploy shop --detach -f {file}"
 
-    refusals = await typed(api, f"stack check shop -f {file}", 1)
+    refusals = await typed(api, f"config --quiet shop -f {file}", 1)
     commands = set(re.findall(r"An admin can allow it: swarmlet (.*)", refusals))
 
     assert commands == {
         "policy allow shop.proxy engine-socket raw-sockets",
         "policy allow shop.agent host-namespaces host-paths",
-        "policy allow-path shop '/srv/my db' /srv/proxy",
+        "policy allow shop '/srv/my db' /srv/proxy",
     }
     for command in commands:
         await typed(api, command)

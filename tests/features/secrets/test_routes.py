@@ -69,11 +69,11 @@ async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
 
 
 async def test_configs_have_the_same_commands_and_a_separate_namespace(desk: Desk) -> None:
-    await desk.typed("config create db --stack shop --command 'echo a; b'")
+    await desk.typed("secret create --config db --stack shop --command 'echo a; b'")
 
-    assert await desk.typed("config reveal db") == "a; b"
+    assert await desk.typed("secret reveal --config db") == "a; b"
     assert await desk.typed("secret reveal db") == VALUE
-    assert "already exists" in await desk.typed("config create db --stack shop", "x")
+    assert "already exists" in await desk.typed("secret create --config db --stack shop", "x")
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ async def test_inspect_shows_the_versions_but_not_the_value(desk: Desk) -> None:
     shown = await desk.typed("secret inspect db")
 
     assert [version["version"] for version in json.loads(shown)["versions"]] == [1] and "hunter2" not in shown
-    assert "config 'db' not found" in await desk.typed("config inspect db")
+    assert "config 'db' not found" in await desk.typed("secret inspect --config db")
 
 
 @pytest.mark.parametrize(

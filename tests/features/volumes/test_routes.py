@@ -126,7 +126,7 @@ async def test_a_removal_does_not_apply_to_a_later_volume_with_the_same_name(api
     assert (await api.ask(TOKEN, "DELETE /v1/volumes/shop_data?id=earlier"))[0] == 409
 
 
-@pytest.mark.parametrize("words", ["volume rm shop_data", "volume prune", "stack rm shop --volumes"])
+@pytest.mark.parametrize("words", ["volume rm shop_data", "volume prune", "rm shop --volumes"])
 async def test_without_a_terminal_data_is_deleted_only_with_yes(api: GuardedApi, words: str) -> None:
     if words.startswith("stack"):
         await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
@@ -148,7 +148,7 @@ async def test_volume_rm_deletes_nothing_if_one_of_the_volumes_is_in_use(api: Gu
 
 
 async def test_stack_rm_suggests_prune_for_the_volumes_of_a_removed_stack(api: GuardedApi) -> None:
-    refused = await command(api, "stack rm shop --volumes --yes")
+    refused = await command(api, "rm shop --volumes --yes")
 
     assert "'swarmlet volume prune shop'" in str(refused.exception) and "deleted" not in refused.stderr
     assert (await command(api, "volume prune shop --yes")).exit_code == 0 and names(api) == ["bank_data"]
@@ -162,7 +162,7 @@ async def test_stack_rm_names_the_volumes_that_it_keeps(api: GuardedApi) -> None
     outputs = []
     for flags in ("", "--volumes --yes"):
         await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
-        outputs.append((await command(api, f"stack rm shop {flags}")).stdout)
+        outputs.append((await command(api, f"rm shop {flags}")).stdout)
 
     assert "shop: removed; kept shop_data, shop_imported, shop_shared: see" in outputs[0]
     assert "shop: removed; kept shop_imported, shop_shared: see" in outputs[1]

@@ -77,7 +77,7 @@ class Comparison:
         self.deploy("--pull", step="pull")
 
     def restart(self) -> None:
-        self._step("restart", ["restart"], ["stack", "restart", self.name])
+        self._step("restart", ["restart"], ["restart", self.name])
 
     def run(self, options: list[str], service: str, *command: str) -> None:
         """Run a one-off command."""

@@ -245,7 +245,7 @@ def test_new_volume_in_place_of_data_is_announced(before: StackSpec, after: Stac
     (warning,) = risks_of(running(before), after)
 
     assert "WITHOUT ITS DATA" in warning
-    assert "swarmlet stack stop shop && swarmlet volume export" in warning
+    assert "swarmlet stop shop && swarmlet volume export" in warning
     assert f"volume export {old}" in warning and f"volume import {new}" in warning
 
 

@@ -29,7 +29,7 @@ async def set_note(call: Call[NoteRequest]) -> NoteReply:
 
     def build(state: ClusterState) -> Transaction:
         if stack not in state.stacks:
-            raise NotFound(f"there is no stack {stack!r}: see 'swarmlet stack ls'")
+            raise NotFound(f"there is no stack {stack!r}: see 'swarmlet ls'")
         return build_write(note, state.tables[NOTES].objects.get(stack), f"set the note of {stack}")
 
     await call.catch_up()

@@ -36,7 +36,7 @@ async def read_audit(call: Call[None, AuditLogQuery]) -> AuditView | web.StreamR
     audit_query = _build_audit_query(options)
     names = _node_names(agent, options.node)
     if not names:
-        raise NotFound(f"node {options.node!r} not found: see 'swarmlet node ls'")
+        raise NotFound(f"node {options.node!r} not found: see 'swarmlet machine ls'")
     if not options.follow:
         return _view(await agent.get(AuditAggregator).gather(names, audit_query), names)
 

@@ -41,4 +41,4 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
         if source.value.problem and not source.value.paused:
             summary = f"{name} cannot deploy from its repository: {source.value.problem}"
             key = AlertKey(AlertRule.REPOSITORY_UNREADABLE, name)
-            yield AlertCondition(key, summary, f"swarmlet stack git {name}", MEDIUM_HOLD_S, stack=name)
+            yield AlertCondition(key, summary, f"swarmlet git status {name}", MEDIUM_HOLD_S, stack=name)

@@ -33,4 +33,4 @@ def evaluate_pool_rules(context: AlertContext) -> Iterator[AlertCondition]:
         rule, hold_s = RULES[problem]
         key = AlertKey(rule, pool, f"{problem}/{machine}")
         summary = f"node pool {pool}: {'; '.join(texts)}"
-        yield AlertCondition(key, summary, f"swarmlet machine pool explain {pool}", hold_s)
+        yield AlertCondition(key, summary, f"swarmlet machine pool inspect {pool}", hold_s)

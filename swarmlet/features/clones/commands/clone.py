@@ -53,7 +53,7 @@ def create(
 
     The preview has one replica of each service, and no outbound network, published ports, schedules, shared networks or
     backups. It stays isolated, and keeps the stack's restrictions, if you deploy to it.
-    'swarmlet stack rm' removes it with its volumes, and so does the cluster if their disk runs full.
+    'swarmlet rm NAME' removes it with its volumes, and so does the cluster if their disk runs full.
     """
     stack = choose_leading_stack(stacks)
     request = build_validated_request(
@@ -74,7 +74,7 @@ def create(
     for warning in warnings:
         print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
     if detach:
-        print_result(started, f"{name}: being cloned from {stack}; see 'swarmlet stack clones'")
+        print_result(started, f"{name}: being cloned from {stack}; see 'swarmlet preview ls'")
         return
 
     # A clone first gets its data, and then its services start like those of any deploy.
@@ -93,7 +93,7 @@ def list_previews() -> None:
     show_table(
         connect().call(LIST_CLONES),
         "name parent step data=data_at expires=expires_at allowed=allowances remarks=error | author",
-        empty="there are no previews: run 'swarmlet stack clone STACK NAME'",
+        empty="there are no previews: run 'swarmlet preview create STACK NAME'",
         data=lambda view: format_time(view.data_at),
         expires=lambda view: format_time(view.expires_at) if view.expires_at else "never",
         allowed=lambda view: ", ".join(view.allowances),
@@ -129,4 +129,4 @@ def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, pr
             return view
         if view.progress:
             progress.update(view.progress)
-    raise ActionFailed("NotCloned", f"the clone {name} is not complete yet: see 'swarmlet stack clones'")
+    raise ActionFailed("NotCloned", f"the clone {name} is not complete yet: see 'swarmlet preview ls'")

@@ -236,7 +236,7 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
         try:
             wait_until_created(client, stack, timeout_s, progress)
         except KeyboardInterrupt:
-            print_remarks(["", "swarmlet: The restore continues. Watch it with 'swarmlet stack clones --watch'."])
+            print_remarks(["", "swarmlet: The restore continues. Watch it with 'swarmlet preview ls --watch'."])
             raise
     view = wait_for_outcome(client, reply, "restore", progress, timeout_s)
 
@@ -249,7 +249,7 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
     data_time = format_time(reply.point.taken_at, "second")
     # A careful user stops the stack first. It then stays stopped, which is no failure of the restore.
     if view.status is DeploymentStatus.NOT_STARTED:
-        print_result(reply, f"{stack}: restored to {data_time}, and still stopped. Run 'swarmlet stack start {stack}'.")
+        print_result(reply, f"{stack}: restored to {data_time}, and still stopped. Run 'swarmlet start {stack}'.")
         return
     require_success(client, view)
     if reply.is_repeat:

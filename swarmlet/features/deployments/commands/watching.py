@@ -167,7 +167,7 @@ def require_success(client: ApiClient, view: DeploymentView) -> None:
     if view.awaits_resume:
         raise ActionFailed("AwaitsResume", view.progress)
     if view.status is DeploymentStatus.NOT_STARTED:
-        raise NotConverged(f"{name} is not started ({view.reason})", f"run 'swarmlet stack start {view.stack}'")
+        raise NotConverged(f"{name} is not started ({view.reason})", f"run 'swarmlet start {view.stack}'")
 
     outcome = "has failed" if view.status is DeploymentStatus.FAILED else f"was {view.status}"
     cause = "; ".join([f"{name} {outcome}: {view.reason}", *view.notes])

@@ -124,7 +124,7 @@ def build_cancellation(state: ClusterState, stored: Versioned[Deployment], autho
     if deployment.is_rollback:
         raise refuse(deployment, "is a rollback, which cannot be cancelled: deploy the stack instead")
     if deployment.applied_at and state.last_healthy_deployment(deployment) is None:
-        why = f"has no healthy deployment to return to: 'swarmlet stack stop {deployment.stack}' stops its services"
+        why = f"has no healthy deployment to return to: 'swarmlet stop {deployment.stack}' stops its services"
         raise refuse(deployment, why)
 
     # The leader rolls back a deployment that has this status. Until `applied_at` is set, the snapshots are unfinished,

@@ -81,7 +81,7 @@ def describe_git_pause(state: ClusterState, stack: StackName) -> list[str]:
     """Say that a requested rollback or restore pauses the stack's deploys from Git, if it has those."""
     if stack not in state.tables[GIT_SOURCES].objects:
         return []
-    return [f"This pauses deploys from Git until 'swarmlet stack resume {stack}'."]
+    return [f"This pauses deploys from Git until 'swarmlet git resume {stack}'."]
 
 
 def changes_services(state: ClusterState, planned: Deployment) -> bool:

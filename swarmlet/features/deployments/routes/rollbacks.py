@@ -50,7 +50,7 @@ def check_clone_is_complete(state: ClusterState, stack: StackName) -> None:
     # The holds of a clone's own restore keep nothing from anyone.
     is_held = not is_restoring and any(service.hold for service in list_services(state, stack))
     if state.find_unsanitized_clone(stack) or (stack in state.clones and is_held):
-        raise web.HTTPConflict(text=f"the clone {stack} is not complete: see 'swarmlet stack clones'")
+        raise web.HTTPConflict(text=f"the clone {stack} is not complete: see 'swarmlet preview ls'")
 
 
 def _decide_for_stack(

@@ -368,7 +368,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     def logs_command(self) -> str:
         """The CLI command that shows more details about this task's failure."""
         if self.symptom is TaskSymptom.NOT_STARTED:
-            return f"swarmlet service inspect {self.service.id}"
+            return f"swarmlet inspect {self.service.id}"
         return f"swarmlet {'task crashes' if self.run.end else 'logs'} {self.task.id}"
 
     @property

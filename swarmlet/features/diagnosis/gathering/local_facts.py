@@ -224,7 +224,7 @@ def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[Volu
                 volume=name,
                 cause=RootCause.VOLUME_OPERATION,
                 summary=f"volume {name} is locked by a migration to Kubernetes",
-                advice=f"finish 'swarmlet stack migrate', or run 'swarmlet stack unlock {volume.stack}' to go back",
+                advice=f"finish the migration, or run 'swarmlet kubernetes unlock {volume.stack}' to go back",
             )
         elif (operation := state.operation_of(volume)) and blocking_operation(state, [name]):
             yield VolumeFaultFacts(

@@ -95,7 +95,9 @@ def require_inside(folder: Path, names: Iterable[str | Path], stack: str) -> Non
     for name in names:
         if name != os.devnull and not resolve_path(folder, name).is_relative_to(ROOT):
             cause = f"{quote_for_message(str(name))} leads outside the repository"
-            remedy = f"name a path inside it, or for secrets use 'swarmlet stack env set {stack}' or an external secret"
+            remedy = (
+                f"name a path inside it, or for secrets use 'swarmlet env set --stack {stack}' or an external secret"
+            )
             raise CommitRejected(f"{cause}: {remedy}")
 
 

@@ -159,7 +159,7 @@ def disconnect(stack: DefaultStackArgument = None, yes: YesOption = False, _dry_
 
 @app.command()
 def pause(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False) -> None:
-    """Deploy nothing from Git until 'stack resume'. The stack keeps running; 'stack stop' stops it."""
+    """Deploy nothing from Git until 'git resume'. The stack keeps running; 'stop' stops it."""
     stack = stack or require_project()
     print_result(connect().call(endpoints.PAUSE, stack), f"{stack}: deploys from Git are paused")
 
@@ -169,7 +169,7 @@ def resume(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False) -
     """Deploy a stack's branch now and keep following it. This undoes a rollback or other changes by hand."""
     stack = stack or require_project()
     reply = connect().call(endpoints.RESUME, stack)
-    print_result(reply, f"{stack}: deploying its branch; see 'swarmlet stack git {stack}'")
+    print_result(reply, f"{stack}: deploying its branch; see 'swarmlet git status {stack}'")
 
 
 @app.command()
@@ -185,7 +185,7 @@ def approve(
     """
     stack = choose_leading_stack(stacks)
     reply = connect().call(endpoints.APPROVE, stack, body=build_validated_request(ForkApprovalRequest, commit=commit))
-    print_result(reply, f"{stack}: {commit} is approved; see 'swarmlet stack follows'")
+    print_result(reply, f"{stack}: {commit} is approved; see 'swarmlet git status -A'")
 
 
 @app.command()
@@ -212,7 +212,7 @@ def _show_follows(views: list[FollowView]) -> None:
     show_table(
         views,
         "stack branch=ref commit state age=started_at url remarks | deployment repository",
-        empty="no stack follows a repository: run 'swarmlet stack follow STACK URL'",
+        empty="no stack follows a repository: run 'swarmlet git connect STACK URL'",
         branch=lambda view: view.ref.removeprefix("refs/heads/"),
         commit=lambda view: view.commit[:8],
         age=lambda view: format_age(view.started_at) if view.started_at else "",
@@ -251,7 +251,7 @@ def _choose_preview_change(previews: bool | None, changes: PreviewChanges) -> Pr
 
 
 def _format_setup(stack: str, reply: FollowReply) -> Iterator[str]:
-    yield f"{stack}: follows {reply.options.url}; see 'swarmlet stack git {stack}'"
+    yield f"{stack}: follows {reply.options.url}; see 'swarmlet git status {stack}'"
     for line in _format_options(reply.options):
         yield f"  {line}"
     if reply.host_keys:

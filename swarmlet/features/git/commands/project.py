@@ -115,7 +115,7 @@ def _write_web_service(folder: Path, request: RunRequest, fetch_stored: FetchSto
 
 
 def _refuse_build(cause: str, request: RunRequest) -> CommitRejected:
-    remedy = f"run 'swarmlet stack follow {request.source} --allow-builds', or use images from CI"
+    remedy = f"run 'swarmlet git connect {request.source} --allow-builds', or use images from CI"
     return CommitRejected(f"{cause}, and a build can become root on a node: {remedy}")
 
 

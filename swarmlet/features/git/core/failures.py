@@ -14,7 +14,7 @@ _NEEDS_KEY = r"Permission denied \("
 _NOT_FOUND = "repository '.*' not found|does not appear to be a git repository|(?i:repository not found)"
 _CAUSES = {
     _NEEDS_TOKEN: "the server asks for a login: follow it with --token-stdin and a token that may read it",
-    _NEEDS_KEY: "the server has refused the key: add the deploy key from 'swarmlet stack git {stack}'",
+    _NEEDS_KEY: "the server has refused the key: add the deploy key from 'swarmlet git status {stack}'",
     "certificate (verification failed|problem)|certificate subject name": (
         "the server's certificate is not trusted: for a private CA, follow it with --ca-file"
     ),

@@ -203,7 +203,7 @@ class SourcePlanner:
 
     def _build_pause(self, reason: str) -> Transaction:
         stack = self._source.stack
-        text = f"{stack} no longer deploys from Git, because {reason}: see 'swarmlet stack resume {stack}'"
+        text = f"{stack} no longer deploys from Git, because {reason}: see 'swarmlet git resume {stack}'"
         steps = [self._stored.build_update(paused=reason)]
         steps += build_cancellations(self._state, stack, self._now, "a rollback has paused deploys from Git")
         steps.append(build_activity(self._now, stack, text, kind=ActivityKind.ROLLOUT))
@@ -283,13 +283,13 @@ class SourcePlanner:
 
         obstacle = ""
         if not is_trusted and head.commit not in source.approved:
-            obstacle = f"it is from a fork: read it, then run 'swarmlet stack approve {source.stack} {head.commit}'"
+            obstacle = f"it is from a fork: read it, then run 'swarmlet git approve {source.stack} {head.commit}'"
         elif name not in previews and len(previews) >= options.count_max:
             obstacle = f"there are {options.count_max} previews already: see --previews-max"
         elif parent not in self._state.stacks:
             obstacle = f"{parent} has not been deployed yet"
         elif name not in self._state.clones and not is_data_source_unchanged(self._state, source):
-            remedy = f"run 'swarmlet stack follow {source.stack}' to copy that"
+            remedy = f"run 'swarmlet git connect {source.stack}' to copy that"
             obstacle = f"{parent} has been replaced by another stack: {remedy}"
         if self._consider(head, obstacle):
             previews.add(name)
@@ -383,7 +383,7 @@ class SourcePlanner:
         current = state.current_deployment(stack)
         is_new_preview = is_preview(state, stack, self._source.stack) and current and current.value.position == 1
         if not is_new_preview and any(service.is_stopped for service in list_services(state, stack)):
-            return f"services are stopped: run 'swarmlet stack start {stack}'"
+            return f"services are stopped: run 'swarmlet start {stack}'"
         return ""
 
     def _has_passed(self, at: float) -> bool:

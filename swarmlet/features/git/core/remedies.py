@@ -12,7 +12,7 @@ from swarmlet.compose.parse_context import InputKind, MissingInput
 def describe_missing_input(missing: MissingInput, stack: str) -> str:
     """Return the problem and its remedy. The text names only a path or a variable."""
     name = missing.name
-    store = f"swarmlet stack env set {stack}"
+    store = f"swarmlet env set --stack {stack}"
     match missing.kind:
         case InputKind.VARIABLE:
             return f"the variable {name} has no value: run '{store} {name}=VALUE'"

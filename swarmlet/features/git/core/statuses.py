@@ -49,7 +49,7 @@ class CommitStatus(NamedTuple):
         if self.state is CommitState.HELD:
             return f"Held for approval: run 'swarmlet approve {self.stack} {self.deployment}'"
         word = "Deploying" if self.state is CommitState.PENDING else self.state.capitalize()
-        command = f"history {self.stack} {self.deployment}" if self.deployment else f"stack git {self.stack}"
+        command = f"history {self.stack} {self.deployment}" if self.deployment else f"git status {self.stack}"
         return f"{word}: see 'swarmlet {command}'"
 
 

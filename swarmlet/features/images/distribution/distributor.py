@@ -164,7 +164,7 @@ class Distributor:
         if len(confirmed_nodes) < required_copies:
             raise NotReplicated(
                 f"blob {digest[:19]} must be stored on {required_copies} nodes, but {len(confirmed_nodes)} took it "
-                f"({'; '.join(failure_reasons) or 'no other node is reachable'}): see 'swarmlet node ls'"
+                f"({'; '.join(failure_reasons) or 'no other node is reachable'}): see 'swarmlet machine ls'"
             )
 
         def add_upload(blob: ImageBlob) -> dict[str, object]:

@@ -1,1 +1,1 @@
-"""`swarmlet stack export`, `migrate` and `unlock`."""
+"""`swarmlet kubernetes export`, `migrate` and `unlock`."""

@@ -1,4 +1,4 @@
-"""The options that `stack export` and `stack migrate` share."""
+"""The options that `kubernetes export` and `kubernetes migrate` share."""
 
 import sys
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""`swarmlet stack export`, `migrate` and `unlock`: take a stack to Kubernetes."""
+"""`swarmlet kubernetes export`, `migrate` and `unlock`: take a stack to Kubernetes."""
 
 import sys
 from itertools import takewhile

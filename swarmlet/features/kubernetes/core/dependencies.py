@@ -1,6 +1,6 @@
 """Export `depends_on`, which Kubernetes lacks, as a start order between workloads.
 
-`stack migrate` follows the whole order. `kubectl apply` starts everything at once, which only a Job does not survive,
+A migration follows the whole order. `kubectl apply` starts everything at once, which only a Job does not survive,
 since other pods are restarted until they work. A Job therefore waits in an init container, until the name of a
 headless Service resolves. DNS needs no permissions and passes every exported NetworkPolicy, unlike the Kubernetes API,
 but it cannot tell whether another Job has succeeded.
@@ -86,10 +86,12 @@ def build_wait_containers(group: PodGroup, dependencies: Sequence[PodDependency]
         elif _is_scheduled(group.primary_member.spec):
             notes.add("depends_on", "its runs start without waiting")
         elif group.is_job:
-            message = f"may fail for good unless it is applied after {entry.dependency.name}, as 'stack migrate' does"
+            message = (
+                f"may fail for good unless it is applied after {entry.dependency.name}, as 'kubernetes migrate' does"
+            )
             notes.add("depends_on", message, BREAKS)
         else:
-            message = "only 'stack migrate' starts pods in order: its program must wait, or exit and be restarted"
+            message = "only 'kubernetes migrate' starts pods in order: its program must wait, or exit and be restarted"
             notes.add("depends_on", message)
     if not service_names:
         return []

@@ -33,7 +33,7 @@ def render_setup_script(token: str, addresses: Sequence[str], release: StoredRel
     """
     ParsedJoinToken.parse(token)
     if not addresses:
-        raise ActionFailed("NoVoter", "no voter is reachable for a new host: see 'swarmlet node ls'")
+        raise ActionFailed("NoVoter", "no voter is reachable for a new host: see 'swarmlet machine ls'")
     if name and not re.fullmatch(NAME_PATTERN, name):
         raise ActionFailed("BadName", f"{name!r} is not a node name: it must match {NAME_PATTERN}")
     values = {"token": token.strip(), "name": name, "release": release.id, "digest": release.digest}

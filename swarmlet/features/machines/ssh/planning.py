@@ -306,7 +306,7 @@ def _reserve_name(plan: HostPlan, owner_by_name: dict[str, str], owner: str, mem
     if owner_by_name.setdefault(plan.name, owner) != owner:
         remedy = f"choose another, as in NAME={plan.ssh}"
         if any(member.name == plan.name for member in members):
-            remedy += ", or remove a node that is gone with 'swarmlet node rm'"
+            remedy += ", or remove a node that is gone with 'swarmlet machine rm --force'"
         raise Unsuitable(f"the name {plan.name} is taken: {remedy}")
 
 

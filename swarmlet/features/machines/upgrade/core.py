@@ -24,7 +24,7 @@ STEP_TIMEOUT_S = 900.0
 """The time limit of one step, in addition to the health timeout. Staging may install distribution packages."""
 TEXT_CHARS_MAX = 1_000
 HEALTHY_PHASES = (Phase.HEALTHY, Phase.KEPT)
-NO_REPORT = NodeReport(obstacle="it does not respond: start it, or see 'swarmlet node rm'")
+NO_REPORT = NodeReport(obstacle="it does not respond: start it, or see 'swarmlet machine rm --force'")
 """Stands in for the report of a node that did not respond to the leader's poll."""
 
 

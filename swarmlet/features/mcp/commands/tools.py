@@ -107,7 +107,7 @@ class Tools:
 
     async def clone(self, context: Context, stack: Stack, name: Stack) -> str:
         """Start an isolated copy of a stack with its data, to reproduce a bug and try fixes. It expires in a day."""
-        return await self._run_exclusively(context, stack, "stack", "clone", stack, name, f"--ttl={CLONE_TTL}")
+        return await self._run_exclusively(context, stack, "preview", "create", stack, name, f"--ttl={CLONE_TTL}")
 
     async def rehearse(
         self,

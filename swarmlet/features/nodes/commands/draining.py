@@ -1,4 +1,4 @@
-"""Waiting for a node's drain, for `node drain` and `machine rm`."""
+"""Waiting for a node's drain, for `machine drain` and `machine rm`."""
 
 import math
 import sys
@@ -42,7 +42,7 @@ def wait_until_drained(
             raise ActionFailed(
                 "DataOnNode",
                 f"{node} is not drained: {', '.join(drain.pinned_by_data)} cannot move, because {cause}. "
-                f"'swarmlet node drain {node} --deadline 0' stops the tasks until 'swarmlet node uncordon {node}'",
+                f"'swarmlet machine drain {node} --deadline 0' stops them until 'swarmlet machine uncordon {node}'",
             )
 
         progress.update(f"remaining: {remaining}")

@@ -63,7 +63,7 @@ def drain(
     """Cordon a node and move its tasks and volumes elsewhere.
 
     Respects each service's max_unavailable. Tasks whose data cannot move, such as a host path, keep running unless
-    --deadline stops them. 'swarmlet node uncordon' ends the drain.
+    --deadline stops them. 'swarmlet machine uncordon' ends the drain.
     """
     client = connect()
     deadline_s = None if deadline is None else parse_duration_s(deadline)

@@ -120,7 +120,7 @@ def _list_node_problems(snapshot: ClusterSnapshot, views: list[NodeView], local_
         if snapshot.is_unaccounted_for(NodeId(view.id)):
             silent_names.append(view.name)
     if silent_names:
-        problems.append(f"This node has no contact with {format_name_list(silent_names)}. See 'swarmlet node ls'.")
+        problems.append(f"This node has no contact with {format_name_list(silent_names)}. See 'swarmlet machine ls'.")
     return problems
 
 

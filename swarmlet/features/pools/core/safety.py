@@ -40,14 +40,14 @@ def describe_outage(inputs: ReconcileInput) -> str:
         return ""
     return (
         f"nothing is deleted while {unreachable} of {node_count} nodes are unreachable: restore them, "
-        "or give them up with 'swarmlet node rm'"
+        "or give them up with 'swarmlet machine rm --force'"
     )
 
 
 def find_removal_obstacle(inputs: ReconcileInput, node: NodeId) -> str:
     """Return why a node's server must not be deleted, or an empty string if deleting it is safe."""
     if inputs.state.role_of(node) is NodeRole.VOTER or node in inputs.voters:
-        return "it is a voter: see 'swarmlet node demote'"
+        return "it is a voter: see 'swarmlet machine demote'"
     if not node:
         return ""  # the server never joined, so it has no data
     return next(_find_only_copies(inputs, node), "")
@@ -87,7 +87,7 @@ def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
             yield f"it takes part in a {operation.kind} of volume {volume.name}"
 
     for data in describe_retained_data(state, inputs.observed).get(node, ()):
-        yield f"it holds {data}: to give them up, drain the node and run 'swarmlet node rm'"
+        yield f"it holds {data}: to give them up, drain the node and run 'swarmlet machine rm --force'"
 
     for stored_blob in state.image_blobs.values():
         blob = stored_blob.value

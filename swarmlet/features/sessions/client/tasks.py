@@ -161,9 +161,9 @@ class SessionsApi:
         tasks = [task for task in service_tasks if slot in (None, task.slot)]
         if not tasks:
             if self._client.call(GET_SERVICE, service).is_stopped:
-                advice = f"use 'swarmlet run {service} COMMAND', or 'swarmlet stack start {service}'"
+                advice = f"use 'swarmlet run {service} COMMAND', or 'swarmlet start {service}'"
                 raise ActionFailed("NoTask", f"{service} is stopped: {advice}")
-            raise ActionFailed("NoTask", f"{target} has no task: see 'swarmlet service explain {service}'")
+            raise ActionFailed("NoTask", f"{target} has no task: see 'swarmlet explain {service}'")
         return min(tasks, key=lambda task: (not task.ready, task.phase != "running", task.slot)).id
 
     def abort(self) -> None:

@@ -47,7 +47,7 @@ def stop(
 ) -> None:
     """Stop a stack or some of its services, dependents first.
 
-    Replica counts, volumes and published ports are kept. 'swarmlet stack start' or a deploy starts them again.
+    Replica counts, volumes and published ports are kept. 'swarmlet start' or a deploy starts them again.
     """
     _control("stop", _resolve_targets(targets), detach, timeout)
 

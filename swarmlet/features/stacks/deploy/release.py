@@ -131,7 +131,7 @@ def warn_about_replaced_edit(before: ClusterState, deployment: Deployment) -> It
     current = before.current_deployment(deployment.stack)
     if current is not None and current.value.is_edit and current.value.number != deployment.number:
         cause = f"deployment {current.value.number} was edited in the cluster, and your files replace that edit"
-        yield f"{cause}: see 'swarmlet stack source {deployment.stack} {current.value.number}'"
+        yield f"{cause}: see 'swarmlet history --source {deployment.stack} {current.value.number}'"
 
 
 class IsolatedStack(NamedTuple):
@@ -154,7 +154,7 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
     if stored is None:
         return IsolatedStack(spec)
     if stack not in state.stacks or stored.value.step is not CloneStep.CREATED:
-        raise _refuse(stack, "is a clone that is incomplete or being removed: see 'swarmlet stack clones'")
+        raise _refuse(stack, "is a clone that is incomplete or being removed: see 'swarmlet preview ls'")
     isolation = Isolation(state, stack, stack, clone=decrypt_restrictions(state, vault, stored.value))
 
     # The clone must not mount the cluster's external secrets, so it gets the copies that were made with it.

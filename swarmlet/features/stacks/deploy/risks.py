@@ -82,7 +82,7 @@ def find_downgrades(before: ClusterState, after: ClusterState, stack: StackName)
             current = old_name if new.tag == old.tag else old.tag
             text = (
                 f"{service.spec.name} goes back to an older image, which may not work on the data that its update has "
-                f"left. To stay, write {current} in your files, as in 'swarmlet stack source {stack}'"
+                f"left. To stay, write {current} in your files, as in 'swarmlet history --source {stack}'"
             )
             yield Risk(kind=RiskKind.DOWNGRADES, subject=service.spec.name, text=text)
 

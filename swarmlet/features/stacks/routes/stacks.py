@@ -114,7 +114,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     changed = list[str]()
 
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
-        raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet stack ls'")
+        raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet ls'")
     for name in (*request.values, *request.generate):
         # COMPOSE_FILE and its relatives would choose the files that other users' machines read.
         if not re.fullmatch(r"(?!COMPOSE_)[A-Za-z_][A-Za-z0-9_]{0,127}", name):

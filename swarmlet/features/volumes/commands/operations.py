@@ -1,4 +1,4 @@
-"""Follow volume operations to their end, and ask before data is lost. Shared by `volume` and `stack rm`."""
+"""Follow volume operations to their end, and ask before data is lost. Shared by `volume` and `rm`."""
 
 import sys
 from collections.abc import Iterable, Sequence

@@ -548,7 +548,7 @@ def _require_sanitized(state: ClusterState, volume: Volume) -> None:
     A snapshot or copy that was taken earlier would keep the unscrubbed data.
     """
     if state.find_unsanitized_clone(volume.stack):
-        raise _refusal(volume.name, "the sanitizer of its clone has not succeeded: see 'swarmlet stack clones'")
+        raise _refusal(volume.name, "the sanitizer of its clone has not succeeded: see 'swarmlet preview ls'")
 
 
 def _require_idle(state: ClusterState, volume: Volume) -> Volume:

@@ -258,7 +258,7 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
         # A violation that needs no exception is the mount of a data directory.
         if finding.rule not in broken_rules:
             stack = stack_of(finding.service)
-            yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths_by_stack[stack]))}"
+            yield f"swarmlet policy allow {stack} {shlex.join(sorted(paths_by_stack[stack]))}"
             continue
 
         # `RESTRICTED` contains the rules of every security level. Any other rule is one that an admin has added.

@@ -210,7 +210,7 @@ def start_requested_run(
     if run_id(service, RunTrigger.REQUEST, token) in state.job_runs:
         return Transaction((), (), reason=f"{service}: already started")
     if stored_service.value.is_stopped:
-        message = f"'{service}' is stopped: run 'swarmlet stack start {service}' first"
+        message = f"'{service}' is stopped: run 'swarmlet start {service}' first"
         raise AdmissionError(AdmissionRefusal("stopped", stored_service.key, message, RefusalKind.CONFLICT))
 
     # The job's record counts its runs. It does not exist until it is first written.

@@ -74,7 +74,7 @@ def build_node_removal(
     if any(node_id in voters and not has_majority(voters, other_live_nodes) for voters in quorums):
         message = (
             f"without {name} the cluster would lose quorum and accept no more changes: start the other voters, or "
-            f"run `swarmlet node demote {name}` first"
+            f"run `swarmlet machine demote {name}` first"
         )
         raise AdmissionError(AdmissionRefusal("no-quorum", stored.key, message, RefusalKind.CONFLICT))
 
@@ -108,7 +108,7 @@ def _check_another_can_lead(state: ClusterState, observed: ObservedState, leavin
     """Raise `AdmissionError` unless another live node has the role voter, and so could become the leader."""
     other_live_nodes = _live_members(state, observed) - {leaving.node}
     if not any(state.role_of(node) is NodeRole.VOTER for node in other_live_nodes):
-        message = f"{leaving.name} is the last live node with the role voter: `swarmlet node promote` another first"
+        message = f"{leaving.name} is the last live node with the role voter: `swarmlet machine promote` another first"
         raise AdmissionError(AdmissionRefusal("last-voter", leaving.key, message, RefusalKind.CONFLICT))
 
 

@@ -354,7 +354,7 @@ def _require_rollout(state: ClusterState, service: ServiceId, action: str) -> Ve
 
 def _no_rollout_error(service: ServiceId, action: str) -> AdmissionError:
     return _build_admission_error(
-        "no-rollout", service, f"has no rollout to {action}: see 'swarmlet service rollout status {service}'"
+        "no-rollout", service, f"has no rollout to {action}: see 'swarmlet explain {service}'"
     )
 
 

@@ -219,7 +219,7 @@ def _describe_switch(
     # A copy of a volume that is in use may be inconsistent, and lacks what is written until the switch.
     return (
         f"{service.id} starts on a NEW VOLUME at {target}, WITHOUT ITS DATA, which stays in the volume {old.name}. "
-        f"To carry the data over: swarmlet stack stop {service.stack} && {command}"
+        f"To carry the data over: swarmlet stop {service.stack} && {command}"
     )
 
 

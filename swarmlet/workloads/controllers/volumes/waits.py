@@ -104,8 +104,8 @@ def describe_held_drain(view: ClusterView, task: TaskRecord) -> str:
     outcome = f"stays on {node_name} with its data"
     drain = task.node.node.drain if task.node else None
     if drain is not None and drain.deadline is not None:
-        return f"{outcome} until the drain's deadline, then waits for 'swarmlet node uncordon {node_name}'"
-    return f"{outcome}: 'swarmlet node drain {node_name} --deadline 0' stops it until you uncordon"
+        return f"{outcome} until the drain's deadline, then waits for 'swarmlet machine uncordon {node_name}'"
+    return f"{outcome}: 'swarmlet machine drain {node_name} --deadline 0' stops it until you uncordon"
 
 
 def immovable_reason(state: ClusterState, group: PlacementGroup) -> str:
@@ -175,7 +175,7 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
 
     node_name = view.node_name(volume.node)
     if node.node.cordoned:
-        step = f"run 'swarmlet node uncordon {node_name}'"
+        step = f"run 'swarmlet machine uncordon {node_name}'"
     else:
         step = f"change the service or {node_name} so that it fits there"
     if any(other.volume_class is VolumeClass.HOST for other in volumes):

@@ -69,7 +69,7 @@ def test_a_service_without_tasks_matters_only_when_it_is_called() -> None:
     db = a_service("db", replicas=0)
 
     assert causes(db) == []
-    assert [finding.command for finding in findings_for(API, db)] == ["swarmlet service scale shop.db 1"]
+    assert [finding.command for finding in findings_for(API, db)] == ["swarmlet scale shop.db 1"]
 
 
 def test_services_that_wait_for_each_other_are_one_finding() -> None:

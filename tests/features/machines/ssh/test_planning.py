@@ -150,7 +150,7 @@ def test_address_is_chosen(host: tuple[DeclaredHost, HostFacts], network: str | 
         (a_host(3, {"name": "new"}, node_name="old"), "cannot be renamed"),
         (a_host(3, routed_address=None), "select it with --network"),
         (a_host(3, addresses=(ip_address("2001:db8::3"),)), r"only IPv6 \(2001:db8::3\), and host2 only IPv4"),
-        (a_host(3, {"role": "node"}, node_id="id1"), "swarmlet node demote host1"),
+        (a_host(3, {"role": "node"}, node_id="id1"), "swarmlet machine demote host1"),
     ],
 )
 def test_one_unsuitable_host_prevents_the_whole_plan(host: tuple[DeclaredHost, HostFacts], problem: str) -> None:

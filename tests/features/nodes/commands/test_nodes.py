@@ -67,7 +67,7 @@ def requested_change(agent: OneNode) -> NodeChange:
 
 
 def test_labels_are_set_and_with_a_hyphen_removed(agent: OneNode) -> None:
-    shown = CliRunner().invoke(app, ["node", "label", "node1", "disk=ssd", "rack-"])
+    shown = CliRunner().invoke(app, ["machine", "label", "node1", "disk=ssd", "rack-"])
 
     assert shown.stdout == "node1: labelled\n"
     assert requested_change(agent).labels == {"disk": "ssd", "rack": None}
@@ -75,7 +75,7 @@ def test_labels_are_set_and_with_a_hyphen_removed(agent: OneNode) -> None:
 
 def test_taints_accept_kubernetes_and_native_syntax(agent: OneNode) -> None:
     CliRunner().invoke(
-        app, ["node", "taint", "node1", "gpu=a100:NoExecute", "old:no-schedule", "gone-", "b:NoExecute-"]
+        app, ["machine", "taint", "node1", "gpu=a100:NoExecute", "old:no-schedule", "gone-", "b:NoExecute-"]
     )
 
     change = requested_change(agent)
@@ -100,7 +100,7 @@ def test_invalid_label_or_taint_is_rejected_before_sending(agent: OneNode, words
 def test_a_drain_prints_what_is_left_until_nothing_is(agent: OneNode) -> None:
     agent.lefts = [{"shop.web": 2}, {"shop.web": 1}, {}]
 
-    shown = CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "5m"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--deadline", "5m"])
 
     assert shown.exit_code == 0
     assert [line.strip().split("  ")[-1] for line in shown.stdout.splitlines()[:2]] == [
@@ -114,7 +114,7 @@ def test_a_drain_prints_what_is_left_until_nothing_is(agent: OneNode) -> None:
 def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(agent: OneNode) -> None:
     agent.lefts = [{"shop.web": 2}]
 
-    shown = CliRunner().invoke(app, ["node", "drain", "node1", "--timeout", "0.1"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--timeout", "0.1"])
 
     assert isinstance(shown.exception, ActionFailed) and shown.exception.kind == "NotDrained"
     assert "remaining: 2 tasks of shop.web (no room)" in str(shown.exception)
@@ -127,20 +127,20 @@ def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     monkeypatch.setattr("swarmlet.cli.convergence.STALL_TIMEOUT_S", 0.0)
     agent.grace_s, agent.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
 
-    assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status
+    assert CliRunner().invoke(app, ["machine", "drain", "node1", "--deadline", "1ms"]).exit_code == status
 
 
 def test_drain_fails_if_it_is_cancelled_elsewhere(agent: OneNode) -> None:
     agent.drains = False
 
-    failure = CliRunner().invoke(app, ["node", "drain", "node1"]).exception
+    failure = CliRunner().invoke(app, ["machine", "drain", "node1"]).exception
     assert isinstance(failure, ActionFailed) and failure.kind == "DrainEnded"
 
 
 def test_detached_drain_does_not_wait(agent: OneNode) -> None:
     agent.lefts = [{"shop.web": 2}]
 
-    shown = CliRunner().invoke(app, ["node", "drain", "node1", "--detach"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--detach"])
 
     assert shown.exit_code == 0
     assert shown.stdout == "node1: draining\n"
@@ -148,7 +148,7 @@ def test_detached_drain_does_not_wait(agent: OneNode) -> None:
 
 @pytest.mark.parametrize("deadline", ["soon", "5w", "-1s", "9" * 400, "²s"])
 def test_invalid_deadline_error_shows_the_expected_format(agent: OneNode, deadline: str) -> None:
-    shown = CliRunner().invoke(app, ["node", "drain", "node1", f"--deadline={deadline}"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", f"--deadline={deadline}"])
 
     assert isinstance(shown.exception, InvalidArgument) and "90s, 5m or 1h" in str(shown.exception)
     assert agent.asked == []
@@ -158,7 +158,7 @@ def test_node_forget_prompt_names_the_data_on_the_node(agent: OneNode, monkeypat
     agent.data, questions = ["shop_data"], []
     monkeypatch.setattr(node, "confirm", lambda question, _yes: questions.append(question))
 
-    shown = CliRunner().invoke(app, ["node", "forget", "node1"])
+    shown = CliRunner().invoke(app, ["machine", "rm", "--force", "node1"])
 
     assert "node1 holds the data of shop_data" in questions[0] and "swarmlet restore --volume" in questions[0]
     assert "shop_data" in shown.stdout
@@ -167,9 +167,9 @@ def test_node_forget_prompt_names_the_data_on_the_node(agent: OneNode, monkeypat
 def test_node_forget_names_the_backups_on_the_node(agent: OneNode) -> None:
     agent.retained_data = ["backups of volume shop_data"]
 
-    assert "holds backups of volume shop_data" in CliRunner().invoke(app, ["node", "forget", "node1"]).stdout
+    assert "holds backups of volume shop_data" in CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).stdout
 
 
 def test_node_forget_sends_a_delete(agent: OneNode) -> None:
-    assert CliRunner().invoke(app, ["node", "forget", "node1"]).exit_code == 0
+    assert CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).exit_code == 0
     assert agent.asked == [("DELETE", "/v1/nodes/node1", b"")]

@@ -59,7 +59,7 @@ def test_unavailable_port_is_reported_with_the_affected_nodes() -> None:
 def test_different_images_under_one_tag_are_reported_with_their_nodes() -> None:
     assert differences_text(a_node("n1", "aaa"), a_node("n2", "bbb"), a_node("n3", "aaa")) == (
         "its tasks run different images named 'app:1', aaa on n1 and n3, bbb on n2: load one of them on all nodes, "
-        "then 'swarmlet service restart web.app'"
+        "then 'swarmlet restart --rolling web.app'"
     )
     assert differences_text(a_node("n1", "aaa"), a_node("n2", "aaa"), a_node("n3")) == ""
     assert differences_text(a_node("n1", "aaa"), a_node("n2", "bbb", "aarch64")) == "", "each platform has its own"

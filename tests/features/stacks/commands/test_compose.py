@@ -1,4 +1,4 @@
-"""`swarmlet stack check` and what `deploy` sends, with real files and no agent."""
+"""`swarmlet config --quiet` and what `deploy` sends, with real files and no agent."""
 
 import base64
 import io
@@ -121,7 +121,7 @@ def test_unreadable_dotenv_symlink_is_named_in_the_error(tmp_path: Path) -> None
 
 
 def test_a_good_file_is_accepted_with_its_warnings(shop: Path) -> None:
-    done = RUN.invoke(app, ["stack", "check", "-f", str(shop / "compose.yaml"), "-f", str(shop / "production.yaml")])
+    done = RUN.invoke(app, ["config", "--quiet", "-f", str(shop / "compose.yaml"), "-f", str(shop / "production.yaml")])
 
     assert done.exit_code == 0
     first, verdict = done.stdout.splitlines()
@@ -134,7 +134,7 @@ def test_a_good_file_is_accepted_with_its_warnings(shop: Path) -> None:
 def test_all_errors_are_reported(tmp_path: Path) -> None:
     (tmp_path / "one.yaml").write_text("services:\n  web: {image: x, user: 7, prots: []}\n")
 
-    done = RUN.invoke(app, ["stack", "check", "-f", str(tmp_path / "one.yaml")])
+    done = RUN.invoke(app, ["config", "--quiet", "-f", str(tmp_path / "one.yaml")])
 
     assert done.exit_code == 1
     places = [line.removeprefix(f"{tmp_path}/").partition(" ")[0] for line in done.stdout.splitlines()]
@@ -146,7 +146,7 @@ def test_findings_are_available_as_json(tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text("services:\n  web: {image: x, runtime: x, colour: blue}\n")
 
-    done = RUN.invoke(app, ["stack", "check", "-f", str(file), "--output", "json"])
+    done = RUN.invoke(app, ["config", "--quiet", "-f", str(file), "--output", "json"])
 
     assert done.exit_code == 1
     view = json.loads(done.stdout)
@@ -160,4 +160,4 @@ def test_findings_are_available_as_json(tmp_path: Path) -> None:
 
 
 def test_a_file_that_is_not_there_is_a_usage_error(tmp_path: Path) -> None:
-    assert RUN.invoke(app, ["stack", "check", "-f", str(tmp_path / "nothing.yaml")]).exit_code == 2
+    assert RUN.invoke(app, ["config", "--quiet", "-f", str(tmp_path / "nothing.yaml")]).exit_code == 2

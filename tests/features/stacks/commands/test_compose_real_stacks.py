@@ -1,4 +1,4 @@
-"""`swarmlet stack check` accepts real-world stacks and gives each warning a key and a line."""
+"""`swarmlet config --quiet` accepts real-world stacks and gives each warning a key and a line."""
 
 import json
 from pathlib import Path
@@ -16,8 +16,8 @@ NEEDING_THE_HOST = ("minecraft", "plex", "traefik-golang", "wireguard")
 @pytest.mark.parametrize("path", STACKS, ids=lambda path: path.stem)
 def test_a_real_stack_is_accepted_by_the_command(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PLEX_MEDIA_PATH", "/srv/media")
-    shown = CliRunner().invoke(app, ["stack", "check", "-f", str(path)])
-    view = json.loads(CliRunner().invoke(app, ["stack", "check", "-f", str(path), "--output", "json"]).stdout)
+    shown = CliRunner().invoke(app, ["config", "--quiet", "-f", str(path)])
+    view = json.loads(CliRunner().invoke(app, ["config", "--quiet", "-f", str(path), "--output", "json"]).stdout)
 
     assert (shown.exit_code, view["accepted"]) == ((1, False) if path.stem in NEEDING_THE_HOST else (0, True))
     lines = path.read_text().splitlines()

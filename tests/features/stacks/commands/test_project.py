@@ -92,8 +92,8 @@ def test_deploy_without_arguments_deploys_the_current_directory(raw_peer: Callab
 def test_the_override_file_is_merged_only_without_an_explicit_file() -> None:
     write({"compose.yaml": WEB, "compose.override.yaml": "services: {web: {image: 'web:2'}}"})
 
-    assert "web:2" in CliRunner().invoke(app, "stack config").stdout
-    assert "web:1" in CliRunner().invoke(app, "stack config -f compose.yaml").stdout
+    assert "web:2" in CliRunner().invoke(app, "config").stdout
+    assert "web:1" in CliRunner().invoke(app, "config -f compose.yaml").stdout
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_the_override_file_is_merged_only_without_an_explicit_file() -> None:
     [
         ("deploy", "there is no compose.yaml"),
         ("plan shop", "there is no compose.yaml"),
-        ("stack check", "there is no compose.yaml"),
+        ("config --quiet", "there is no compose.yaml"),
         ("deploy prod.yaml", "use -f prod.yaml"),
     ],
 )
@@ -118,7 +118,7 @@ def test_config_prints_the_resolved_file_and_warns_on_standard_error() -> None:
     override = "x-note: 1\nservices: {web: {ports: ['80:80'], environment: {V: 1.10}}}"
     write({"compose.yaml": base, "compose.override.yaml": override, ".env": "TAG=2", "a.env": "PASSWORD=hush"})
 
-    hidden, revealed = (CliRunner().invoke(app, f"stack config shop {option}") for option in ("", "--reveal"))
+    hidden, revealed = (CliRunner().invoke(app, f"config shop {option}") for option in ("", "--reveal"))
 
     assert revealed.stdout == (
         'name: shop\nservices:\n  web:\n    image: web:2\n    ports:\n      - "80:80"\n'
@@ -132,7 +132,7 @@ def test_config_prints_the_resolved_file_and_warns_on_standard_error() -> None:
 def test_config_prints_nothing_for_an_invalid_file() -> None:
     write({"compose.yaml": "services: {web: {image: x, prots: []}}"})
 
-    done = CliRunner().invoke(app, "stack config")
+    done = CliRunner().invoke(app, "config")
 
     assert (done.exit_code, done.stdout) == (1, "")
     assert "services.web.prots: unknown key" in f"{done.stderr}{done.exception}"

@@ -52,7 +52,7 @@ def test_retry_of_a_service_with_several_tasks_says_how_to_name_one(
     listing = Listing[TaskView](revision=3, items=[a_task("t1"), a_task("t2", slot=2)])
     monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_http_response(200, listing.model_dump_json())).address)
 
-    refusal = CliRunner().invoke(app, ["task", "retry", "shop.web"]).exception
+    refusal = CliRunner().invoke(app, ["restart", "shop.web"]).exception
 
     assert str(refusal) == "'shop.web' has 2 tasks: specify one, such as shop.web.1 or t1"
 
@@ -82,7 +82,7 @@ def test_top_says_which_tasks_are_near_a_limit(table: Table) -> None:
 def test_scale_accepts_docker_syntax(arguments: str, counts: dict[str, int], raw_peer: Callable[..., RawPeer]) -> None:
     agent = raw_peer(an_http_response(200, '{"revision": 1}'))
 
-    result = CliRunner().invoke(app, f"service scale --detach {arguments}", env={"SWARMLET_ADDR": agent.address})
+    result = CliRunner().invoke(app, f"scale --detach {arguments}", env={"SWARMLET_ADDR": agent.address})
 
     assert agent.asked == [f"PATCH /v1/services/{service}" for service in counts]
     assert result.stdout.splitlines() == [
@@ -96,6 +96,6 @@ def test_scale_accepts_docker_syntax(arguments: str, counts: dict[str, int], raw
 def test_invalid_scale_changes_nothing(arguments: str, raw_peer: Callable[..., RawPeer]) -> None:
     agent = raw_peer(an_http_response(200, '{"revision": 1}'))
 
-    result = CliRunner().invoke(app, f"service scale {arguments}", env={"SWARMLET_ADDR": agent.address})
+    result = CliRunner().invoke(app, f"scale {arguments}", env={"SWARMLET_ADDR": agent.address})
 
     assert (result.exit_code, agent.asked) == (2, [])

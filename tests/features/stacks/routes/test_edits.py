@@ -69,7 +69,7 @@ async def test_edit_changes_only_what_was_edited_also_the_second_time(cluster: C
 
 async def test_edit_takes_stored_variables_and_keeps_a_rotated_secret(cluster: Cluster) -> None:
     request = await deploy_project(cluster)
-    assert "FAILED" not in await cluster.run("stack env set shop A=2 TOKEN=stored-secret")
+    assert "FAILED" not in await cluster.run("env set --stack shop A=2 TOKEN=stored-secret")
     rotated = await cluster.api.post("/v1/secrets/shop:from_file/rotate", json={"value": "cm90YXRlZA=="})
 
     await send(cluster, request)
@@ -200,7 +200,7 @@ async def test_variable_is_not_changed_over_a_value_that_the_caller_has_not_seen
 
 async def test_plan_shows_stored_values_only_on_request_and_never_those_that_sound_secret(cluster: Cluster) -> None:
     assert "FAILED" not in await cluster.run("deploy --detach", A="1")
-    await cluster.run("stack env set shop A=stored-greeting B=stored-password")
+    await cluster.run("env set --stack shop A=stored-greeting B=stored-password")
     compose = "services: {web: {image: 'web:1', environment: {A: $A, PASSWORD: $B}}}"
 
     async def plan(**fields: object) -> str:

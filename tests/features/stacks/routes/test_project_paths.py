@@ -617,7 +617,7 @@ async def test_configs_of_a_task_are_limited_together(project: Project) -> None:
     project.write("compose.yaml", json.dumps(document).encode())
     project.write("big", bytes(128 << 10))
     status, output = await project.run(
-        "config", "create", "big", "--file", str(project.folder / "big"), "--stack", "shop"
+        "secret", "create", "--config", "big", "--file", str(project.folder / "big"), "--stack", "shop"
     )
     assert status == 0, output
 
@@ -628,13 +628,13 @@ async def test_configs_of_a_task_are_limited_together(project: Project) -> None:
 
 async def test_refusal_prints_the_command_that_allows_a_host_path(project: Project) -> None:
     project.mount("/srv/shop/db:/data")
-    for arguments in (("stack", "check"), ("deploy", "--detach")):
+    for arguments in (("config", "--quiet"), ("deploy", "--detach")):
         status, output = await project.run(*arguments)
-        assert status == 1 and "swarmlet policy allow-path shop /srv/shop/db" in output
-    assert (await project.run("stack", "check", "--no-policy"))[0] == 0
+        assert status == 1 and "swarmlet policy allow shop /srv/shop/db" in output
+    assert (await project.run("config", "--quiet", "--no-policy"))[0] == 0
 
-    await project.run("policy", "allow-path", "shop", "/srv/shop")
+    await project.run("policy", "allow", "shop", "/srv/shop")
 
     await project.deploy()
     assert "host paths: /srv/shop" in (await project.run("policy", "inspect"))[1]
-    assert "would be refused: shop.web" in (await project.run("policy", "revoke-path", "shop", "/srv/shop", "--yes"))[1]
+    assert "would be refused: shop.web" in (await project.run("policy", "revoke", "shop", "/srv/shop", "--yes"))[1]

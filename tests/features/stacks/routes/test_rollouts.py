@@ -74,7 +74,7 @@ async def test_history_lists_revisions_and_a_rollback_adds_one(tmp_path: Path) -
         assert reply.status == 200
         await all_is_rolled_out(agent)
 
-        answer = await (await client.get("/v1/stacks/shop/history")).json()
+        answer = await (await client.get("/v1/services/shop.web/history")).json()
         service = await the_service(client)
 
     history = Listing[RevisionView].model_validate(answer).items
@@ -150,10 +150,10 @@ async def test_history_names_the_changed_fields_but_not_their_values(tmp_path: P
             await client.put("/v1/stacks/shop", data=text, headers=YAML)
             await all_is_rolled_out(agent)
 
-        history = await asyncio.to_thread(CliRunner().invoke, app, "service history shop", env=cli_environment(client))
-        task = await asyncio.to_thread(CliRunner().invoke, app, "task inspect shop.web.1", env=cli_environment(client))
+        history = await (await client.get("/v1/services/shop.web/history")).json()
+        task = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop.web.1", env=cli_environment(client))
 
-    _, second, first = history.stdout.splitlines()
+    second, first = map(json.dumps, history["items"])
     assert "limits.cpus" in second and "environment.MODE" in second and "limits" not in first
     assert "SAME" not in second and "hush" not in second
     assert json.loads(task.stdout)["cpus_limit"] == 0.5

@@ -71,26 +71,26 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 async def test_values_come_from_arguments_standard_input_and_a_file(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "env").write_text("A=file\nD='$x y'\n")
 
-    output = await cluster.run(f"stack env set shop A=a=b B C= --file {tmp_path}/env", "two\nlines\n")
+    output = await cluster.run(f"env set --stack shop A=a=b B C= --file {tmp_path}/env", "two\nlines\n")
 
     assert output == "shop: set A, B, C, D; this takes effect at the next deploy, or now if it follows Git\n"
     assert await cluster.reveal() == {"A": "a=b", "B": "two\nlines", "C": "", "D": "$x y"}
-    assert "a=b" in await cluster.run("stack env ls shop --reveal")
-    assert "is empty" in await cluster.run("stack env set shop A")
+    assert "a=b" in await cluster.run("env ls --stack shop --reveal")
+    assert "is empty" in await cluster.run("env set --stack shop A")
 
 
 async def test_generating_again_changes_nothing(cluster: Cluster) -> None:
-    await cluster.run("stack env set shop --generate A --generate B")
+    await cluster.run("env set --stack shop --generate A --generate B")
     stored, values = cluster.stored, await cluster.reveal()
 
-    assert "nothing changed" in await cluster.run(f"stack env set shop --generate A B={values['B']}")
+    assert "nothing changed" in await cluster.run(f"env set --stack shop --generate A B={values['B']}")
     assert cluster.stored == stored
     assert len(values["A"]) == 64 and values["A"] != values["B"]
 
 
 async def test_shell_overrides_stored_variables_which_override_dot_env(cluster: Cluster) -> None:
     await asyncio.to_thread(Path(".env").write_text, "A=file\nB=file\nC=file-${B}\n")
-    await cluster.run("stack env set shop A=stored B=stored")
+    await cluster.run("env set --stack shop A=stored B=stored")
 
     output = await cluster.run("deploy --detach", A="shell")
 
@@ -102,27 +102,27 @@ async def test_shell_overrides_stored_variables_which_override_dot_env(cluster: 
 async def test_stored_variables_stand_in_for_a_missing_dot_env(cluster: Cluster, env_file: str) -> None:
     compose = f"name: shop\nservices: {{web: {{image: 'web:1', env_file: {env_file}}}}}\n"
     await asyncio.to_thread(Path("compose.yaml").write_text, compose)
-    await cluster.run(f"stack env set shop A={VALUE} 'B=$x # y'")
+    await cluster.run(f"env set --stack shop A={VALUE} 'B=$x # y'")
 
     await cluster.run("deploy --detach")
 
     assert cluster.environment == {"A": VALUE, "B": "$x # y"}
-    assert VALUE not in await cluster.run("stack source shop --reveal")
-    assert await cluster.run("stack source shop --file compose.yaml") == compose
+    assert VALUE not in await cluster.run("history --source shop --reveal")
+    assert await cluster.run("history --source shop --file compose.yaml") == compose
 
 
 async def test_project_keeps_its_declared_name_when_a_required_variable_is_only_stored(cluster: Cluster) -> None:
     compose = COMPOSE.replace('"web:1"', '"web:${A:?}", ports: ["${PORT:?}:80"]') + "include: ['${MORE:?}']\n"
     await asyncio.to_thread(Path("more.yaml").write_text, "services: {db: {image: 'db:1'}}")
     await asyncio.to_thread(Path("compose.yaml").write_text, compose)
-    await cluster.run("stack env set shop A=1 PORT=8080 MORE=more.yaml")
+    await cluster.run("env set --stack shop A=1 PORT=8080 MORE=more.yaml")
 
     assert "changed: shop.db, shop.web" in await cluster.run("deploy --detach")
 
 
 async def test_agent_fills_in_variables_and_secrets_as_the_cli_does(cluster: Cluster) -> None:
     compose = COMPOSE.replace("image:", "secrets: [key], image:") + "secrets: {key: {environment: KEY}}\n"
-    await cluster.run(f"stack env set shop A=stored B=stored C=stored KEY={VALUE}")
+    await cluster.run(f"env set --stack shop A=stored B=stored C=stored KEY={VALUE}")
 
     response = await cluster.api.put("/v1/stacks/shop", json={"compose": compose, "variables": {"B": "sent"}})
 
@@ -133,11 +133,15 @@ async def test_agent_fills_in_variables_and_secrets_as_the_cli_does(cluster: Clu
 
 
 async def test_values_are_in_no_listing_plan_source_or_stored_object(cluster: Cluster) -> None:
-    await cluster.run(f"stack env set shop A={VALUE}-old")
+    await cluster.run(f"env set --stack shop A={VALUE}-old")
     await cluster.run("deploy --detach")
-    commands = f"stack env set shop A={VALUE} --dry-run", f"stack env set shop A={VALUE}", "stack env ls shop -o json"
+    commands = (
+        f"env set --stack shop A={VALUE} --dry-run",
+        f"env set --stack shop A={VALUE}",
+        "env ls --stack shop -o json",
+    )
 
-    outputs = [await cluster.run(line) for line in (*commands, "stack source shop", "plan -o json")]
+    outputs = [await cluster.run(line) for line in (*commands, "history --source shop", "plan -o json")]
 
     assert not [output for output in outputs[:-1] if output.startswith("FAILED")]
     assert "environment.A" in outputs[-1]
@@ -149,30 +153,30 @@ async def test_file_is_read_without_an_agent_until_it_needs_a_variable(cluster: 
     offline = partial(cluster.run, SWARMLET_ADDR=f"unix://{tmp_path}/absent.sock")
 
     assert "no service has 'build'" in await offline("image build", A="a", B="b", C="c")
-    assert "compose.yaml" in await offline("stack check", A="a")
+    assert "compose.yaml" in await offline("config --quiet", A="a")
     assert "cannot connect" in await offline("image build")
 
 
 async def test_clone_gets_the_variables_that_were_not_set_for_it(cluster: Cluster) -> None:
-    await cluster.run("stack env set shop A=parent B=parent")
-    await cluster.run("stack env set copy B=own")
+    await cluster.run("env set --stack shop A=parent B=parent")
+    await cluster.run("env set --stack copy B=own")
     await cluster.run("deploy --detach")
 
-    await cluster.run("stack clone shop copy --detach")
-    await cluster.run("stack env set copy --generate A")
+    await cluster.run("preview create shop copy --detach")
+    await cluster.run("env set --stack copy --generate A")
 
     assert await cluster.reveal("copy") == {"A": "parent", "B": "own"}
 
 
 async def test_clone_reads_neither_later_values_nor_those_of_the_next_stack_with_that_name(cluster: Cluster) -> None:
-    await cluster.run("stack env set shop A=old")
+    await cluster.run("env set --stack shop A=old")
     await cluster.run("deploy --detach")
-    await cluster.run("stack clone shop copy --detach")
+    await cluster.run("preview create shop copy --detach")
 
-    await cluster.run("stack env set shop A=rotated B=added")
+    await cluster.run("env set --stack shop A=rotated B=added")
     assert await cluster.reveal("copy") == {"A": "old"}
     await cluster.api.delete("/v1/stacks/shop")
-    await cluster.run("stack env set shop C=unrelated")
+    await cluster.run("env set --stack shop C=unrelated")
     assert await cluster.reveal("copy") == {"A": "old"}
 
 
@@ -189,12 +193,12 @@ async def test_clone_reads_neither_later_values_nor_those_of_the_next_stack_with
     ],
 )
 async def test_invalid_change_stores_nothing(cluster: Cluster, arguments: str, error: str) -> None:
-    assert error in await cluster.run(f"stack env set {arguments}")
+    assert error in await cluster.run(f"env set --stack {arguments}")
     assert not cluster.state.tables[STACK_VARIABLES].objects
 
 
 async def test_viewer_lists_names_but_neither_reads_nor_sets_values(cluster: Cluster) -> None:
-    await cluster.run(f"stack env set shop A={VALUE}")
+    await cluster.run(f"env set --stack shop A={VALUE}")
     response = await cluster.api.post("/v1/access/tokens", json={"name": "v", "role": "viewer", "stacks": ["shop"]})
     headers = {"Authorization": f"Bearer {(await response.json())['credential']}"}
 
@@ -207,17 +211,17 @@ async def test_viewer_lists_names_but_neither_reads_nor_sets_values(cluster: Clu
 
 @pytest.mark.parametrize("is_deployed", [False, True])
 async def test_variables_are_charged_to_their_stack_and_removed_with_it(cluster: Cluster, is_deployed: bool) -> None:
-    await cluster.run("stack env set shop A=" + "x" * 10_000)
+    await cluster.run("env set --stack shop A=" + "x" * 10_000)
     assert measure_stored_bytes(cluster.state, cluster.agent.consensus.store, "shop") > 10_000
     if is_deployed:
         assert "changed: shop.web" in await cluster.run("deploy --detach")
 
-    assert "shop: removed" in await cluster.run("stack rm shop")
+    assert "shop: removed" in await cluster.run("rm shop")
     assert not cluster.state.tables[STACK_VARIABLES].objects
 
 
 async def test_key_rotation_keeps_the_values_and_their_time(cluster: Cluster) -> None:
-    await cluster.run(f"stack env set shop A={VALUE}")
+    await cluster.run(f"env set --stack shop A={VALUE}")
     before = cluster.stored.value
     for recipients in ([AGE_RECIPIENT], []):  # a former recipient knows the data key
         assert (await cluster.api.put("/v1/recipients", json={"recipients": recipients})).ok
@@ -232,12 +236,12 @@ async def test_key_rotation_keeps_the_values_and_their_time(cluster: Cluster) ->
 
 
 async def test_lost_values_stop_deploys_until_each_is_set_or_unset(cluster: Cluster) -> None:
-    await cluster.run("stack env set shop A=a B=b")
+    await cluster.run("env set --stack shop A=a B=b")
     await cluster.submit(cluster.stored.build_update(values=Ciphertext(by=DataKeyId("lost"), text="AAAA")))
 
-    await cluster.run("stack env set shop A=again")
+    await cluster.run("env set --stack shop A=again")
 
     assert "has lost B in a restore" in await cluster.run("deploy --detach")
-    await cluster.run("stack env unset shop B")
+    await cluster.run("env unset --stack shop B")
     await cluster.run("deploy --detach")
     assert cluster.environment == {"A": "again", "B": ""}

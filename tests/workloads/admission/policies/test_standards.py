@@ -85,7 +85,7 @@ def assert_refused(cluster: FakeCluster, parsed: ParsedStack, rules: str) -> Non
     for violation in found.values():
         assert parsed.source_location_of("app", violation.key).line == 4
         assert "; write " in violation.message or "; remove " in violation.message
-        command = "allow-path web /srv" if "'/srv';" in violation.message else f"allow web.app {rules}"
+        command = "allow web /srv" if "'/srv';" in violation.message else f"allow web.app {rules}"
         assert f"swarmlet policy {command}" in violation.message
 
 

@@ -99,7 +99,7 @@ def test_command_waits_for_the_data_node_without_a_service_problem() -> None:
     cluster = deployed(with_volume())
     assert cluster.commit(nodes.build_node_update(cluster.state, "n2", cordoned=True))
     start(cluster)
-    assert "swarmlet node uncordon n2" in the_run(cluster).reason
+    assert "swarmlet machine uncordon n2" in the_run(cluster).reason
     assert (its_tasks(cluster), cluster.settle().problems) == ([], {})
 
     assert cluster.commit(nodes.build_node_update(cluster.state, "n2", cordoned=False))

@@ -38,7 +38,7 @@ def set_role(cluster: FakeCluster, node: NodeId, role: NodeRole) -> None:
 def test_t2_5_a_worker_is_not_put_on_the_voter_list() -> None:
     cluster = a_cluster()
 
-    with assert_refused("not-a-voter", match="swarmlet node promote w"):
+    with assert_refused("not-a-voter", match="swarmlet machine promote w"):
         voters.pin_voters(cluster.state, cluster.observed, VOTING, [A, B, W])
 
 

@@ -100,7 +100,7 @@ def test_a_volume_outlives_its_node_until_it_is_removed_and_the_old_copy_is_neve
     [
         (VOLUME, "until its volumes have moved (web_data)"),
         (ANONYMOUS, "until its volumes have moved"),
-        (PATH, "'swarmlet node drain n2 --deadline 0'"),
+        (PATH, "'swarmlet machine drain n2 --deadline 0'"),
     ],
     ids=["named", "anonymous", "path"],
 )
@@ -123,7 +123,7 @@ def test_the_deadline_of_a_drain_stops_the_task_until_the_node_is_uncordoned(mou
     assert ("until the drain's deadline" if mount is PATH else "until its volumes have moved") in problem(cluster)
 
     cluster.now += 60
-    assert "run 'swarmlet node uncordon n2'" in problem(cluster)
+    assert "run 'swarmlet machine uncordon n2'" in problem(cluster)
     assert where(cluster) == []
 
     cordon(cluster, False)
@@ -149,7 +149,7 @@ def test_a_deploy_to_a_cordoned_node_keeps_the_old_task_running(mount: Mount, ro
     before = cluster.running()
     cordon(cluster)
 
-    assert "(is cordoned): run 'swarmlet node uncordon n2'" in deploy(cluster, stateful(mount, "2", rollout=rollout))
+    assert "(is cordoned): run 'swarmlet machine uncordon n2'" in deploy(cluster, stateful(mount, "2", rollout=rollout))
     assert cluster.running() == before
 
     cordon(cluster, False)

@@ -22,7 +22,7 @@ def examine_unschedulable(service: ServiceFacts) -> Hypothesis | None:
         summary = "waits for the node that has its data"
         advice = "uncordon that node or free capacity there, or move the data with 'swarmlet volume move'"
     evidence = (service.problem, *nodes)
-    command = f"swarmlet service explain {service.id}"
+    command = f"swarmlet explain {service.id}"
     return Hypothesis(RootCause.UNSCHEDULABLE, EvidenceStrength.MEASURED, summary, evidence, advice, command)
 
 
@@ -30,15 +30,15 @@ def examine_no_tasks(service: ServiceFacts) -> Hypothesis | None:
     """Return a possible cause of client failures if the service is stopped, scaled to 0 or has completed."""
     if service.is_stopped:
         reason = "it is stopped"
-        command = f"swarmlet stack start {service.id}"
+        command = f"swarmlet start {service.id}"
     elif service.replicas == 0:
         reason = "it is scaled to 0"
-        command = f"swarmlet service scale {service.id} 1"
+        command = f"swarmlet scale {service.id} 1"
     elif not service.is_job and (statuses := [task.status for task in service.tasks if task.is_desired]):
         if not all(status and status.phase == "exited" and status.exit_code == 0 for status in statuses):
             return None
         reason = "all have exited with status 0"
-        command = f"swarmlet service restart {service.id}"
+        command = f"swarmlet restart --rolling {service.id}"
     else:
         return None
     summary = f"has no tasks: {reason}"
@@ -72,7 +72,7 @@ def examine_published_port_taken(service: ServiceFacts) -> Hypothesis | None:
         "publishes a port that a node can't listen on",
         service.closed_ports[:NODES_SHOWN_MAX],
         "stop the other program on that node ('ss -ltnp' shows it), or publish another port",
-        f"swarmlet service inspect {service.id}",
+        f"swarmlet inspect {service.id}",
     )
 
 
@@ -93,7 +93,9 @@ def examine_node_down(host: HostFacts) -> Hypothesis | None:
         return None
     advice = "check the host, its network and its agent (systemctl status swarmlet)"
     evidence = ("the other nodes cannot reach it",)
-    return Hypothesis(RootCause.NODE_DOWN, EvidenceStrength.MEASURED, "is down", evidence, advice, "swarmlet node ls")
+    return Hypothesis(
+        RootCause.NODE_DOWN, EvidenceStrength.MEASURED, "is down", evidence, advice, "swarmlet machine ls"
+    )
 
 
 def examine_engine_down(host: HostFacts) -> Hypothesis | None:

@@ -68,7 +68,7 @@ class ExitZeroLoopRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that keeps exiting successfully and being restarted, or a server that has exited."""
 
     cause = RootCause.EXIT_ZERO_LOOP
-    command = "swarmlet service inspect {service}"
+    command = "swarmlet inspect {service}"
     advice = "keep a server in the foreground; for work that runs to completion, remove `restart` or make it a job"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:

@@ -64,7 +64,7 @@ class BadImageRule(TaskDiagnosisRule):
     """Diagnosis rule for an image that cannot be pulled."""
 
     cause = RootCause.BAD_IMAGE
-    command = "swarmlet task retry {task}"
+    command = "swarmlet restart {task}"
     advice = "correct the name and tag in `image`, or push the image and retry"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
@@ -87,7 +87,7 @@ class BadImageRule(TaskDiagnosisRule):
 class MessageRule(TaskDiagnosisRule):
     """Diagnosis rule for an error message that a fact confirms."""
 
-    command = "swarmlet service inspect {service}"
+    command = "swarmlet inspect {service}"
 
     def __init__(
         self, cause: RootCause, summary: str, advice: str, *checks: Callable[[TaskUnderDiagnosis, DiagnosticClue], str]

@@ -1,1 +1,1 @@
-"""`swarmlet stack migrate`. `core` makes the decisions, `workflow` orders the steps, and the rest drives programs."""
+"""`swarmlet kubernetes migrate`. `core` decides, `workflow` orders the steps, and the rest drives programs."""

@@ -1,4 +1,4 @@
-"""`swarmlet stack migrate` and `unlock`."""
+"""`swarmlet kubernetes migrate` and `unlock`."""
 
 import signal
 import sys
@@ -104,7 +104,7 @@ def migrate(
             confirm_data_loss(steps, f"Migrate {stack} to {destination}?", yes)
             migration.run()
             still_running = "Services and jobs without volumes still run on swarmlet"
-            advice = f"send clients to Kubernetes, then run 'swarmlet stack rm {stack}', which keeps the volumes"
+            advice = f"send clients to Kubernetes, then run 'swarmlet rm {stack}', which keeps the volumes"
             print_result(result, [f"{stack}: ready in {destination}", f"{still_running}: {advice}."])
     except (SwarmletError, KeyboardInterrupt):
         _warn_if_locked(client, stack)
@@ -115,14 +115,14 @@ def _warn_if_locked(client: ApiClient, stack: str) -> None:
     """Warn the user if a failed migration has left the stack's volumes locked, and thus its services stopped."""
     with suppress(SwarmletError):
         if any(volume.lock for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))):
-            remedy = "repeat this command to finish, or see 'swarmlet stack unlock --help'"
+            remedy = "repeat this command to finish, or see 'swarmlet kubernetes unlock --help'"
             print(
                 f"warning: the volumes of {stack} are locked, so their services are stopped: {remedy}", file=sys.stderr
             )
 
 
 def unlock(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
-    """Unlock a stack's volumes after 'stack migrate', so that its services run on swarmlet again.
+    """Unlock a stack's volumes after 'kubernetes migrate', so that its services run on swarmlet again.
 
     They continue with the data that they had when they were locked. Nothing is copied back, and Kubernetes is not
     changed: stop the stack there first.

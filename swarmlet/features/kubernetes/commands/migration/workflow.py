@@ -6,7 +6,7 @@
 4. Commit, then apply the entry points.
 
 A failure before the commit stops the workloads and unlocks the source. After the commit, there is no rollback.
-The record and the lock change only by compare-and-swap. Once a second `stack migrate` has taken over, the first can
+The record and the lock change only by compare-and-swap. Once a second `migrate` has taken over, the first can
 therefore neither commit nor unlock.
 """
 
@@ -123,7 +123,7 @@ class Migration:
 
         export = source.call(EXPORT_KUBERNETES, self._stack, query=ExportQuery(**dict(self._options.export)))
         if not export.documents:
-            raise ActionFailed("CannotMigrate", f"the export is empty: see 'swarmlet stack export {self._stack}'")
+            raise ActionFailed("CannotMigrate", f"the export is empty: see 'swarmlet kubernetes export {self._stack}'")
         record = self._record_store.read() or Record(id=secrets.token_hex(6))
         volumes = {volume.name: volume for volume in source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack))}
 
@@ -175,7 +175,7 @@ class Migration:
             self._set_lock(str(lock), expected=plan.current_lock)
         for image in plan.export.images:
             copy_image(self._client, image, self._progress)
-        # Rewriting the record fails if another `stack migrate` has taken over meanwhile. That keeps this run from
+        # Rewriting the record fails if another `kubernetes migrate` has taken over meanwhile. That keeps this run from
         # deleting the other run's workloads, which may be serving clients.
         self._update_record()
         delete_workloads(kubectl, self._record.id, timeout_s)
@@ -200,7 +200,7 @@ class Migration:
         self._update_record(is_committed=True)
 
     def _apply_workloads(self, names: Sequence[str]) -> None:
-        """Apply the named workloads, unless another `stack migrate` has taken over meanwhile."""
+        """Apply the named workloads, unless another `kubernetes migrate` has taken over meanwhile."""
         self._update_record()
         self._apply_unless_foreign(document for document in self._documents if name_of(document) in names)
 

@@ -102,7 +102,7 @@ def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: b
     try:
         (host,) = logins.open([destination])
     except ActionFailed as error:
-        remedy = f"if the host is gone for good, use 'swarmlet node rm {node.name}'"
+        remedy = f"if the host is gone for good, use 'swarmlet machine rm --force {node.name}'"
         raise ActionFailed(error.kind, f"{error}; {remedy}") from error
     host_node_id = steps.inspect_host(host).node_id
     # Never uninstall from the wrong host. A host without a node ID is accepted only if the node is down, which is the
@@ -129,7 +129,9 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> None:
     """Drain and remove a node, after which its pool deletes its server."""
     if node.retained_data:
         loss = f"deleting the server of {node.name} would destroy {', '.join(node.retained_data)}"
-        raise ActionFailed("DataOnNode", f"{loss}: to give them up, drain the node and run 'swarmlet node rm'")
+        raise ActionFailed(
+            "DataOnNode", f"{loss}: to give them up, drain the node and run 'swarmlet machine rm --force'"
+        )
     confirm(f"Drain {node.name} and delete its server?", yes)
     if not DRY_RUN.get():
         _drain_and_remove(client, node)
@@ -166,7 +168,7 @@ def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
     other_nodes = [other for other in client.latest.call(LIST_NODES) if other.id != node.id]
     if not any(other.node_role == "voter" and other.liveness == "alive" for other in other_nodes):
         remedy = (
-            "promote another with 'swarmlet node promote', or end the cluster with 'swarmlet uninstall' on the host"
+            "promote another with 'swarmlet machine promote', or end the cluster with 'swarmlet uninstall' on the host"
         )
         raise ActionFailed("LastVoter", f"{node.name} is the last live voter: {remedy}")
 

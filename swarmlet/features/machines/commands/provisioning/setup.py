@@ -411,7 +411,7 @@ def _describe_plan(
         yield f"{plan.ssh}: {role} {plan.name} at {plan.address}: {', '.join(plan.steps) or 'up to date'}"
         if reach.is_outbound_only(plan.name):
             yield f"  {reach.describe_silence(plan.name)}, so it works over connections that it opens"
-            yield f"  to make it a voter, open or forward these ports, and run 'swarmlet node promote {plan.name}'"
+            yield f"  to make it a voter, open or forward these ports, and run 'swarmlet machine promote {plan.name}'"
         elif plan.address == str(facts.nat_address):
             yield f"  {plan.address} is on none of its interfaces: it advertises that address, as behind 1:1 NAT"
         for collision in facts.collisions:

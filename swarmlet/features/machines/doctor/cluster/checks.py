@@ -81,7 +81,7 @@ def _check_nodes(nodes: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
             )
         else:
             yield CheckProblem(
-                "warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node rm {node.name}`"
+                "warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet machine rm --force {node.name}`"
             )
 
 

@@ -16,7 +16,7 @@ export const scale = ({ id, desired }: api.ServiceView): Action => ({
     method: "PATCH",
     path: `/v1/services/${id}`,
     body: { replicas: Number(replicas) } satisfies api.ScaleRequest,
-    command: `swarmlet service scale ${id}=${replicas}`,
+    command: `swarmlet scale ${id}=${replicas}`,
   }),
 });
 
@@ -25,7 +25,7 @@ export const restart = (id: string): Action => ({
   label: "Restart",
   description: "Replace all tasks, following the service's update policy.",
   isDestructive: true,
-  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet service restart ${id}` }),
+  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet restart --rolling ${id}` }),
 });
 
 const ROLLOUT_CONTROLS = {
@@ -50,7 +50,7 @@ export function controlRollout(id: string, shown: api.RolloutView, label: keyof 
       method: "POST",
       path: `/v1/services/${id}/rollout`,
       body: { action } satisfies api.RolloutRequest,
-      command: `swarmlet service rollout ${action} ${id}`,
+      command: `swarmlet service ${action} ${id}`,
     }),
   };
 }
@@ -69,7 +69,7 @@ export const drain = ({ id, name }: api.NodeView): Action => ({
   permission: "operate",
   isDestructive: true,
   preview: PLAN,
-  build: () => ({ method: "PUT", path: `/v1/nodes/${id}/drain`, command: `swarmlet node drain ${quote(name)}` }),
+  build: () => ({ method: "PUT", path: `/v1/nodes/${id}/drain`, command: `swarmlet machine drain ${quote(name)}` }),
 });
 
 export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
@@ -81,7 +81,7 @@ export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
     method: "PATCH",
     path: `/v1/nodes/${id}`,
     body: { cordoned: !cordoned } satisfies Partial<api.NodeChange>,
-    command: cordoned ? `swarmlet node uncordon ${quote(name)}` : `swarmlet node cordon ${quote(name)}`,
+    command: cordoned ? `swarmlet machine uncordon ${quote(name)}` : `swarmlet machine cordon ${quote(name)}`,
   }),
 });
 

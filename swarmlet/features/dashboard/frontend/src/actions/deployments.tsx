@@ -100,6 +100,6 @@ export const redeployBranch = (stack: string): Action => ({
   label: "Redeploy",
   target: stack,
   description: "Deploy the branch's newest commit again. If following is paused, this also resumes it.",
-  build: () => ({ method: "POST", path: pathOf(stack, "/git/resume"), command: `swarmlet stack resume ${stack}` }),
+  build: () => ({ method: "POST", path: pathOf(stack, "/git/resume"), command: `swarmlet git resume ${stack}` }),
   onDone: () => void (location.hash = pageUrl("stacks", stack)),
 });

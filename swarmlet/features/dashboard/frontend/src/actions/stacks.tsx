@@ -37,7 +37,7 @@ export const controlStack = (stack: string, label: keyof typeof CONTROLS): Actio
   build: () => ({
     method: "POST",
     path: pathOf(stack, `/${label.toLowerCase()}`),
-    command: `swarmlet stack ${label.toLowerCase()} ${stack}`,
+    command: `swarmlet ${label.toLowerCase()} ${stack}`,
   }),
 });
 
@@ -50,7 +50,7 @@ export const removeStack = ({ name, parent }: api.StackView): Action => ({
   isDestructive: true,
   fields: [{ label: `Type ${name} to confirm`, pattern: name }],
   preview: PLAN,
-  build: () => ({ method: "DELETE", path: pathOf(name), command: `swarmlet stack rm ${name}` }),
+  build: () => ({ method: "DELETE", path: pathOf(name), command: `swarmlet rm ${name}` }),
   onDone: () => void (location.hash = pageUrl("stacks")),
 });
 
@@ -86,7 +86,7 @@ export const cloneStack = (stack: string): Action => ({
       has_routes: !!hasRoutes,
     } satisfies Partial<api.CloneRequest>,
     command:
-      `swarmlet stack clone ${stack} ${quote(name)}` +
+      `swarmlet preview create ${stack} ${quote(name)}` +
       `${option("--ttl", hours && `${hours}h`)}${flag("--no-routes", !hasRoutes)}`,
   }),
   onDone: ({ name }: api.CloneView) => void (location.hash = pageUrl("stacks", name)),
@@ -95,7 +95,7 @@ export const cloneStack = (stack: string): Action => ({
 const TAKES_EFFECT = "This takes effect with the next deploy. A stack that follows Git is deployed again at once.";
 
 const changeVariables = (stack: string, body: Partial<api.VariablesChange>, command: string) =>
-  ({ method: "PATCH", path: pathOf(stack, "/env"), body, command: `swarmlet stack env ${command}` }) as const;
+  ({ method: "PATCH", path: pathOf(stack, "/env"), body, command: `swarmlet env ${command}` }) as const;
 
 export const addVariable = (stack: string): Action => ({
   ...onStack(stack),
@@ -111,7 +111,7 @@ export const addVariable = (stack: string): Action => ({
     changeVariables(
       stack,
       { expected: { [name]: null }, ...(isRandom ? { generate: [name] } : { values: { [name]: value } }) },
-      `set ${stack}${flag("--generate", isRandom)} ${quote(name || "NAME")}`,
+      `set --stack ${stack}${flag("--generate", isRandom)} ${quote(name || "NAME")}`,
     ),
 });
 
@@ -136,7 +136,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
       changeVariables(
         stack,
         { expected: { [name]: before }, values: { [name]: isEdit ? value : null } },
-        `${isEdit ? "set" : "unset"} ${stack} ${name}`,
+        `${isEdit ? "set" : "unset"} --stack ${stack} ${name}`,
       ),
   };
 }
@@ -207,7 +207,7 @@ export const follow = (stack: string): Action => ({
       },
     },
     command:
-      `swarmlet stack follow ${stack} ${quote(url || "URL")}${option("--branch", branch)}${option("--path", path)}` +
+      `swarmlet git connect ${stack} ${quote(url || "URL")}${option("--branch", branch)}${option("--path", path)}` +
       `${flag("--token-stdin", token)}${flag("--rehearse", rehearses)}${flag("--previews", previews)}` +
       flag("--allow-builds", builds),
   }),
@@ -240,7 +240,7 @@ const GIT_CONTROLS = {
 
 export function controlGit(stack: string, label: keyof typeof GIT_CONTROLS): Action {
   const [method, rest, description] = GIT_CONTROLS[label];
-  const command = `swarmlet stack ${label.toLowerCase()} ${stack}`;
+  const command = `swarmlet git ${label === "Unfollow" ? "disconnect" : label.toLowerCase()} ${stack}`;
   return { ...onStack(stack), label, description, build: () => ({ method, path: pathOf(stack, rest), command }) };
 }
 
@@ -255,6 +255,6 @@ export const approve = (stack: string, commit: string): Action => ({
     method: "POST",
     path: pathOf(stack, "/git/approvals"),
     body: { commit } satisfies api.ForkApprovalRequest,
-    command: `swarmlet stack approve ${stack} ${commit}`,
+    command: `swarmlet git approve ${stack} ${commit}`,
   }),
 });

@@ -38,7 +38,7 @@ function DeploymentLink({ follow: { stack, deployment } }: { follow: FollowView 
 
 /** A commit that waits is named in a remark, with the command that approves it. */
 function Approval({ follow }: { follow: FollowView }) {
-  const [, commit] = /swarmlet stack approve \S+ ([0-9a-f]{40,64})/.exec(follow.remarks.join(" ")) ?? [];
+  const [, commit] = /swarmlet git approve \S+ ([0-9a-f]{40,64})/.exec(follow.remarks.join(" ")) ?? [];
   return commit ? <ActionButton action={approve(follow.source, commit)} /> : null;
 }
 
@@ -47,7 +47,7 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
   if (!follow)
     return (
       <Card title="Repository" actions={<ActionButton action={startFollowing(stack)} primary />}>
-        <Empty command={`swarmlet stack follow ${stack} URL`}>
+        <Empty command={`swarmlet git connect ${stack} URL`}>
           This stack follows no repository. One that does is deployed after each push, and each pull request can get a
           preview with its own database.
         </Empty>

@@ -43,7 +43,7 @@ class Record(CheckedModel):
     id: str
     """Identifies the migration. The objects that it creates have this value in `OWNER_LABEL`."""
     run: str = ""
-    """Identifies the invocation of `stack migrate` that is in charge. A new one takes over from an earlier one."""
+    """Identifies the invocation of `kubernetes migrate` that is in charge. A new one takes over from an earlier one."""
     claims: list[str] = Field(default_factory=list)
     """The names of the claims into which any attempt may have copied data."""
     started: list[str] = Field(default_factory=list)
@@ -63,7 +63,7 @@ class Lock(NamedTuple):
     migration: str
     """The ID of the migration."""
     since: str
-    """The ID of the run (invocation of `stack migrate`) since which the volumes have been locked without a break."""
+    """The ID of the run (invocation of `migrate`) since which the volumes have been locked without a break."""
     run: str
     """The ID of the run that holds the lock now."""
 
@@ -125,7 +125,7 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
     if plan.current_lock and not is_own_lock:
         yield (
             f"a migration to another cluster or namespace has locked {stack}, and may have newer data: "
-            f"continue there, or run 'swarmlet stack unlock {stack}'"
+            f"continue there, or run 'swarmlet kubernetes unlock {stack}'"
         )
     if plan.record.is_committed:
         # After the commit, only the objects that admit clients (`is_entry_point`) are left to apply.
@@ -153,7 +153,7 @@ def _check_workloads(plan: Plan) -> Iterator[str]:
     for workload in plan.export.workloads:
         for dependency in workload.dependencies:
             if not dependency.workload:
-                remedy = f"see 'swarmlet stack export {stack}'"
+                remedy = f"see 'swarmlet kubernetes export {stack}'"
                 yield f"{workload.name} depends on {dependency.pod}, which the export omits: {remedy}"
 
         is_job = workload.name.startswith("job/")
@@ -210,7 +210,7 @@ def _find_obstacle(volume: VolumeView | None, *, is_mounted: bool) -> str:
         return f"is a {volume.volume_class} volume, which swarmlet cannot copy"
     if volume.state in ("pending", "unavailable"):
         return f"is {volume.state} (see 'swarmlet volume ls')"
-    return "" if is_mounted else "has no claim or no workload in the export (see 'swarmlet stack export')"
+    return "" if is_mounted else "has no claim or no workload in the export (see 'swarmlet kubernetes export')"
 
 
 def _check_storage(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str]:
