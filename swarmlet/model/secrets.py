@@ -77,8 +77,9 @@ class SecretKind(StrEnum):
 
     def format_command(self, verb: str) -> str:
         """Return the command that applies a verb such as `ls` to this kind."""
-        option = " --config" if self is SecretKind.CONFIG else ""
-        return f"swarmlet secret {verb}{option}"
+        if self is SecretKind.CONFIG:
+            return f"swarmlet secret {verb} --config"
+        return f"swarmlet secret {verb}"
 
 
 def secret_id(kind: SecretKind, name: str) -> str:

@@ -16,7 +16,6 @@ COMPOSE = "services:\n  web: {image: web:1}\n"
 ODD_NAMES = ("s?x", "s#x", "s/x", "s%2Fx", "..", "s x", "sü", "s;x", "s+x", "s&x=1")
 COMMANDS = (
     "rm",
-    "restart",
     "service pause",
     "history",
     "job run",

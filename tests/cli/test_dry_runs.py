@@ -116,7 +116,6 @@ VARIANTS = [
     ("restart", "--rolling bank.teller"),
     ("restart", FAILING_TASK),
     ("machine rm", "--force node3"),
-    ("machine rm", "node4"),
     ("policy allow", "bank /opt"),
     ("policy revoke", "bank /srv"),
     *((name, f"--config {arguments}") for name, arguments in SCENARIOS.items() if name.startswith("secret ")),
@@ -171,6 +170,17 @@ async def test_dry_run_prints_a_plan_and_changes_nothing(
     assert list_files(cluster) == files
     assert result.exit_code == 0, (result.exception, result.output)
     assert re.search(OTHER_PLANS.get(name, PLAN), result.output), result.output
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_lost_node_with_data_is_removed_only_by_force(cluster: PopulatedCluster) -> None:
+    environment = {"SWARMLET_ADDR": str(cluster.api.address), "SWARMLET_TOKEN": TOKEN}
+    store = cluster.dump()
+
+    result = await asyncio.to_thread(CliRunner().invoke, app, "machine rm node4 --yes", env=environment)
+
+    assert "node4 holds the data of bank_copied" in str(result.exception) and "--force" in str(result.exception)
+    assert cluster.dump() == store
 
 
 def test_scenarios_and_exemptions_name_commands_and_tests_that_exist() -> None:

@@ -89,12 +89,12 @@ def test_non_idempotent_commands_are_sent_once(
     assert (first.asked, second.asked) == ([asked], [])
 
 
-def test_forgetting_a_node_is_sent_once(raw_peer: RawPeers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicting_a_node_is_sent_once(raw_peer: RawPeers, monkeypatch: pytest.MonkeyPatch) -> None:
     node = NodeView(id="n1", name="node1", address="192.0.2.1:8421", liveness="dead", status="down", role="learner")
     first, second = raw_peer(NOTHING, to_reads=an_http_response(200, node.model_dump_json())), raw_peer(DONE)
     monkeypatch.setenv("SWARMLET_ADDR", f"{first.address},{second.address}")
 
-    failure = CliRunner().invoke(app, ["machine", "rm", "node1"]).exception
+    failure = CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).exception
 
     assert isinstance(failure, OutcomeUnknown) and failure.shown_by == "swarmlet machine ls"
-    assert (first.asked, second.asked) == (["GET /v1/nodes/node1", "DELETE /v1/nodes/node1"], [])
+    assert (first.asked, second.asked) == (["GET /v1/nodes/node1", "POST /v1/nodes/node1/remove"], [])

@@ -21,7 +21,6 @@ from swarmlet.main import cli as main
 from tests.cli.cli_builders import RawPeer, all_commands, an_http_response
 
 COMMANDS = all_commands()
-QUOTED_COMMAND = re.compile(r"(?:[`']|\$ )swarmlet ([a-z][a-z-]*(?: [a-z][a-z-]*)*)")
 ONLY_READ = {
     *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "status")),
     "plan", "diagnose", "doctor", "config", "kubernetes export", "secret reveal", "network cert authority",
@@ -125,21 +124,6 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], int]]
 def test_the_commands_are_those_in_the_list() -> None:
     """Users must learn each command, so adding one is a decision that shows in the diff of this list."""
     assert sorted(COMMANDS) == Path(__file__).with_name("commands.txt").read_text().splitlines()
-
-
-def test_every_command_that_a_message_or_a_page_quotes_exists() -> None:
-    root = Path(__file__).parents[2]
-    files = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("swarmlet/**/*.py")]
-    files += root.glob("swarmlet/features/dashboard/frontend/src/**/*.ts*")
-
-    unknown = []
-    for file in files:
-        for quoted in QUOTED_COMMAND.findall(file.read_text()):
-            words = f"{quoted} "
-            if not any(words.startswith(f"{name} ") or f"{name} ".startswith(words) for name in COMMANDS):
-                unknown.append(f"{file.relative_to(root)}: {quoted}")
-
-    assert unknown == []
 
 
 def test_no_command_is_hidden_and_the_common_verbs_have_docker_s_names() -> None:

@@ -111,7 +111,36 @@ def test_a_short_name_with_two_meanings_is_refused(agent: Agent) -> None:
     assert "one stack" in error_of(agent, "stop", "shop", "web")
     assert statuses(agent) == {"db": "healthy", "web": "healthy"}
     assert agent.cli("ps", "db.", "-o", "name").stdout == ""
-    assert "shop.db," in agent.cli("explain", "db").stdout, "it takes no stack"
+    assert "shop.db:" in agent.cli("explain", "db").stdout, "it takes no stack"
+
+
+def test_commands_default_to_the_directory_s_stack(agent: Agent) -> None:
+    agent.cli("env", "set", "COLOR=red")
+    assert agent.cli("env", "ls", "--stack", "shop", "-o", "name").stdout == "COLOR\n"
+    agent.cli("env", "unset", "COLOR")
+    assert "is the stack" in error_of(agent, "env", "set", "shop", "COLOR=red")
+
+    assert json.loads(agent.cli("inspect").stdout)["name"] == "shop"
+    assert "GREETING" in agent.cli("history", "--source").stdout
+    assert agent.cli("service", "ls", "-o", "name").stdout.split() == ["shop.db", "shop.web"]
+    assert "db.web" in agent.cli("service", "ls", "-A", "-o", "name").stdout.split()
+    assert "copy" in agent.cli("preview", "create", "copy", "--dry-run").stdout
+    assert "shop" in agent.cli("rm", "--dry-run").stdout
+
+    agent.cli("git", "connect", "https://git.invalid/shop.git", "--force")
+    assert "repository: https://git.invalid/shop.git" in agent.cli("git", "status").stdout
+    agent.cli("git", "disconnect")
+
+
+def test_pruning_in_a_project_leaves_the_volumes_of_other_stacks(agent: Agent, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text("{name: gone, services: {app: {image: app}}}")
+    other = tmp_path / "other.yaml"
+    other.write_text(f"{COMPOSE}  store: {{<<: *demo, volumes: ['data:/data']}}\nvolumes: {{data: }}\n")
+    agent.cli("deploy", "blog", "-f", str(other))
+    agent.cli("rm", "blog")
+
+    assert "0 unused volumes" in agent.cli("volume", "prune").stdout
+    assert "1 unused volume removed" in agent.cli("volume", "prune", "--all-stacks").stdout
 
 
 def test_a_short_name_outside_the_project_gets_the_full_names(agent: Agent, tmp_path: Path) -> None:

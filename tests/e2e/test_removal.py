@@ -49,6 +49,18 @@ def test_a_token_that_is_created_right_after_a_removal_works_and_older_ones_are_
 
 
 @pytest.mark.full
+def test_a_running_node_without_ssh_is_drained_and_demoted_before_its_removal(three: Cluster) -> None:
+    first, _, leaving = three.agents
+    three.deploy("shop", STACK)
+    three.wait_converged("shop", WITHIN_S)
+
+    output = first.cli("machine", "rm", leaving.name).stdout
+
+    assert "run 'swarmlet uninstall' on its host" in output
+    assert leaving.name not in first.cli("machine", "ls", "-o", "name").stdout
+    assert "running" not in local_phases(leaving)
+
+
 def test_a_removed_voter_that_returns_after_the_rotation_stops_its_tasks_for_good(three: Cluster) -> None:
     first, second, lost = three.agents
     three.deploy("shop", STACK)

@@ -144,9 +144,9 @@ def test_every_listing_and_reading_command_is_covered() -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("command", ARGUMENTS)
-def test_output_is_readable(shop: Shop, command: str) -> None:
-    with shop.open_terminal(f"{command} {ARGUMENTS[command]}") as terminal:
+@pytest.mark.parametrize(("command", "arguments"), [*ARGUMENTS.items(), *VARIANTS])
+def test_output_is_readable(shop: Shop, command: str, arguments: str) -> None:
+    with shop.open_terminal(f"{command} {arguments}") as terminal:
         screen = terminal.read_to_end()
         assert terminal.process.returncode == 0, screen
 

@@ -38,8 +38,8 @@ def check_service_is_scalable(review: AdmissionReview) -> Iterator[AdmissionRefu
     elif (scaling := get_autoscale_settings(spec)) is not None and review.initiator is Initiator.PERSON:
         message = (
             f"'{id_}' is autoscaled between {scaling.replicas_min} and {scaling.replicas_max} replicas: change "
-            "'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; 'swarmlet service "
-            "explain' explains the current replica count"
+            "'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; "
+            f"'swarmlet explain {id_}' explains the current replica count"
         )
         yield AdmissionRefusal("autoscaled", SERVICES + id_, message, key="x-swarmlet.autoscale")
 

@@ -25,4 +25,4 @@ async def test_ls_and_rm_find_no_pool_machines(tmp_path: Path) -> None:
         removed = await asyncio.to_thread(runner.invoke, app, "machine rm node1")
 
     assert (listed.exception, listed.stdout) == (None, "node1\n")
-    assert "the SSH destination of node1 is not known" in str(removed.exception)
+    assert "node1 is the last live voter" in str(removed.exception)

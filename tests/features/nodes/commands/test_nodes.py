@@ -1,4 +1,4 @@
-"""`swarmlet node …` against a stub API server."""
+"""`swarmlet machine …` against a stub API server."""
 
 from collections.abc import Iterator
 from http.server import ThreadingHTTPServer
@@ -10,7 +10,7 @@ from swarmlet.api.schema import RaftRole, WriteReply
 from swarmlet.api.schema.nodes import DrainView, NodeView
 from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.errors import ActionFailed
-from swarmlet.features.nodes.commands import node
+from swarmlet.features.machines.commands.provisioning import removal
 from swarmlet.features.nodes.schema.cluster import DrainRequest, NodeChange
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
@@ -50,7 +50,7 @@ class Answers(JsonServer):
         self.server.asked.append((self.command, self.path, body))
         self.reply(WriteReply(revision=3).model_dump_json())
 
-    do_PUT = do_DELETE = do_PATCH
+    do_PUT = do_POST = do_DELETE = do_PATCH
 
 
 @pytest.fixture
@@ -154,9 +154,9 @@ def test_invalid_deadline_error_shows_the_expected_format(agent: OneNode, deadli
     assert agent.asked == []
 
 
-def test_node_forget_prompt_names_the_data_on_the_node(agent: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forced_removal_prompt_names_the_data_on_the_node(agent: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     agent.data, questions = ["shop_data"], []
-    monkeypatch.setattr(node, "confirm", lambda question, _yes: questions.append(question))
+    monkeypatch.setattr(removal, "confirm", lambda question, _yes: questions.append(question))
 
     shown = CliRunner().invoke(app, ["machine", "rm", "--force", "node1"])
 
@@ -164,12 +164,12 @@ def test_node_forget_prompt_names_the_data_on_the_node(agent: OneNode, monkeypat
     assert "shop_data" in shown.stdout
 
 
-def test_node_forget_names_the_backups_on_the_node(agent: OneNode) -> None:
+def test_forced_removal_names_the_backups_on_the_node(agent: OneNode) -> None:
     agent.retained_data = ["backups of volume shop_data"]
 
     assert "holds backups of volume shop_data" in CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).stdout
 
 
-def test_node_forget_sends_a_delete(agent: OneNode) -> None:
+def test_forced_removal_neither_drains_nor_demotes(agent: OneNode) -> None:
     assert CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).exit_code == 0
-    assert agent.asked == [("DELETE", "/v1/nodes/node1", b"")]
+    assert agent.asked == [("POST", "/v1/nodes/node1/remove", b"")]

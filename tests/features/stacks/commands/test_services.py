@@ -46,13 +46,13 @@ def test_deliberately_stopped_task_shows_no_exit_code(table: Table) -> None:
     assert ("137" in stopped, "137" in crashed) == (False, True)
 
 
-def test_retry_of_a_service_with_several_tasks_says_how_to_name_one(
+def test_output_of_a_service_with_several_tasks_says_how_to_name_one(
     raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listing = Listing[TaskView](revision=3, items=[a_task("t1"), a_task("t2", slot=2)])
     monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_http_response(200, listing.model_dump_json())).address)
 
-    refusal = CliRunner().invoke(app, ["restart", "shop.web"]).exception
+    refusal = CliRunner().invoke(app, ["task", "output", "shop.web"]).exception
 
     assert str(refusal) == "'shop.web' has 2 tasks: specify one, such as shop.web.1 or t1"
 
