@@ -183,6 +183,21 @@ async def test_a_lost_node_with_data_is_removed_only_by_force(cluster: Populated
     assert cluster.dump() == store
 
 
+@pytest.mark.asyncio(loop_scope="module")
+async def test_pruning_in_a_project_leaves_the_volumes_of_other_stacks(
+    cluster: PopulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "compose.yaml").write_text("{name: gone, services: {app: {image: app}}}")
+    monkeypatch.chdir(tmp_path)
+    runner = CliRunner(env={"SWARMLET_ADDR": str(cluster.api.address), "SWARMLET_TOKEN": TOKEN})
+
+    own = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
+    everything = await asyncio.to_thread(runner.invoke, app, "volume prune --all-stacks --dry-run")
+
+    assert "0 unused volumes" in own.stdout
+    assert re.search("[1-9] unused volume", everything.stdout)
+
+
 def test_scenarios_and_exemptions_name_commands_and_tests_that_exist() -> None:
     assert {*SCENARIOS, *EXEMPTIONS} == having("--dry-run"), "give each such command its arguments in SCENARIOS"
     for _, test in EXEMPTIONS.values():

@@ -132,17 +132,6 @@ def test_commands_default_to_the_directory_s_stack(agent: Agent) -> None:
     agent.cli("git", "disconnect")
 
 
-def test_pruning_in_a_project_leaves_the_volumes_of_other_stacks(agent: Agent, tmp_path: Path) -> None:
-    (tmp_path / "compose.yaml").write_text("{name: gone, services: {app: {image: app}}}")
-    other = tmp_path / "other.yaml"
-    other.write_text(f"{COMPOSE}  store: {{<<: *demo, volumes: ['data:/data']}}\nvolumes: {{data: }}\n")
-    agent.cli("deploy", "blog", "-f", str(other))
-    agent.cli("rm", "blog")
-
-    assert "0 unused volumes" in agent.cli("volume", "prune").stdout
-    assert "1 unused volume removed" in agent.cli("volume", "prune", "--all-stacks").stdout
-
-
 def test_a_short_name_outside_the_project_gets_the_full_names(agent: Agent, tmp_path: Path) -> None:
     assert json.loads(agent.cli("inspect", "web.1").stdout)["service"] == "shop.web"
     (tmp_path / "compose.yaml").unlink()
