@@ -144,7 +144,7 @@ class CanaryFields(ConvertibleMapping[Canary]):
     steps = required_key(_read_canary_steps, "[10%, 50%]")
     """Increasing percentages of the tasks, such as [10%, 50%]. Required."""
     hold_s = key(lambda node: None if read.scalar_as_text(node) == "manual" else read.duration(node), None, name="hold")
-    """How long to observe each step, or `manual` (the default) to wait for `swarmlet service rollout resume`."""
+    """How long to observe each step, or `manual` (the default) to wait for `swarmlet service resume`."""
     analysis = key(CanaryAnalysisFields.read, None)
     """[Evaluate each step](../guides/rollouts.md#canary-analysis) by the ingress requests to the new tasks."""
 
@@ -413,7 +413,7 @@ class SwarmletExtensionFields(ComposeMapping):
     """
     lease_s = key(read.lease_duration, LEASE_S, name="lease")
     """The [lease](../concepts/failure-handling.md#leases) of an exclusive service or a volume's only writer: 8s to 30s
-    (the default). A shorter one fails over sooner, but tolerates shorter outages.
+    (the default). A shorter one fails over sooner, but stops the task during shorter network outages.
     """
     replace_after_s = key(read.duration, None, name="replace_after")
     """How long a node may be [silent](../concepts/failure-handling.md#silent-nodes) before these tasks are replaced.

@@ -125,7 +125,6 @@ def list_routes(spec: ServiceSpec, *others: ServiceSpec, **options: Any) -> set[
         {"rate": {"requests_per_s": 1, "burst": 1}},
         {"body_bytes_max": 1},
         {"request_headers": {"X-User": ""}},
-        {"rewrites": [{"pattern": "^", "replacement": "/public"}]},
     ],
 )
 def test_a_protected_route_is_exported_only_on_request(guard: dict[str, Any]) -> None:
@@ -146,6 +145,14 @@ def test_a_protected_route_is_exported_only_on_request(guard: dict[str, Any]) ->
     ):
         assert list_routes(*specs) == set()
         assert list_routes(*specs, allow_unprotected=True) == {"/"}
+
+
+def test_a_route_with_a_rewrite_is_exported_only_on_request() -> None:
+    policy = HttpPolicy(rewrites=[{"pattern": "^", "replacement": "/public"}])
+    spec = a_service(ingress=[HttpRoute(port=80, policy=policy)])
+
+    assert list_routes(spec) == set()
+    assert list_routes(spec, allow_unprotected=True) == {"/"}
 
 
 @pytest.mark.parametrize("policy", [HttpPolicy(is_denied=True), HttpPolicy(is_internal=True)])
