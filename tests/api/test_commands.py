@@ -96,7 +96,7 @@ async def test_a_service_is_inspected_with_what_was_deployed(api: Api) -> None:
     shown = json.loads((await typed(api, "inspect", "shop.web")).stdout)
 
     assert (shown["id"], shown["config"]["shop.web"]["image"]) == ("shop.web", "web:1")
-    assert "there is no stack 'web'" in str((await typed(api, "inspect", "web")).exception)
+    assert "write 'shop.web'" in str((await typed(api, "inspect", "web")).exception)
 
 
 async def test_a_backup_replaces_a_file_only_by_force(api: Api, tmp_path: Path) -> None:

@@ -82,7 +82,7 @@ def test_unresponsive_agent_does_not_block_the_shell(monkeypatch: pytest.MonkeyP
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("SWARMLET_ADDR", f"127.0.0.1:{silent.getsockname()[1]}")
 
-        assert completion.complete_names(LIST_NODES)(typer.Context(main.load_command("node")), "") == []
+        assert completion.complete_names(LIST_NODES)(typer.Context(main.load_command("machine")), "") == []
 
         with silent.accept()[0] as waiting, waiting.makefile("rb") as request:
             while request.readline().strip():

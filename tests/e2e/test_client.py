@@ -69,7 +69,9 @@ def test_every_listing_prints_in_every_format(address: str) -> None:
     }
     del listings["auth oidc inspect"]  # this cluster has no provider
 
-    for arguments in map(" ".join, (listings | {"job inspect": "shop.once", "history": "shop"}).items()):
+    listings |= {"job inspect": "shop.once", "history": "shop", "env ls": "--stack shop"}
+
+    for arguments in map(" ".join, listings.items()):
         assert typed(address, f"{arguments} -o wide")
         assert "  " not in typed(address, f"{arguments} -o name")
         as_json, as_yaml = typed(address, f"{arguments} -o json"), typed(address, f"{arguments} -o yaml")

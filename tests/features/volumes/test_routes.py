@@ -128,7 +128,7 @@ async def test_a_removal_does_not_apply_to_a_later_volume_with_the_same_name(api
 
 @pytest.mark.parametrize("words", ["volume rm shop_data", "volume prune", "rm shop --volumes"])
 async def test_without_a_terminal_data_is_deleted_only_with_yes(api: GuardedApi, words: str) -> None:
-    if words.startswith("stack"):
+    if words.startswith("rm"):
         await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
 
     refused, planned = await command(api, words), await command(api, f"{words} --dry-run")

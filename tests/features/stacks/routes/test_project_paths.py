@@ -84,7 +84,7 @@ class Project:
         self.write("compose.yaml", f"services: {{web: {{image: web, volumes: {list(mounts)}}}}}".encode())
 
     async def run(self, *arguments: str) -> tuple[int, str]:
-        file = ("shop", "-f", str(self.folder / "compose.yaml")) if arguments[0] not in ("policy", "config") else ()
+        file = ("shop", "-f", str(self.folder / "compose.yaml")) if arguments[0] not in ("policy", "secret") else ()
         if arguments[0] == "deploy":
             arguments = (*arguments, "--no-snapshot")  # this agent has no worker that could take one
         result = await asyncio.to_thread(CliRunner().invoke, app, [*arguments, *file], env=cli_environment(self.api))
