@@ -36,13 +36,15 @@ def test_no_findings_is_correct_only_without_a_fault() -> None:
     assert healthy.is_answered_by([]) and not healthy.is_answered_by([RIGHT]) and not FAULT.is_answered_by([])
 
 
-def test_the_public_reports_are_twenty_faults_and_four_healthy_stacks() -> None:
-    cases = [case for case in all_cases() if is_selected(case, [PUBLIC_REPORTS], False)]
+@pytest.mark.parametrize("file", PUBLIC_REPORTS)
+def test_the_public_reports_are_twenty_faults_and_four_healthy_stacks(file: str) -> None:
+    cases = [case for case in all_cases() if is_selected(case, [file], False)]
 
     assert sorted(case.is_faulty for case in cases) == [False] * 4 + [True] * 20
     for case in cases:
         assert case.report.startswith("https://"), case.name
-        assert not case.is_faulty or case.blames in list(case.services), case.name
+        services = {*case.services, *(name for step in case.steps for name in step.update)}
+        assert not case.is_faulty or set(case.culprits) <= services, case.name
 
 
 def test_no_two_cases_share_a_host_name_or_a_published_port() -> None:

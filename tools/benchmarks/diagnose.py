@@ -33,8 +33,8 @@ BARS = {"fault": (28, 30), "chain": (12, 15), "healthy": (20, 20), "busy": (10, 
 """The targets as (correct diagnoses, cases). With more cases, the same ratio applies."""
 HELD_OUT = "held_out"
 """The file whose results are reported separately, without a target."""
-PUBLIC_REPORTS = "public_reports"
-"""The file with the following targets of its own."""
+PUBLIC_REPORTS = {"public_reports": "diagnose-public-reports", "public_reports_2": "diagnose-public-reports-2"}
+"""The files that each have the following targets, and the names of their results."""
 RIGHT_HEADLINES_MIN = 16
 DECISIVE_LINES_MIN = 18
 WRONG_CAUSES_MAX = 1
@@ -184,8 +184,8 @@ def main() -> int:
         outcomes += [tried(lab, given, case) for case in cases if case.runs_alone]
     if not (given.only or given.plant_only):
         return finish("diagnose", rows(outcomes))
-    if given.only == [PUBLIC_REPORTS] and not given.plant_only:
-        return finish("diagnose-public-reports", public_report_rows(outcomes))
+    if len(given.only) == 1 and given.only[0] in PUBLIC_REPORTS and not given.plant_only:
+        return finish(PUBLIC_REPORTS[given.only[0]], public_report_rows(outcomes))
     for row in [] if given.plant_only else rows(outcomes):
         print(f"{row.name}: {row.value:g} {row.unit}")
     return 0 if all(outcome.is_right for outcome in outcomes) else 1
