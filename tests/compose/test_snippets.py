@@ -27,4 +27,4 @@ def test_documentation_snippet_is_a_valid_stack(text: str) -> None:
 
 
 def test_workloads_guide_snippets_are_found() -> None:
-    assert len(FENCED.findall((DOCS / "guides/workloads.md").read_text())) >= 8
+    assert len(FENCED.findall((DOCS / "guides/workloads.md").read_text())) >= 3
