@@ -50,14 +50,15 @@ async def get_metrics_history(snapshot: ClusterSnapshot, call: Call[None, Histor
     known_subjects = snapshot.state.services if options.service else snapshot.state.stacks
     if subject != HOST and subject not in known_subjects:
         kind = "service" if options.service else "stack"
-        raise NotFound(f"there is no {kind} {subject!r}: see 'swarmlet {kind} ls'")
+        listing = "swarmlet service ls" if options.service else "swarmlet ls"
+        raise NotFound(f"there is no {kind} {subject!r}: see '{listing}'")
 
     nodes = set()
     for node in _list_members(snapshot):
         if options.node in (None, node, snapshot.node_name(node)):
             nodes.add(node)
     if options.node is not None and not nodes:
-        raise NotFound(f"there is no node {options.node!r}: see 'swarmlet node ls'")
+        raise NotFound(f"there is no node {options.node!r}: see 'swarmlet machine ls'")
     down = {}
     for node in nodes:
         if snapshot.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
