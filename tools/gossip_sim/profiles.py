@@ -1,4 +1,4 @@
-"""Simulation profiles: their faults and measurements. The targets are in docs/concepts/failure-detection.md."""
+"""Simulation profiles: their faults, measurements and targets."""
 
 from collections.abc import Callable
 from random import Random

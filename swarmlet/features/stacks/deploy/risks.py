@@ -1,6 +1,6 @@
 """Find the risks of a deploy: the ways in which it could lose data. Each holds it until someone approves.
 
-An everyday deploy must have none. docs/internals/design/deployments.md lists every warning, and why it is no risk.
+An everyday deploy must have none. docs/internals/design/deployments.md explains which warnings are risks.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
