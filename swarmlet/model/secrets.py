@@ -75,6 +75,12 @@ class SecretKind(StrEnum):
     SECRET = "secret"
     CONFIG = "config"
 
+    def format_command(self, verb: str) -> str:
+        """Return the command that applies a verb such as `ls` to this kind."""
+        if self is SecretKind.CONFIG:
+            return f"swarmlet secret {verb} --config"
+        return f"swarmlet secret {verb}"
+
 
 def secret_id(kind: SecretKind, name: str) -> str:
     """Build the `KIND/NAME` ID of a secret or config."""

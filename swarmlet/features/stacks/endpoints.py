@@ -13,7 +13,6 @@ from swarmlet.api.schema.services import (
     LogLineView,
     NetworkMember,
     PlacementExplanation,
-    RestartRequest,
     RevisionView,
     RolloutRequest,
     ScaleRequest,
@@ -56,7 +55,7 @@ REMOVE_STACK = Endpoint(
     in_stack(Permission.DEPLOY),
     reply=StackRemovalReply,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet stack ls",
+    shown_by="swarmlet ls",
 )
 LIST_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env", in_stack(Permission.READ), reply=list[VariableView])
 REVEAL_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env/values", in_stack(Permission.DEPLOY), reply=list[VariableView])
@@ -99,20 +98,18 @@ SCALE_SERVICE = Endpoint(
 RESTART_SERVICE = Endpoint(
     "POST /v1/services/{service}/restart",
     in_stack(Permission.DEPLOY),
-    body=RestartRequest,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet service rollout status {service}",
+    shown_by="swarmlet explain {service}",
 )
 LIST_SERVICE_REVISIONS = Endpoint(
     "GET /v1/services/{service}/history", in_stack(Permission.READ), reply=list[RevisionView]
 )
-LIST_STACK_REVISIONS = Endpoint("GET /v1/stacks/{stack}/history", in_stack(Permission.READ), reply=list[RevisionView])
 CONTROL_ROLLOUT = Endpoint(
     "POST /v1/services/{service}/rollout",
     in_stack(Permission.DEPLOY),
     body=RolloutRequest,
     dry_run=DryRun.PLAN,
-    shown_by="swarmlet service rollout status {service}",
+    shown_by="swarmlet explain {service}",
 )
 
 RETRY_TASK = Endpoint("POST /v1/tasks/{task}/retry", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
