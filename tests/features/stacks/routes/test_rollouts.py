@@ -154,6 +154,6 @@ async def test_history_names_the_changed_fields_but_not_their_values(tmp_path: P
         task = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop.web.1", env=cli_environment(client))
 
     second, first = (revision["changed"] for revision in history["items"])
-    assert "limits.cpus" in second and "environment.MODE" in second and "limits.cpus" not in first
+    assert "deploy.resources.limits.cpus" in second and "environment.MODE" in second and "deploy.resources.limits.cpus" not in first
     assert "environment.SAME" not in second and "hush" not in json.dumps(history)
     assert json.loads(task.stdout)["cpus_limit"] == 0.5
