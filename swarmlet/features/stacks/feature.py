@@ -46,7 +46,10 @@ STACKS = Feature(
         "job": "swarmlet.features.stacks.commands.job",
         "network": "swarmlet.features.stacks.commands.network",
     },
-    subcommands={"image": "swarmlet.features.stacks.commands.images.build"},
+    subcommands={
+        "image": "swarmlet.features.stacks.commands.images.build",
+        "volume": "swarmlet.features.stacks.commands.volumes",
+    },
     public=(
         "commands.endpoints_output",
         "commands.images.build_step",

@@ -1,0 +1,102 @@
+"""`swarmlet volume ls` and `prune`. They default to the directory's stack, which the volumes feature does not know."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.queries import StackQuery
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
+from swarmlet.cli.output import format_age, format_count, format_time, print_result
+from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
+from swarmlet.features.projects.commands.names import find_project
+from swarmlet.features.volumes.commands.operations import (
+    confirm_data_loss,
+    describe_removal,
+    remove_volumes,
+)
+from swarmlet.features.volumes.endpoints import (
+    LIST_VOLUMES,
+)
+from swarmlet.features.volumes.schema import (
+    VolumeView,
+)
+from swarmlet.model.quantities import format_size
+
+app = typer.Typer()
+
+
+@app.command("ls")
+@listing_command
+def list_volumes(
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
+    snapshots: Annotated[bool, typer.Option("--snapshots", help="List the volumes' snapshots instead.")] = False,
+) -> None:
+    """List volumes or their snapshots."""
+    client = connect()
+    stack = choose_listed_target(client, stack, all_stacks)
+    volumes = client.call(LIST_VOLUMES, query=StackQuery(stack=stack))
+    # A column is `TITLE` or `TITLE=FIELD`. `-o name` prints the one with `*`, and `-o wide` adds those after `|`.
+    if snapshots:
+        all_snapshots = []
+        for volume in volumes:
+            all_snapshots += volume.snapshots
+        show_table(
+            all_snapshots,
+            "volume *name node created=created_at | epoch",
+            empty="there is no snapshot: run 'swarmlet volume snapshot VOLUME'",
+            created=lambda snapshot: format_time(snapshot.created_at),
+        )
+        return
+    show_table(
+        volumes,
+        "name stack class=volume_class state node size=used_bytes replicas backup used_by problems "
+        "| epoch created=created_at path id",
+        empty="there is no volume: deploy a stack that has one, or run 'swarmlet volume import'",
+        size=lambda volume: "-" if volume.used_bytes is None else format_size(volume.used_bytes),
+        replicas=_format_replicas,
+        backup=lambda volume: format_age(volume.last_backup.created_at) if volume.last_backup else "-",
+        used_by=lambda volume: ", ".join(volume.used_by),
+        problems=_format_problems,
+        created=lambda volume: format_age(volume.created_at),
+    )
+
+
+def _format_replicas(volume: VolumeView) -> str:
+    replicas = []
+    for copy in volume.copies:
+        if copy.lag_s is not None:
+            replicas.append(f"{copy.node} ({copy.lag_s:.0f} s)")
+    return ", ".join(replicas)
+
+
+def _format_problems(volume: VolumeView) -> str:
+    running = [volume.operation.progress] if volume.operation and not volume.operation.is_finished else []
+    return "; ".join([*running, *volume.problems])
+
+
+@app.command()
+def prune(
+    stack: StackFilterArgument = None,
+    all_stacks: AllStacksOption = False,
+    _dry_run: DryRunOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Delete all volumes that no service, job or task refers to.
+
+    Keeps the volumes of services that are scaled to 0, external volumes, host paths and network shares.
+    """
+    if not (stack or all_stacks):
+        stack = find_project()  # also if it is not deployed, which is when its volumes are unused
+    client = connect()
+    volumes = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
+    unused = [volume for volume in volumes if volume.is_prunable]
+    count = format_count(len(unused), "unused volume")
+    if unused:
+        confirm_data_loss(map(describe_removal, unused), f"Permanently remove {count}?", yes)
+    if DRY_RUN.get():
+        print_result(unused, f"dry run: {count} would be removed")
+    else:
+        print_result(remove_volumes(client, unused, prune=True), f"{count} removed")
