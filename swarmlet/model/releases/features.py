@@ -35,7 +35,7 @@ class NeedsUpgrade(SwarmletError):
         node_list = f" ({', '.join(outdated_nodes)})" if outdated_nodes else ""
         super().__init__(
             f"{what} can't be used before all nodes are upgraded{node_list}: an older node could not read it. "
-            "Upgrade them, or `swarmlet machine rm` those that never return, then try again; or leave it out"
+            "Upgrade them, or `swarmlet machine rm --force` those that never return, then try again; or leave it out"
         )
         self.what = what
         self.level = level

@@ -76,7 +76,7 @@ def version_skew_warnings(state: ClusterState, observed: ObservedState) -> list[
         if outdated_names and live_nodes.keys().isdisjoint(outdated_names):
             messages.append(
                 f"this version's new features are waiting for {', '.join(outdated_names)}, last seen with an older "
-                "version: upgrade them, or `swarmlet machine rm` those that will not return"
+                "version: upgrade them, or `swarmlet machine rm --force` those that will not return"
             )
     return messages
 

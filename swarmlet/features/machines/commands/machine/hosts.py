@@ -186,8 +186,8 @@ def remove(
 ) -> None:
     """Drain a node, uninstall swarmlet from its host over SSH, and remove it from the cluster.
 
-    A pool's node has its server deleted instead. Refuses if the host has data that cannot move. If the command is
-    interrupted, run it again.
+    A pool's node has its server deleted instead. Any other host without an SSH destination is left as it is. Refuses
+    if the host has data that cannot move. If the command is interrupted, run it again.
     """
     from swarmlet.features.machines.commands.provisioning.logins import Logins
     from swarmlet.features.machines.commands.provisioning.removal import evict_node, remove_machine
@@ -199,12 +199,7 @@ def remove(
     with Logins(password_file) as logins:
         removal = remove_machine(node, logins, yes)  # in a dry run, this only checks the host
 
-    name = removal.node.name
-    volume_moves = "".join(
-        f", move volume {volume} (or stop if no other node can take it)" for volume in removal.node.data
-    )
-    plan = f"dry run: drain {name}{volume_moves}, {removal.host_action} and remove the node"
-    print_result(removal.node, plan if dry_run else f"{name}: {removal.outcome}")
+    print_result(removal.node, f"dry run: {removal.plan}" if dry_run else f"{removal.node.name}: {removal.outcome}")
 
 
 def _check_settings(settings: list[str] | None, *, allows_cluster_settings: bool = False) -> list[str]:

@@ -37,11 +37,10 @@ from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 
 
 class Removal(NamedTuple):
-    """A node as it was before its removal, and what happens to its host."""
+    """A node as it was before its removal, with the messages for a dry run and for a real one."""
 
     node: NodeView
-    host_action: str
-    """For the plan, such as "delete its server"."""
+    plan: str
     outcome: str
 
 
@@ -52,15 +51,22 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> Removal:
     node = client.latest.call(GET_NODE, name)
     if node.ssh:
         _uninstall_machine(client, node, logins, yes)
-        return Removal(node, "uninstall swarmlet", "removed, and swarmlet is uninstalled")
+        return Removal(node, _describe_plan(node, "uninstall swarmlet"), "removed, and swarmlet is uninstalled")
     for pool in fetch_node_pools(client.latest):
         if any(machine.node == node.id for machine in pool.machines):
             _remove_pool_machine(client, node, yes)
-            return Removal(node, "delete its server", "removed, and its pool deletes its server")
-    _remove_node_only(client, node, yes)
-    return Removal(
-        node, "leave its host as it is", "removed; run 'swarmlet uninstall' on its host if that still exists"
-    )
+            return Removal(node, _describe_plan(node, "delete its server"), "removed, and its pool deletes its server")
+    outcome = "removed; run 'swarmlet uninstall' on its host if that still exists"
+    if node.status in ("down", "left"):
+        _remove_stopped_node(client, node, yes)
+        return Removal(node, f"remove {node.name}, and leave its host as it is", outcome)
+    _remove_running_node(client, node, yes)
+    return Removal(node, _describe_plan(node, "leave its host as it is"), outcome)
+
+
+def _describe_plan(node: NodeView, host_action: str) -> str:
+    volume_moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in node.data)
+    return f"drain {node.name}{volume_moves}, {host_action} and remove the node"
 
 
 def evict_node(client: ApiClient, name: str, yes: bool) -> None:
@@ -137,21 +143,28 @@ def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> None:
         _drain_and_remove(client, node)
 
 
-def _remove_node_only(client: ApiClient, node: NodeView, yes: bool) -> None:
-    """Remove a node whose host swarmlet cannot log in to."""
-    is_down = node.status == "down"
-    # A drain moves volumes and images, but it needs the node, and it never moves backups.
-    if node.retained_data or (is_down and _describe_losses(node)):
-        remedy = f"To give that up, run 'swarmlet machine rm {node.name} --force'."
-        raise ActionFailed("DataOnNode", " ".join([f"{node.name} stays.", *_describe_losses(node), remedy]))
+def _remove_running_node(client: ApiClient, node: NodeView, yes: bool) -> None:
+    """Drain and remove a node whose host swarmlet cannot log in to."""
+    if node.retained_data:  # a drain never moves backups
+        loss = f"{node.name} holds {', '.join(node.retained_data)}, which the cluster would lose"
+        raise ActionFailed("DataOnNode", f"{loss}: drain the node, then run 'swarmlet machine rm --force {node.name}'")
+    confirm(f"Drain {node.name} and permanently remove it from the cluster?", yes)
+    if not DRY_RUN.get():
+        _drain_and_remove(client, node)
+
+
+def _remove_stopped_node(client: ApiClient, node: NodeView, yes: bool) -> None:
+    """Remove a node whose agent does not run, so that no drain can move its data."""
+    losses = _describe_losses(node)
+    for volume in _list_last_replicas(client, node):
+        losses.append(f"{node.name} holds a replica of volume {volume}, whose primary is unavailable.")
+    if losses:
+        remedy = f"Start the node, or give that up with 'swarmlet machine rm --force {node.name}'."
+        raise ActionFailed("DataOnNode", " ".join([f"{node.name} was not removed.", *losses, remedy]))
     confirm(f"Permanently remove the node {node.name} from the cluster?", yes)
-    if DRY_RUN.get():
-        return
-    if is_down:
+    if not DRY_RUN.get():
         for warning in client.call(FORGET_NODE, node.id).warnings:
             ProgressPrinter().update(warning)
-    else:
-        _drain_and_remove(client, node)
 
 
 def _drain_and_remove(client: ApiClient, node: NodeView) -> None:
@@ -217,10 +230,16 @@ def _list_losses(client: ApiClient, node: NodeView) -> Iterator[str]:
         yield f"it holds volume {name}"
     if drained.last_blob_copies:
         yield "it holds the only copy of a pushed image"
+    for name in _list_last_replicas(client, node):
+        yield f"it holds a replica of volume {name}, whose primary is unavailable"
+
+
+def _list_last_replicas(client: ApiClient, node: NodeView) -> Iterator[str]:
+    """Yield the names of the unavailable volumes that have a replica on a node, which may be their last copy."""
     for volume in client.latest.call(LIST_VOLUMES):
         has_replica = any((copy.node, copy.role) == (node.name, "replica") for copy in volume.copies)
         if has_replica and volume.state == "unavailable":
-            yield f"it holds a replica of volume {volume.name}, whose primary is unavailable"
+            yield volume.name
 
 
 def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None:
