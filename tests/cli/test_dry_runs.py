@@ -203,3 +203,29 @@ def test_scenarios_and_exemptions_name_commands_and_tests_that_exist() -> None:
     for _, test in EXEMPTIONS.values():
         file, _, function = test.partition("::")
         assert f"def {function}(" in (ROOT / file).read_text()
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("rm ''", "name is empty"),
+        ("git disconnect ''", "name is empty"),
+        ("env unset --stack '' VAULT_CODE", "name is empty"),
+        ("volume prune '' --yes", "name is empty"),
+        (f"restart --rolling {FAILING_TASK}", "not a task"),
+        ("policy revoke bank.teller /srv", "whole stack"),
+    ],
+)
+async def test_a_wrong_target_is_not_replaced_by_another(
+    cluster: PopulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, message: str
+) -> None:
+    (tmp_path / "compose.yaml").write_text("{name: bank, services: {app: {image: app}}}")
+    monkeypatch.chdir(tmp_path)
+    runner = CliRunner(env={"SWARMLET_ADDR": str(cluster.api.address), "SWARMLET_TOKEN": TOKEN})
+    store = cluster.dump()
+
+    result = await asyncio.to_thread(runner.invoke, app, command)
+
+    assert result.exit_code == 2 and message in result.stderr, result.output
+    assert cluster.dump() == store

@@ -69,6 +69,8 @@ def test_listing_a_context_does_not_show_its_token() -> None:
         ("down", "no such command 'down': use 'swarmlet rm'"),
         ("stack deploy -c compose.yaml shop", "no such command 'stack deploy': use 'swarmlet deploy'"),
         ("stack ps shop", "no such command 'stack ps': use 'swarmlet ps'"),
+        ("preview rm copy", "no such command 'preview rm': use 'swarmlet rm NAME'"),
+        ("service stop shop.web", "no such command 'service stop': use 'swarmlet stop STACK.SERVICE'"),
         ("node ls", "no such command 'node ls': use 'swarmlet machine ls'"),
         ("node update", "no such command 'node': use 'swarmlet machine'"),
         ("volume restore data", "no such command 'volume restore': use 'swarmlet restore --volume VOLUME'"),

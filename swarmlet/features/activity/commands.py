@@ -28,7 +28,7 @@ def events(
 ) -> None:
     """Show deploys, crashes, failovers, backups, alerts and node changes."""
     client = connect()
-    stack = choose_listed_target(client, stack, all_stacks)
+    stack = choose_listed_target(client, stack, all_stacks, has_rows_without_stack=True)
     query = ActivityQuery(stack=stack, since=max(parse_timestamp(since, time.time()), 0.0))
     if follow:
         _follow(client, query)  # never returns

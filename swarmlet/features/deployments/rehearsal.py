@@ -118,7 +118,7 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
 async def _expire() -> None:
     await asyncio.sleep(TIMEOUT_S)
     raise Obstacle(
-        f"It has not ended within {TIMEOUT_S / 3600:g} hours. Try the release on a 'swarmlet preview create'."
+        f"It has not ended within {TIMEOUT_S / 3600:g} hours. Deploy it to a preview: 'swarmlet preview create'."
     )
 
 

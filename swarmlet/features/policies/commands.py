@@ -215,6 +215,8 @@ def revoke(
     """Revoke an exception, or a stack's permission to mount a host path. Running tasks are not stopped."""
     stack, _, service = target.partition(".")
     if _is_path(rule):
+        if service:
+            raise typer.BadParameter("paths are allowed for a whole stack: pass STACK /PATH")
         confirm(f"Stop allowing {stack} to mount {rule}?", yes or dry_run)
         report = connect().call(REVOKE_HOST_PATH, stack, query=HostPathQuery(path=rule), dry_run=dry_run)
         _print_policy_report(report, dry_run)

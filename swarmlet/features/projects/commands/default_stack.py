@@ -14,24 +14,38 @@ from swarmlet.cli.output import is_machine_readable
 from swarmlet.client import ApiClient
 from swarmlet.features.projects.commands.names import find_project, require_project
 
+
+def _reject_empty_name(stack: str | None) -> str | None:
+    # Otherwise an unset variable, as in `swarmlet rm "$PREVIEW"`, would select the directory's stack.
+    if stack == "":
+        raise typer.BadParameter("the stack's name is empty")
+    return stack
+
+
 AllStacksOption = Annotated[bool, typer.Option("--all-stacks", "-A", help="Ignore this directory's project.")]
 _STACK_HELP = "The stack. Default: this directory's."
+_complete_stacks = complete_names(LIST_STACKS)
 DefaultStackArgument = Annotated[
-    str | None, typer.Argument(metavar="STACK", help=_STACK_HELP, autocompletion=complete_names(LIST_STACKS))
+    str | None,
+    typer.Argument(metavar="STACK", callback=_reject_empty_name, help=_STACK_HELP, autocompletion=_complete_stacks),
 ]
 DefaultStackOption = Annotated[
-    str | None, typer.Option("--stack", metavar="STACK", help=_STACK_HELP, autocompletion=complete_names(LIST_STACKS))
+    str | None,
+    typer.Option(
+        "--stack", metavar="STACK", callback=_reject_empty_name, help=_STACK_HELP, autocompletion=_complete_stacks
+    ),
 ]
 LeadingStackArgument = Annotated[
-    list[str] | None, typer.Argument(metavar="[STACK]", help=_STACK_HELP, autocompletion=complete_names(LIST_STACKS))
+    list[str] | None, typer.Argument(metavar="[STACK]", help=_STACK_HELP, autocompletion=_complete_stacks)
 ]
 """An optional stack before a required argument. The parser allows that only for a list: see `choose_leading_stack`."""
 StackFilterArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="STACK",
+        callback=_reject_empty_name,
         help="Only this stack. Default: this directory's, or else all.",
-        autocompletion=complete_names(LIST_STACKS),
+        autocompletion=_complete_stacks,
     ),
 ]
 
@@ -45,8 +59,13 @@ def choose_leading_stack(stacks: list[str] | None) -> str:
     return stacks[0]
 
 
-def choose_listed_target(client: ApiClient, target: str | None, all_stacks: bool) -> str | None:
-    """Return what a listing covers: its argument, or else the directory's project if deployed. None means all."""
+def choose_listed_target(
+    client: ApiClient, target: str | None, all_stacks: bool, *, has_rows_without_stack: bool = False
+) -> str | None:
+    """Return what a listing covers: its argument, or else the directory's project if deployed. None means all.
+
+    `has_rows_without_stack` says that the listing may omit rows even if no other stack is deployed.
+    """
     if target or all_stacks:
         return target
     project = find_project()
@@ -55,6 +74,7 @@ def choose_listed_target(client: ApiClient, target: str | None, all_stacks: bool
     stacks = [stack.name for stack in client.call(LIST_STACKS)]
     if project not in stacks:
         return None
-    if len(stacks) > 1 and not is_machine_readable():
-        print(f"note: showing the stack {project}; add --all-stacks for the others", file=sys.stderr)
+    may_omit_rows = len(stacks) > 1 or has_rows_without_stack
+    if may_omit_rows and not is_machine_readable():
+        print(f"note: showing the stack {project}; add --all-stacks for the whole cluster", file=sys.stderr)
     return project

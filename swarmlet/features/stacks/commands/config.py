@@ -82,6 +82,8 @@ def config(
     Files are merged, variables and env files are filled in, and services without an active profile are left out.
     Values that look like credentials are hidden, and the contents of secrets are never printed.
     """
+    if not (policy or quiet):
+        raise typer.BadParameter("--no-policy needs --quiet, without which no policy is applied")
     paths = files or find_default_compose_files()
     if not quiet:
         _print_resolved_file(stack, paths, profile or [], reveal=reveal)

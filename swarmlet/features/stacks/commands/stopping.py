@@ -70,7 +70,7 @@ def start(
 def restart(
     targets: TargetsArgument = None,
     rolling: Annotated[
-        bool, typer.Option("--rolling", help="Replace the tasks of one service as a deploy does, without downtime.")
+        bool, typer.Option("--rolling", help="Replace the tasks of one service as a deploy does, by its update_config.")
     ] = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
@@ -78,12 +78,15 @@ def restart(
 ) -> None:
     """Stop a stack or some of its services, and start them again.
 
-    They are down in between, unless you pass --rolling. If you name a failing task, it skips its back-off.
+    They are down in between. --rolling avoids that for a service that a deploy updates without downtime. If you name a
+    failing task, it skips its back-off.
     """
     names = _resolve_targets(targets)
     client = connect()
     is_single_name = len(names) == 1
     if is_single_name and is_task_name(client, names[0]):
+        if rolling:
+            raise typer.BadParameter("--rolling restarts a service, and not a task: name it as STACK.SERVICE")
         reply = client.call(RETRY_TASK, require_single_task(client, names[0]).id)
         print_result(reply, f"{names[0]}: retrying; see 'swarmlet ps'")
     elif not rolling:

@@ -36,7 +36,7 @@ def list_volumes(
 ) -> None:
     """List volumes or their snapshots."""
     client = connect()
-    stack = choose_listed_target(client, stack, all_stacks)
+    stack = choose_listed_target(client, stack, all_stacks, has_rows_without_stack=True)
     volumes = client.call(LIST_VOLUMES, query=StackQuery(stack=stack))
     # A column is `TITLE` or `TITLE=FIELD`. `-o name` prints the one with `*`, and `-o wide` adds those after `|`.
     if snapshots:

@@ -198,7 +198,7 @@ class UpstreamTimeoutRule(TaskDiagnosisRule):
     """Diagnosis rule for calls to a service that its CPU limit slows down."""
 
     cause = RootCause.UPSTREAM_TIMEOUT
-    command = "swarmlet top"
+    command = "swarmlet top --all-stacks"
     advice = "find out why the dependency is busy, or raise its `deploy.resources.limits.cpus`"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
