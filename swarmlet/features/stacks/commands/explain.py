@@ -26,6 +26,8 @@ class ServiceExplanation(schema.ScalingView):
     """The scaling, rollout and placement decisions for a service."""
 
     rollout: schema.RolloutView | None
+    problem: str
+    """The reason why the service or its rollout makes no progress, or empty."""
     placement: schema.PlacementExplanation
     """Where the scheduler would place one more task."""
 
@@ -52,7 +54,9 @@ def explain(
     scaling = client.call(EXPLAIN_SCALING, target)
     placement = client.call(EXPLAIN_SERVICE, target)
     service = client.call(GET_SERVICE, target)
-    explanation = ServiceExplanation.from_sources(scaling, rollout=service.rollout, placement=placement)
+    explanation = ServiceExplanation.from_sources(
+        scaling, rollout=service.rollout, problem=service.problem, placement=placement
+    )
     print_result(explanation, _format_service(service, explanation))
 
 

@@ -37,6 +37,8 @@ def format_scaling_explanation(view: schema.ScalingView) -> list[str]:
 def format_rollout_explanation(view: schema.ServiceView) -> Iterator[str]:
     """Format a service's rollout, and what blocks it."""
     yield f"tasks     {view.ready} of {view.desired} ready, {view.outdated} of an earlier revision"
+    if view.problem:
+        yield f"problem   {view.problem}"
     rollout = view.rollout
     if rollout is None:
         yield "rollout   not started yet"

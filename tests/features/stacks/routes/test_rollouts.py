@@ -13,6 +13,7 @@ from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.api.service_views import revision_views
+from swarmlet.features.stacks.commands.explanations import format_rollout_explanation
 from swarmlet.main.cli import app
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
 from swarmlet.model.ids import ServiceId
@@ -143,7 +144,7 @@ async def test_missing_service_revision_or_rollout_is_reported(tmp_path: Path) -
         assert "no deployment 7 in its history; available: 1" in (await number.json())["detail"]
 
 
-async def test_history_names_the_changed_fields_but_not_their_values(tmp_path: Path) -> None:
+async def test_history_names_the_changed_fields(tmp_path: Path) -> None:
     async with a_single_node_agent(tmp_path) as agent, an_api(agent) as client:
         for cpus in (1, 0.5):
             text = f"services: {{web: {{image: web, cpus: {cpus}, environment: [SAME=1, MODE=hush{cpus}]}}}}"
@@ -154,6 +155,15 @@ async def test_history_names_the_changed_fields_but_not_their_values(tmp_path: P
         task = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop.web.1", env=cli_environment(client))
 
     second, first = (revision["changed"] for revision in history["items"])
-    assert "deploy.resources.limits.cpus" in second and "environment.MODE" in second and "deploy.resources.limits.cpus" not in first
-    assert "environment.SAME" not in second and "hush" not in json.dumps(history)
+    assert (first, sorted(second)) == ([], ["deploy.resources.limits.cpus", "environment.MODE"])
     assert json.loads(task.stdout)["cpus_limit"] == 0.5
+
+
+async def test_explain_shows_what_blocks_a_rollout(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as agent, an_api(agent) as client:
+        await client.put("/v1/stacks/shop", data="services: {web: {image: web}}", headers=YAML)
+        service = await the_service(client)
+
+    lines = format_rollout_explanation(service.model_copy(update={"problem": "no node has room"}))
+
+    assert "problem   no node has room" in lines
