@@ -120,7 +120,7 @@ def test_next_leader_finishes_a_create_and_removes_the_pool(tmp_path: Path) -> N
         assert f"{name}: " in eventually("it explains", lambda: explain(other, "minimum of 1"), WITHIN_S, 1)
         assert name in other.cli("machine", "ls", "--filter", "pool=workers").stdout
         other.cli("machine", "pool", "set", "workers", "--max", "2")
-        assert json.loads(other.cli("machine", "pool", "inspect", "workers").stdout)["min_count"] == 1
+        assert json.loads(other.cli("machine", "pool", "inspect", "workers", "-o", "json").stdout)["min_count"] == 1
         viewer = other.request("POST", "/v1/access/tokens", {"name": "ada", "role": "viewer"})["credential"]
         with pytest.raises(ApiError, match="lacks the permission"):
             as_viewer(other, viewer).call(REMOVE_NODE_POOL, "workers")

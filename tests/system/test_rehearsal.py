@@ -133,7 +133,7 @@ def test_dropped_column_is_unsafe_to_roll_back_and_comes_back_with_the_data(gues
         guestbook.history()[-1]["images"],
     )
     assert "quill" not in guestbook.cli("history", "--source", "guestbook", "--reveal").stdout
-    assert "DROP name" in guestbook.cli("history", "--diff", "guestbook", "1", "3").stdout
+    assert "DROP name" in guestbook.cli("history", "guestbook", "3", "--diff", "--from", "1").stdout
 
 
 def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
