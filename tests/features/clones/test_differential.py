@@ -370,7 +370,7 @@ KNOWN_SCENARIOS = {
     "callers": a_scenario(a_stack("shop", PUBLIC, allow_from=(AllowedSource(addresses=OFFICE[0]),))),
     "redirect": a_scenario(a_stack("shop", PUBLIC, a_route("/admin", redirect="https://elsewhere.example"))),
     "pattern": a_scenario(a_stack("shop", a_route(regex_redirects=(HIDDEN,)))),
-    "shared auth": a_scenario(a_stack("shop", a_route(middlewares=("sso",)))),
+    "shared auth": a_scenario(a_stack("shop", a_route(host=ADMIN_HOST, middlewares=("sso",)))),
     "auth by host": a_scenario(a_stack("shop", a_route(host=ADMIN_HOST, forward_auth=OWN_AUTH))),
     "scheduled job": a_scenario(a_stack("shop", PUBLIC, scheduled=(a_route("/admin"),))),
     "other stack": a_scenario(a_stack("shop", PUBLIC), a_route("/admin")),

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.dataplane.ingress.rules import Backend, RateLimit, Rule
 from swarmlet.dataplane.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend_route_key
 from swarmlet.model.frozen import encode
-from swarmlet.model.ids import Address, ServiceId, TaskId
+from swarmlet.model.ids import Address, TaskId
 from swarmlet.model.objects import Service, Stack
 from swarmlet.model.observed import Health
 from swarmlet.model.service.callers import AllowedSource
@@ -36,7 +36,6 @@ from tests.network.network_builders import (
 
 TEMPLATE = a_template().model_copy(update={"ingress_ports": (8080,)})
 SHOP = HttpRoute(host="shop.example.org", port=8080, policy=HttpPolicy())
-NEXT = ServiceId("shop.next")
 
 
 def answering(*routes: HttpRoute, name: str = "web", template: TaskTemplate = TEMPLATE, **spec: Any) -> Service:

@@ -64,14 +64,15 @@ def test_preferred_affinities_rank_nodes_but_exclude_none() -> None:
 def test_preferences_add_up() -> None:
     db, cache, log = (an_affinity(name, required=False) for name in ("web.db", "web.cache", "web.log"))
     fast = NodePreference(constraint=a_constraint("node.labels.disk==ssd"))
-    with_log, with_two = a_node("a", labels={"disk": "ssd"}), a_node("b")
+    with_log, with_two = a_node("a"), a_node("b", labels={"disk": "ssd"})
     with_log.update_reservations(a_request("web.log"))
     with_two.update_reservations(a_request("web.db"))
     with_two.update_reservations(a_request("web.cache"))
 
     assert chosen(a_request(placement=Placement(affinities=(log, db, cache))), with_log, with_two) == "b"
     liked = Placement(affinities=(log, db), preferences=(fast,))
-    assert chosen(a_request(placement=liked), with_two, with_log) == "a"
+    assert chosen(a_request(placement=Placement(affinities=(log, db))), with_log, with_two) == "a", "a tie"
+    assert chosen(a_request(placement=liked), with_log, with_two) == "b"
 
 
 def test_a_spread_over_domains_comes_before_the_spread_over_nodes() -> None:

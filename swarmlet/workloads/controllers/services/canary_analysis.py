@@ -18,8 +18,6 @@ from swarmlet.model.state import ClusterState
 
 SLOW_PERCENT_MAX = 1.0
 """The latency limit applies at the 99th percentile, so this share of the requests may be slower."""
-PERCENT_DIGITS = 9
-"""Percentages are rounded before comparing: in floating point, 100 - 99.9 is less than 0.1."""
 
 
 class CanaryVerdict(Struct, frozen=True):
@@ -100,8 +98,7 @@ def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
     )
     for bad_count, percent_max, symptom in checks:
         percent = 100 * bad_count / total.requests
-        excess_percent = round(percent - percent_max, PERCENT_DIGITS)  # rounding removes floating-point noise
-        if excess_percent > 0:
+        if percent > percent_max:
             figures = f"{percent:.3g} %, the limit is {percent_max:g} %"
             reason = f"{bad_count} of {total.requests} requests to the canary {symptom} ({figures})"
             return CanaryVerdict(reason, has_failed=True)
