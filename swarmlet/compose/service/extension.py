@@ -441,7 +441,9 @@ class SwarmletExtensionFields(ComposeMapping):
     autoscale = key(AutoscaleFields.read, None)
     """[Adjust the replica count](../guides/autoscaling.md) to the load, starting from `deploy.replicas`."""
     job = nested_key(JobFields)
-    """Run as a [job](../guides/jobs.md). `deploy.replicas` sets its completions, and `restart` its retries (3)."""
+    """Run as a [job](../guides/jobs.md). `deploy.replicas` sets its completions, and `restart: on-failure:N` its
+    retries per completion. Default: 3 retries, or none with `restart: "no"`.
+    """
     priority = key(read.integer(-PRIORITY_MAX, PRIORITY_MAX), 0)
     """-1000 to 1000. Default: 0. A task that does not fit
     [preempts](../guides/scheduling.md#set-priorities-and-preemption) lower ones.

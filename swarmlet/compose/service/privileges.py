@@ -224,7 +224,7 @@ class PrivilegeFields(ComposeMapping):
     """Supplementary groups, by name or number."""
     # `_namespace_mode_reader` takes the namespace, its name for error messages, and the modes allowed besides `host`.
     pid = key(_namespace_mode_reader(Namespace.PID, "process table", "private"), None)
-    """`host` shares the node's PID namespace, which trusts the task with the node."""
+    """`host` shares the node's PID namespace. Use it only for tasks that you trust with the node."""
     ipc = key(_namespace_mode_reader(Namespace.IPC, "memory", "private", "shareable"), None)
     """`host` shares the node's IPC namespace. `private` and `shareable` both select the default."""
     uts = key(_namespace_mode_reader(Namespace.UTS, "host name", "private"), None)

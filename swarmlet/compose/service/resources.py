@@ -334,7 +334,7 @@ class ServiceResourceFields(ComposeMapping):
     shm_size_bytes = key(byte_size, 0, name="shm_size")
     """The size of /dev/shm, such as 128m."""
     oom_score_adj = key(integer(-1000, 1000), 0)
-    """-1000 to 1000. Without memory, the kernel kills higher values first."""
+    """-1000 to 1000. When memory runs out, the kernel kills tasks with higher values first."""
     ulimits = key(_read_ulimits, (), normalize=_normalize_ulimits, nested_fields=UlimitFields, path_suffix=".*")
     """Resource limits by name, such as `nofile`: a number or a mapping. -1 means unlimited."""
     logging = key(LoggingFields.read, Logging(), nullable=True, replace_if=_changes_log_driver)
