@@ -194,6 +194,10 @@ async def test_pruning_in_a_project_leaves_the_volumes_of_other_stacks(
     own = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
     everything = await asyncio.to_thread(runner.invoke, app, "volume prune --all-stacks --dry-run")
 
+    (tmp_path / "compose.yaml").write_text("services: [")
+    invalid = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
+
+    assert invalid.exit_code == 2
     assert "0 unused volumes" in own.stdout
     assert re.search("[1-9] unused volume", everything.stdout)
 

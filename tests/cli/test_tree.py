@@ -197,6 +197,12 @@ def test_prompt_names_the_context_and_yes_skips_it(answering: Callable[[str], in
     assert b"[context prod] Remove it? [y/N]" in seen and b"Never" not in seen
 
 
+def test_a_script_must_name_the_stack_that_it_removes() -> None:
+    done = CliRunner().invoke(main.app, "rm")
+
+    assert done.exit_code == 2 and "name the stack or pass --yes" in done.stderr
+
+
 def test_there_is_no_prompt_without_a_terminal(raw_peer: Callable[..., RawPeer]) -> None:
     agent = raw_peer(an_http_response(200, '{"revision": 1}'))
 

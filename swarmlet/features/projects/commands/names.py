@@ -23,11 +23,15 @@ _SLOT_SUFFIX = re.compile(r"\.[0-9]+$")
 SUGGESTIONS_MAX = 3
 
 
+def may_be_project() -> bool:
+    """Return whether the current directory looks like a project's, without reading its files."""
+    # `.env` counts because it can set COMPOSE_FILE.
+    return "COMPOSE_FILE" in os.environ or any(Path().glob("*compose.y*ml")) or Path(".env").exists()
+
+
 def find_project() -> str | None:
     """Return the name under which `swarmlet deploy` would deploy the current directory, or None if it would not."""
-    # `.env` counts because it can set COMPOSE_FILE.
-    may_be_project = "COMPOSE_FILE" in os.environ or any(Path().glob("*compose.y*ml")) or Path(".env").exists()
-    if not may_be_project:
+    if not may_be_project():
         return None  # importing the Compose parser would double the run time of most commands
     from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
 

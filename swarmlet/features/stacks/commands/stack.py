@@ -65,6 +65,9 @@ def remove(
     """
     if volumes and detach:
         raise typer.BadParameter("--volumes has to wait for the tasks to stop, so omit --detach")
+    # In a script, `swarmlet rm $PREVIEW` with an unset variable must not remove the project's own stack.
+    if stack is None and not (yes or DRY_RUN.get() or is_interactive()):
+        raise typer.BadParameter("name the stack or pass --yes, because there is no terminal to ask on")
     stack = stack or require_project()
     client = connect()
     # Whether it is a clone matters only for --volumes and for the confirmation question. Otherwise skip the request.

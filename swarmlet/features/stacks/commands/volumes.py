@@ -10,7 +10,7 @@ from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import format_age, format_count, format_time, print_result
 from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
-from swarmlet.features.projects.commands.names import find_project
+from swarmlet.features.projects.commands.names import may_be_project, require_project
 from swarmlet.features.volumes.commands.operations import (
     confirm_data_loss,
     describe_removal,
@@ -88,8 +88,9 @@ def prune(
 
     Keeps the volumes of services that are scaled to 0, external volumes, host paths and network shares.
     """
-    if not (stack or all_stacks):
-        stack = find_project()  # also if it is not deployed, which is when its volumes are unused
+    # A project that is not deployed, or whose files are invalid, must not widen this to all stacks.
+    if not (stack or all_stacks) and may_be_project():
+        stack = require_project("name a stack, pass --all-stacks")
     client = connect()
     volumes = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
     unused = [volume for volume in volumes if volume.is_prunable]
