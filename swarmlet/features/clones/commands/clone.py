@@ -121,12 +121,12 @@ def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, pr
         # A clone that is being removed is still listed, but will never be complete.
         view = next((view for view in views if view.name == name and view.step != "removing"), None)
         if view is None:
-            raise ActionFailed("NotCloned", f"the clone {name} was removed: see 'swarmlet events {name}'")
+            raise ActionFailed("NotCloned", f"the preview {name} was removed: see 'swarmlet events {name}'")
         if view.step == "failed":
             cause = ". ".join(filter(None, (view.error, view.exceeded_limit)))
-            raise ActionFailed("NotCloned", f"the clone {name} has failed, and will be removed: {cause}")
+            raise ActionFailed("NotCloned", f"the preview {name} has failed, and will be removed: {cause}")
         if view.step == "created":
             return view
         if view.progress:
             progress.update(view.progress)
-    raise ActionFailed("NotCloned", f"the clone {name} is not complete yet: see 'swarmlet preview ls'")
+    raise ActionFailed("NotCloned", f"the preview {name} is not complete yet: see 'swarmlet preview ls'")

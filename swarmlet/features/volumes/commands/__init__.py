@@ -5,29 +5,15 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.common_endpoints import LIST_NODES, LIST_STACKS as LIST_STACKS
-from swarmlet.api.queries import StackQuery as StackQuery
+from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.listing import listing_command as listing_command, show_table as show_table
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm
-from swarmlet.cli.output import (
-    format_age as format_age,
-    format_count,
-    format_time as format_time,
-    print_document,
-    print_result,
-)
+from swarmlet.cli.output import format_count, print_document, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import DetachOption
 from swarmlet.errors import ActionFailed
-from swarmlet.features.projects.commands.default_stack import (
-    AllStacksOption as AllStacksOption,
-    StackFilterArgument as StackFilterArgument,
-    choose_listed_target as choose_listed_target,
-)
-from swarmlet.features.projects.commands.names import find_project as find_project
 from swarmlet.features.volumes.commands import transfers
 from swarmlet.features.volumes.commands.operations import (
     NodeOption,
@@ -54,9 +40,7 @@ from swarmlet.features.volumes.schema import (
     VolumeCreateRequest,
     VolumeNodeRequest,
     VolumeSnapshotRequest,
-    VolumeView as VolumeView,
 )
-from swarmlet.model.quantities import format_size as format_size
 
 app = typer.Typer(name="volume", no_args_is_help=True, help="Manage volumes and their backups.")
 TargetArgument = Annotated[
