@@ -194,7 +194,7 @@ async def test_pruning_in_a_project_leaves_the_volumes_of_other_stacks(
     own = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
     everything = await asyncio.to_thread(runner.invoke, app, "volume prune --all-stacks --dry-run")
 
-    (tmp_path / "compose.yaml").write_text("services: [")
+    monkeypatch.setenv("COMPOSE_FILE", "missing.yaml")
     invalid = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
 
     assert invalid.exit_code == 2
