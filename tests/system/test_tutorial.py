@@ -89,8 +89,8 @@ class Reader:
             "s3:s3.eu-central-1.amazonaws.com/my-bucket": bucket,
             "https://git.example.org/you/guestbook.git": gitea.url("ada/guestbook"),
             "--token-stdin": f"--token-stdin --ca-file {gitea.ca_file}",
-            "guestbook --before 5": "guestbook --before 5 --yes",
-            "approve guestbook": "approve guestbook 8 --accept-risk loses-data:guestbook",
+            "--before 5": "--before 5 --yes",
+            "swarmlet approve": "swarmlet approve guestbook 8 --accept-risk loses-data:guestbook",
             "~": str(self.home),
             "hetzner": "command",
             "{sizes: [cx23], locations: [fsn1]}": json.dumps(self.cloud.settings),
@@ -320,7 +320,7 @@ def test_removed_pool_deletes_its_server(reader: Reader) -> None:
 
 
 def test_destroyed_cluster_is_restored_onto_new_servers(reader: Reader) -> None:
-    reader.follow("backup run")
+    reader.follow("swarmlet backup")
     while reader.servers:
         reader.lab.destroy(reader.servers.popitem()[1])
     reader.boot(preinstalled=True, node4="10.77.0.11", node5="10.77.0.12", node6="10.77.0.13")
