@@ -50,7 +50,7 @@ def follow(release: str) -> None:
             if commands.startswith("swarmlet machine ls"):
                 wait_formed(first)
             token = "".join(TOKEN.findall(reported.get("swarmlet init", "")))
-            confirmed = commands.replace("TOKEN", token).replace("swarmlet uninstall", "swarmlet uninstall --yes")
+            confirmed = re.sub("swarmlet (uninstall|machine rm)", r"\g<0> --yes", commands.replace("TOKEN", token))
             reported[commands.split("\n")[0]] = typed(hosts, where, confirmed)
 
         assert "runs as a service" in reported["swarmlet init"]
