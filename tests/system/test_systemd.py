@@ -128,7 +128,7 @@ def deploy_from_git(host: SystemdHost, user: str) -> None:
     eventually("it follows the repository", lambda: host.type(follow, user), 60, 0.5)
     eventually(
         "it is deployed",
-        lambda: host.type("swarmlet git status blog | awk '1; /^blog: succeeded/ {ok=1} END {exit !ok}'", user),
+        lambda: host.type("swarmlet git status blog | awk '1; /^blog: healthy/ {ok=1} END {exit !ok}'", user),
         90,
         1,
     )

@@ -26,7 +26,7 @@ MAIN_BENCHMARKS = (
     "images",
     "registry",
     "ingress",
-    "diagnose-public-reports",
+    "diagnose-public-reports-2",
     "machines",
 )
 

@@ -34,6 +34,7 @@ from swarmlet.features.projects.commands.default_stack import (
     choose_leading_stack,
 )
 from swarmlet.features.projects.commands.names import find_project, require_project
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.git import FollowOptions, PreviewOptions
 from swarmlet.model.quantities import format_duration
 
@@ -286,9 +287,11 @@ def _format_details(view: FollowDetails) -> Iterator[str]:
     yield f"deploy key: {view.deploy_key}"
     yield f"SOPS recipient: {view.age_recipient}"
     if view.deployment:
-        yield f"deployment {view.deployment} (see 'swarmlet history {view.stack} {view.deployment}'):"
-    for line in view.output.splitlines():
-        yield f"  {line}"
+        yield f"deployment {view.deployment} (see 'swarmlet history {view.stack} {view.deployment}')"
+    # The log explains a failure. After a success it would only push the previews off the screen.
+    if view.state != DeploymentStatus.HEALTHY:
+        for line in view.output.splitlines():
+            yield f"  {line}"
 
 
 def _format_options(options: FollowOptions) -> Iterator[str]:
