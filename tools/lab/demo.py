@@ -1,4 +1,4 @@
-"""Demonstrate deployment, failover, a build, a drain and a rehearsal on three local hosts, and time each step."""
+"""Demonstrate deployment, failover, a build, a drain, a rehearsal and a restore on three local hosts."""
 
 import argparse
 import os
@@ -173,6 +173,16 @@ def show_a_project_with_data(cluster: Cluster) -> None:
     say(rehearsal.stdout[rehearsal.stdout.index("Rehearsal of notes") :].rstrip())
     assert visit() == notes
     say(f"   {time.monotonic() - began:6.2f} s  caught on a clone; production still serves its note\n")
+
+    say("12. Deploy a migration that deletes the note, without a rehearsal, and undo it with swarmlet restore")
+    project.add_migration(": > /data/notes")
+    timed("deployed after a snapshot of the volume", project.deploy)
+    assert "buy-milk" not in visit()
+    number = str(first.get("/v1/stacks/notes/deployments")["items"][0]["number"])
+    say(f"            deployment {number} is healthy, but the note is gone")
+    timed("restored, with the code that ran then", lambda: first.cli("restore", "notes", "--before", number, "--yes"))
+    assert visit() == notes
+    say("            the note is back: buy-milk\n")
 
 
 def start_dashboard_tunnel(cluster: Cluster) -> str:
