@@ -27,7 +27,7 @@ _CREDENTIAL_MARK = "\0"
 """Stands for a credential until dollar signs are escaped. The parser accepts no value that contains it."""
 _NEEDS_NO_QUOTES = re.compile(r"(?i)(?!(true|false|null|y|yes|n|no|on|off)$)(\.*/|[a-z])[\w./:@=-]*")
 """Matches a simple word or path, except the words that YAML reads as a boolean or as null."""
-_STRING_TAG = "tag:yaml.org,2002:str"
+STRING_TAG = "tag:yaml.org,2002:str"
 _UNLIMITED_WIDTH = 2**30
 
 Value = Node | str | MappingOf[str, "Value"]
@@ -42,7 +42,11 @@ def render_stack(parsed: ParsedStack, *, reveal: bool) -> str:
     document = {"name": parsed.name} | compose_sections | {"services": services}
     # `hide` gets each value with the pattern of its key path, such as `services.*.image`. The root's pattern is empty.
     hide: Callable[[str, str], str] = (lambda text, _pattern: text) if reveal else _build_credential_hider(parsed)
-    root = _to_yaml(document, pattern="", hide=hide)
+    return serialize_yaml(_to_yaml(document, pattern="", hide=hide))
+
+
+def serialize_yaml(root: yaml.Node) -> str:
+    """Return the text of a tree in which every node has `STRING_TAG`."""
     return str(yaml.serialize(root, Dumper=_Dumper, allow_unicode=True, width=_UNLIMITED_WIDTH))
 
 
@@ -62,7 +66,7 @@ class _Dumper(yaml.SafeDumper):
     """Writes every scalar without a tag, so that its quotes alone decide its type."""
 
     def resolve(self, kind: type[yaml.Node], value: object, implicit: object) -> str:
-        return _STRING_TAG
+        return STRING_TAG
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:
         """Indent list items below their key, which PyYAML does not do by default."""
@@ -123,30 +127,30 @@ def _list_pattern_prefixes(pattern: str) -> Iterator[str]:
 def _to_yaml(value: Value, pattern: str, hide: Callable[[str, str], str]) -> yaml.Node:
     """Convert the value at the key path `pattern` to a PyYAML node, hiding credentials and escaping `$`.
 
-    Every node gets `_STRING_TAG`, whatever its type, because that is the tag which `_Dumper` does not print.
+    Every node gets `STRING_TAG`, whatever its type, because that is the tag which `_Dumper` does not print.
     """
     if isinstance(value, Sequence) and holds_assignments(pattern):
         value = assignments_to_mapping(value)
     if isinstance(value, Scalar) and is_null(value):
-        return yaml.ScalarNode(_STRING_TAG, "null")
+        return yaml.ScalarNode(STRING_TAG, "null")
     if isinstance(value, Scalar | str):
         text = value if isinstance(value, str) else value.text
         redacted = hide(text, pattern)
         # Numbers and booleans stay unquoted, unless they were redacted or are values of variables or labels.
         is_number_or_boolean = isinstance(value, Scalar) and value.kind is not YamlKind.STRING
         if is_number_or_boolean and redacted == text and not _is_in_assignments(pattern):
-            return yaml.ScalarNode(_STRING_TAG, text)
+            return yaml.ScalarNode(STRING_TAG, text)
         # The `$` of `HIDDEN` must stay active, so it is inserted after the others have been escaped.
         escaped = redacted.replace("$", "$$")
-        return _build_string_node(escaped.replace(_CREDENTIAL_MARK, HIDDEN))
+        return build_string_node(escaped.replace(_CREDENTIAL_MARK, HIDDEN))
     if isinstance(value, Sequence):
-        return yaml.SequenceNode(_STRING_TAG, [_to_yaml(item, f"{pattern}[]", hide) for item in value.items])
+        return yaml.SequenceNode(STRING_TAG, [_to_yaml(item, f"{pattern}[]", hide) for item in value.items])
     entries = value if isinstance(value, MappingOf) else _mapping_to_dict(value)
     pairs = []
     for key, child in entries.items():
         child_pattern = child_key_pattern(pattern, key)
-        pairs.append((_build_string_node(key), _to_yaml(child, child_pattern, hide)))
-    return yaml.MappingNode(_STRING_TAG, pairs)
+        pairs.append((build_string_node(key), _to_yaml(child, child_pattern, hide)))
+    return yaml.MappingNode(STRING_TAG, pairs)
 
 
 def _is_in_assignments(pattern: str) -> bool:
@@ -154,9 +158,9 @@ def _is_in_assignments(pattern: str) -> bool:
     return any(holds_assignments(prefix) for prefix in _list_pattern_prefixes(pattern))
 
 
-def _build_string_node(text: str) -> yaml.ScalarNode:
+def build_string_node(text: str) -> yaml.ScalarNode:
     """Return a scalar that every version of YAML reads as this string."""
     if "\n" in text and text.replace("\n", "").isprintable():
-        return yaml.ScalarNode(_STRING_TAG, text, style="|")
+        return yaml.ScalarNode(STRING_TAG, text, style="|")
     style = None if _NEEDS_NO_QUOTES.fullmatch(text) else '"'
-    return yaml.ScalarNode(_STRING_TAG, text, style=style)
+    return yaml.ScalarNode(STRING_TAG, text, style=style)

@@ -25,7 +25,19 @@ from swarmlet.features.projects.commands.names import suggest_full_names
 from swarmlet.main.features import FEATURES
 
 HELP_GROUPS = {
-    "Common commands": ("deploy", "plan", "ps", "logs", "exec", "run", "status", "diagnose", "top", "dashboard"),
+    "Common commands": (
+        "deploy",
+        "template",
+        "plan",
+        "ps",
+        "logs",
+        "exec",
+        "run",
+        "status",
+        "diagnose",
+        "top",
+        "dashboard",
+    ),
     "Deployments": ("history", "approve", "cancel", "rollback", "restore", "backup", "update"),
     "Workloads": ("stack", "service", "task", "job", "image", "volume", "secret", "config"),
     "Cluster": ("machine", "node", "network", "events", "alert", "cluster"),

@@ -31,6 +31,7 @@ from swarmlet.features.scanning.feature import SCANNING
 from swarmlet.features.secrets.feature import SECRETS
 from swarmlet.features.sessions.feature import SESSIONS
 from swarmlet.features.stacks.feature import STACKS
+from swarmlet.features.templates.feature import TEMPLATES
 from swarmlet.features.updates.feature import UPDATES
 from swarmlet.features.volumes.feature import VOLUMES
 
@@ -62,6 +63,7 @@ FEATURES = (
     DEPLOYMENTS,
     GIT,
     UPDATES,
+    TEMPLATES,
     METRICS,
     MACHINES,
     SCANNING,

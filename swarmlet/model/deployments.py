@@ -113,8 +113,15 @@ class Origin(StrEnum):
     """A coding agent."""
     UPDATE = "update"
     """An automatic update of images."""
+    TEMPLATE = "template"
+    """A person or a script that installs a template."""
     CLUSTER = "cluster"
     """The cluster itself, as for an automatic rollback."""
+
+    @property
+    def is_user(self) -> bool:
+        """Whether the author has asked for this very deployment, and may therefore accept its risks."""
+        return self in (self.USER, self.TEMPLATE)
 
 
 class RiskKind(StrEnum):

@@ -26,7 +26,16 @@ from pydantic import Field
 from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import Address as Address
-from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, VolumeId
+from swarmlet.model.ids import (
+    NodeId,
+    RevisionHash,
+    ServiceId,
+    StackName,
+    TaskId,
+    VolumeId,
+    is_ip_address,
+    is_private_address,
+)
 from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
@@ -535,6 +544,14 @@ class ObservedNode(Struct, frozen=True):
     def find_pull(self, image: str) -> PullProgress | None:
         """Return the progress of the node's pull of an image, if it has one."""
         return self.pulls.get(repository_hash(image)) if self.pulls else None
+
+    @property
+    def public_addresses(self) -> list[str]:
+        """The IP addresses at which the Internet reaches the node, as far as they are known."""
+        if self.connectivity.is_outbound_only:
+            return []
+        hosts = [address.host for address in (self.address, *self.connectivity.other_addresses)]
+        return [host for host in hosts if is_ip_address(host) and not is_private_address(host)]
 
     @property
     def serves_ingress(self) -> bool:

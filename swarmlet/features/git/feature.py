@@ -16,4 +16,6 @@ def _load() -> "AgentParts":
     return AgentParts(routes=[routes], components=[GitComponent])
 
 
-GIT = Feature(_load, subcommands={"stack": "swarmlet.features.git.commands.follow"})
+GIT = Feature(
+    _load, subcommands={"stack": "swarmlet.features.git.commands.follow"}, public=("core.remotes", "repository")
+)

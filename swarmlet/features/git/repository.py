@@ -98,6 +98,14 @@ async def check_access(
         raise GitFailed(f"the repository cannot be read: {error}") from error
 
 
+async def run_with_git(
+    store: VolumeStore, outbound: OutboundRules, url: str, module: str, timeout_s: float, bytes_max: int
+) -> str:
+    """Run a Python module that reads a public repository with git, and return its output. Raises `GitFailed`."""
+    async with _set_up_git(outbound, "", FollowOptions(url=url), token="") as setup:  # nosec B106
+        return await _run(store, [PYTHON, "-P", "-m", module, url], setup, timeout_s, bytes_max)
+
+
 class Repository(NamedTuple):
     """A source with its decrypted credentials. Its coroutines raise `GitFailed`."""
 

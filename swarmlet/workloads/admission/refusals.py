@@ -49,6 +49,8 @@ class AdmissionRefusal(Struct, frozen=True):
     column: int = 0
     scoped_message: str = ""
     """Replaces a `message` that names other objects, for callers who may not see all stacks."""
+    allow_command: str = ""
+    """The command with which an admin can grant an exception, if a policy refuses the change."""
 
     def with_position(self, file: str, line: int, column: int) -> "AdmissionRefusal":
         """Return a copy with its position in the source file."""

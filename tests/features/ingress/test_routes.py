@@ -4,7 +4,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmlet.features.ingress.routes.ingress import list_public_addresses
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness, NodeConnectivity, ObservedNode
 from tests.api.api_builders import a_single_node_agent, an_api
@@ -79,7 +78,7 @@ def test_public_addresses_leave_out_private_ones_and_nodes_without_an_inbound_po
 
     def list_with(*, is_outbound_only: bool) -> list[str]:
         connectivity = NodeConnectivity(other_addresses=others, is_outbound_only=is_outbound_only)
-        return list_public_addresses(replace(node, connectivity=connectivity))
+        return replace(node, connectivity=connectivity).public_addresses
 
     assert list_with(is_outbound_only=False) == ["8.8.4.4", "2606:4700::1"]
     assert list_with(is_outbound_only=True) == []

@@ -21,7 +21,7 @@ def evaluate_deployment_rules(context: AlertContext) -> Iterator[AlertCondition]
         command = f"swarmlet history {stack} {deployment.number}"
         if deployment.status is DeploymentStatus.HELD:
             # The deployment waits for approval. A user who has started it may be approving it on a terminal right now.
-            hold_s = MEDIUM_HOLD_S if deployment.origin is Origin.USER else 0.0
+            hold_s = MEDIUM_HOLD_S if deployment.origin.is_user else 0.0
             key = AlertKey(AlertRule.DEPLOYMENT_HELD, stack, str(deployment.number))
             yield AlertCondition(key, summary, command, hold_s, stack=stack)
         elif deployment.origin is Origin.GIT and not deployment.position:

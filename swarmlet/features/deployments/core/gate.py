@@ -12,7 +12,6 @@ from swarmlet.model.deployments import (
     Approval,
     Deployment,
     DeploymentStatus,
-    Origin,
     Risk,
     RiskKind,
 )
@@ -52,7 +51,7 @@ def with_risks(
     deployment = deployment.model_copy(update={"risks": tuple(risks), "approvals": approvals})
 
     # Only a user can accept risks in the request itself. A Git commit or a coding agent needs a separate approval.
-    if deployment.origin is not Origin.USER:
+    if not deployment.origin.is_user:
         return deployment
     accepted = [risk.id for risk in deployment.unapproved_risks if risk.id in accepted_ids]
     return _with_approvals(deployment, accepted, deployment.author, now)
@@ -84,7 +83,7 @@ def build_approval(
     Raises `AdmissionError`.
     """
     deployment = stored.value
-    is_own_deployment = deployment.origin is not Origin.USER and approver.name == deployment.author
+    is_own_deployment = not deployment.origin.is_user and approver.name == deployment.author
     if is_own_deployment or approver.name.startswith(GIT_PRINCIPAL_PREFIX):
         raise refuse(deployment, f"needs the approval of a person, not of {approver.name}")
     if set(risk_ids) <= {approval.risk for approval in deployment.approvals}:

@@ -16,7 +16,7 @@ from swarmlet.features.ingress.schema.ingress import (
     IngressView,
 )
 from swarmlet.model.certificates import Certificate
-from swarmlet.model.ids import is_ip_address, is_private_address
+from swarmlet.model.ids import is_private_address
 from swarmlet.model.objects import DesiredTaskState, Service
 from swarmlet.model.observed import FloatingIpStatus, Liveness, ObservedNode
 from swarmlet.network.certificate_hosts import explain_not_certifiable, list_ingress_hosts, select_certificates
@@ -49,7 +49,7 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     vips = tuple(_floating_ip_views(nodes))
     public_addresses = [vip.address for vip in vips if not is_private_address(vip.address)]
     for node in serving:
-        public_addresses += list_public_addresses(node)
+        public_addresses += node.public_addresses
 
     # `http_ports` has the ingress's ports for both HTTP and HTTPS.
     https_port = snapshot.https_port
@@ -112,14 +112,6 @@ def _describe_trust(snapshot: ClusterSnapshot, host: str, certificate: Certifica
     pending = "another is being ordered, which needs correct DNS records: see 'swarmlet network cert ls'"
     obstacle = explain_no_certificate(snapshot.state, acme, host)
     return f"browsers do not trust its certificate, which {cause}; {obstacle or pending}"
-
-
-def list_public_addresses(node: ObservedNode) -> list[str]:
-    """Return the IP addresses at which the Internet reaches a node, as far as they are known."""
-    if node.connectivity.is_outbound_only:
-        return []
-    hosts = [address.host for address in (node.address, *node.connectivity.other_addresses)]
-    return [host for host in hosts if is_ip_address(host) and not is_private_address(host)]
 
 
 def _ingress_nodes(snapshot: ClusterSnapshot) -> list[ObservedNode]:

@@ -60,7 +60,6 @@ from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
 from swarmlet.model.access import Principal
 from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import Deployment, Risk
-from swarmlet.model.deployments import Origin as DeploymentOrigin
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import SERVICES, Task
 from swarmlet.model.secrets import StateKey
@@ -283,7 +282,7 @@ class StackUpdate:
         if self._stack in state.clones or self._snapshot_risk is not None:
             return False
         # Going without one is like accepting a risk, which neither a commit nor a coding agent may do.
-        may_decline = deployment is None or deployment.origin is DeploymentOrigin.USER
+        may_decline = deployment is None or deployment.origin.is_user
         return not (may_decline and self._request.snapshot is False)
 
     def _build_deploy(

@@ -80,7 +80,9 @@ class PolicyFinding(Struct, frozen=True):
         expiry_note = f" The exception of {self.exception.owner} has ended." if self.exception else ""
         explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{expiry_note}"
         explanation += f" An admin can allow it: {command}"
-        return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, explanation, key=self.key)
+        return AdmissionRefusal(
+            f"policy:{self.rule}", SERVICES + self.service, explanation, key=self.key, allow_command=command
+        )
 
 
 def stored_policy(state: ClusterState, scope: str) -> SecurityPolicy:

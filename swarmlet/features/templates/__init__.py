@@ -1,0 +1,1 @@
+"""Applications from catalogues of templates, in the formats of Coolify and Dokploy."""

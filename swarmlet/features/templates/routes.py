@@ -1,0 +1,38 @@
+"""Routes that search and install templates."""
+
+from swarmlet.api.call import Call
+from swarmlet.api.routes import Routes
+from swarmlet.features.templates import endpoints
+from swarmlet.features.templates.component import TemplatesComponent
+from swarmlet.features.templates.core.catalogue import TemplateRefused, find_template, search_templates
+from swarmlet.features.templates.endpoints import InstallReply, InstallRequest, SearchReply, SearchRequest, TemplateView
+from swarmlet.features.templates.installer import Installer
+
+routes = Routes()
+
+
+@routes.handle(endpoints.SEARCH_TEMPLATES, by_voter=True)
+async def search(call: Call[SearchRequest]) -> SearchReply:
+    """Fetch catalogues, and list their templates. Those with one of the words in their name come first."""
+    templates, warnings = await call.agent.get(TemplatesComponent).list_templates(call.body.source)
+    views = [TemplateView.from_sources(template) for template in search_templates(templates, call.body.words)]
+    return SearchReply(templates=views, warnings=warnings)
+
+
+@routes.handle(endpoints.INSTALL_TEMPLATE, by_voter=True)
+async def install(call: Call[InstallRequest]) -> InstallReply:
+    """Convert a template, store its passwords and values, and deploy it. A dry run says what it needs."""
+    request = call.body
+    template = request.template
+    if isinstance(template, str):
+        templates, _ = await call.agent.get(TemplatesComponent).list_templates(request.source)
+        template = find_template(templates, template)
+    if request.commit not in ("", template.commit):
+        raise TemplateRefused(f"the catalogue of {template.id} has changed: review the template again")
+
+    await call.catch_up()
+    installer = Installer(call, template)
+    await installer.review()
+    if not call.is_dry_run:
+        await installer.install()
+    return installer.reply
