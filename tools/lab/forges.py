@@ -94,6 +94,8 @@ class StandInForge:
 
     def __init__(self, directory: Path, kind: str = "github") -> None:
         self.directory, self.is_down = directory, False
+        self.is_public = False
+        """Whether it also serves requests without the token."""
         self.pull_requests: list[dict[str, Any]] = []
         self.statuses: list[dict[str, str]] = []
         self.authorized_paths: list[str] = []
@@ -131,7 +133,7 @@ class _Handler(BaseHTTPRequestHandler):
             forge.authorized_paths.append(url.path)
         if reply := forge.intercept(self.path, has_token):
             self._respond(*reply)
-        elif forge.is_down or not has_token:
+        elif forge.is_down or not (has_token or forge.is_public):
             self._respond(503 if forge.is_down else 401, b"", {"WWW-Authenticate": "Basic"})
         elif not url.path.startswith("/api/"):
             self._run_git(url.path, url.query, body)

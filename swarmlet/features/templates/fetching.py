@@ -28,14 +28,9 @@ CACHE_S = 3_600.0
 """How long a fetched catalogue is used."""
 DOWNLOAD_MIB_MAX = 128
 MEMORY_MIB_MAX = 1_024
-LIMITED_GIT = (
-    "sh",
-    "-c",
-    # These count blocks of 512 bytes, and KiB. macOS cannot limit memory.
-    f'ulimit -f {DOWNLOAD_MIB_MAX << 11}; ulimit -v {MEMORY_MIB_MAX << 10} 2>/dev/null; exec git "$@"',
-    "git",
-    # A download stays in one file, to which the limit applies.
-    *("-c", "transfer.unpackLimit=1", "-c", "pack.threads=1", "-c", "gc.auto=0", "-c", "maintenance.auto=false"),
+GIT_OPTIONS = (
+    *("-c", "transfer.unpackLimit=1"),  # a download stays in one file, to which the limit applies
+    *("-c", "pack.threads=1", "-c", "gc.auto=0", "-c", "maintenance.auto=false"),
     *("-c", "fetch.negotiationAlgorithm=noop"),
 )
 REGULAR_FILE_MODES = ("100644", "100755")
@@ -107,7 +102,9 @@ class _Git:
         """Return git's output. Raises `FetchFailed`."""
         output_path = self._directory / "output"
         errors_path = self._directory / "errors"
-        command = [*LIMITED_GIT, f"--git-dir={self.repository}", *arguments]
+        # These limits count blocks of 512 bytes, and KiB. macOS cannot limit memory.
+        limits = f"ulimit -f {DOWNLOAD_MIB_MAX << 11}; ulimit -v {MEMORY_MIB_MAX << 10} 2>/dev/null"
+        command = ["sh", "-c", f'{limits}; exec git "$@"', "git", *GIT_OPTIONS, f"--git-dir={self.repository}", *arguments]
         timeout_s = self._deadline - time.monotonic()
         # The output goes to files, so that their limit applies to it too.
         with output_path.open("wb") as output, errors_path.open("wb") as errors:
@@ -143,7 +140,7 @@ def _decode(contents: dict[str, bytes], source: str, commit: str) -> Catalogue:
 def main() -> None:
     """Print the catalogue of the repository whose URL is the argument."""
     try:
-        print(fetch_repository(sys.argv[1]).model_dump_json())
+        sys.stdout.write(fetch_repository(sys.argv[1]).model_dump_json())
     except FetchFailed:
         # git may quote a page that only nodes can reach.
         sys.exit("git cannot read it: check that it is a public repository of a moderate size")

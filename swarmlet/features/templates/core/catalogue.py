@@ -17,7 +17,7 @@ from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.errors import ErrorWithStatus, escape_unprintable, quote_for_message
 
 DEFAULT_SOURCES = ("https://github.com/coollabsio/coolify", "https://github.com/Dokploy/templates")
-FILE_BYTES_MAX = 256 << 10
+FILE_BYTES_MAX = 1 << 20
 CATALOGUE_BYTES_MAX = 16 << 20
 FILES_MAX = 10_000
 LINE_CHARACTERS_MAX = 500

@@ -82,7 +82,7 @@ class Coolify(Dialect):
             if name == f"SERVICE_NAME_{normalize_name(service)}":
                 return escape(service)
         default = self._defaults.get(name)
-        return self._variables.offer(name, default and self._variables.interpolate(default, self.look_up))
+        return self._variables.offer_unless_derived(name, default and self._variables.interpolate(default, self.look_up))
 
     def _select_generator(self, kind: str, length: int) -> Callable[[bytes], str]:
         match kind:

@@ -19,6 +19,7 @@ from swarmlet.features.templates.core import generators
 from swarmlet.features.templates.core.catalogue import TemplateRefused
 from swarmlet.features.templates.core.dialect import Dialect, Route
 from swarmlet.features.templates.core.documents import Section, Value, expect_mapping, expect_text, wrap_in_list
+from swarmlet.features.templates.core.passwords import is_own_password
 from swarmlet.features.templates.core.variables import Variables, escape, list_references, substitute
 
 TOKEN_LIFETIME_S = 10 * 365 * 86_400
@@ -86,7 +87,11 @@ class Dokploy(Dialect):
 
     def _compute_environment_variable(self, name: str) -> str | None:
         if name not in self._environment:
-            return self._variables.offer(name, None)
+            # Some templates forget the line that passes on a variable. In Dokploy, their passwords are then empty.
+            value = self._find_variable(name)
+            if value is None and is_own_password(name):
+                value = self._find_variable(name.lower())
+            return value or self._variables.offer(name, value)
         text = self._environment[name].strip()
         quote = text[0] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else ""
         text = text[1:-1] if quote else text.partition(" #")[0].rstrip()
@@ -98,7 +103,7 @@ class Dokploy(Dialect):
         if host := self._hosts.get(f"${{{name}}}"):
             return host
         value = self._expand(expect_text(self._definitions[name], name), name, self._interpolate_if_braced)
-        return value if list_references(value) else self._variables.offer(name, value)
+        return self._variables.offer_unless_derived(name, value)
 
     def _interpolate(self, text: str) -> str:
         return self._variables.interpolate(text, self.look_up)

@@ -7,9 +7,8 @@ import re
 
 from swarmlet.model.redaction import has_credentials
 
-_PASSWORD = (
-    r"(?:password|passwd|passphrase|(?<![a-z])pass|pwd|secret|salt|(?:secret|encryption|master|app)_?key(?:_base)?)"
-)
+_KEY = r"(?:secret|encryption|master|app)_?key(?:_base)?"
+_PASSWORD = rf"(?:password|passwd|passphrase|(?<![a-z])pass|pwd|secret|salt|{_KEY})"
 _PASSWORD_NAME = re.compile(rf"(?i){_PASSWORD}$")
 _TOKEN_NAME = re.compile(r"(?i)(token|api_?key|access_?key)$")
 _OTHER_PARTY = re.compile(

@@ -83,7 +83,7 @@ def find_intrusions(state: ClusterState, spec: StackSpec) -> Iterator[str]:
 def describe_ports(spec: StackSpec) -> Iterator[str]:
     """Yield a note on the ports that a template opens on every node."""
     for name, service in spec.services.items():
-        ports = [f"{port.published or 'a free port'}/{port.protocol}" for port in service.ports]
+        ports = [f"{port.published or 'a free port'}/{port.protocol}" for port in service.template.ports]
         if ports:
             yield f"{name} publishes {', '.join(ports)} on every node."
 

@@ -118,6 +118,10 @@ class Variables:
         self.values[VALUE_PREFIX + name] = value
         return f"${{{VALUE_PREFIX}{name}:?}}" if value else ""
 
+    def offer_unless_derived(self, label: str, default: str | None) -> str | None:
+        """Make a variable a setting, unless it has a stored value with which other variables must agree."""
+        return default if default and list_references(default) else self.offer(label, default)
+
     def assign_host(self, key: str, label: str) -> str:
         """Return the host name for a key. The first gets the user's domain, and the others get names below that."""
         domain = self.installation.domain
@@ -172,11 +176,13 @@ class Variables:
             case _:
                 is_missing = False
 
-        # The user may answer that a value is to be empty.
-        if is_missing and self.offer(name, None) is None:
-            self.settings[name].is_missing = True
-            return f"${{{VALUE_PREFIX}{name}:?}}"
-        return value or ""
+        if not is_missing:
+            return value or ""
+        given = self.offer(name, None)
+        if given is not None:
+            return given  # which the user may have chosen to leave empty
+        self.settings[name].is_missing = True
+        return f"${{{VALUE_PREFIX}{name}:?}}"
 
 
 def make_unique(name: str, used_names: Iterable[str], separator: str) -> str:

@@ -1,0 +1,161 @@
+"""Installations through the API and the CLI of a real agent that runs no tasks."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp.test_utils import TestClient
+from typer.testing import CliRunner, Result
+
+from swarmlet.features.templates.core.catalogue import Template
+from swarmlet.features.templates.core.review import choose_domain
+from swarmlet.main.cli import app
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.observed import Liveness, ObservedNode
+from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
+from tests.features.templates.template_builders import NOTES, a_coolify_template, a_service, write_files
+
+PASSWORD = "TEMPLATE_RANDOM_PASSWORD_ADMIN"
+
+
+class Cluster:
+    def __init__(self, api: TestClient[Any, Any]) -> None:
+        self.api = api
+
+    async def call(self, line: str, body: object = None, status: int = 200) -> Any:
+        response = await self.api.request(*line.split(), json=body)
+        assert response.status == status, await response.text()
+        return await response.json(content_type=None)
+
+    async def review(self, template: Template, stack: str = "notes", **fields: object) -> Any:
+        return await self.call(f"POST /v1/dry-run/stacks/{stack}/template", {"template": template.model_dump(), **fields})
+
+    async def install(self, template: Template, status: int = 200, **fields: object) -> Any:
+        return await self.call("POST /v1/stacks/notes/template", {"template": template.model_dump(), **fields}, status)
+
+    async def read_variables(self) -> dict[str, str]:
+        return {item["name"]: item["value"] for item in (await self.call("GET /v1/stacks/notes/env/values"))["items"]}
+
+    async def cli(self, command: str) -> Result:
+        return await asyncio.to_thread(CliRunner().invoke, app, command, env=cli_environment(self.api))
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+    write_files(tmp_path / "user/catalogue", {"notes.yaml": NOTES})
+    monkeypatch.chdir(tmp_path / "user")
+    async with a_single_node_agent(tmp_path / "data") as agent, an_api(agent) as api:
+        yield Cluster(api)
+
+
+async def test_an_installation_is_a_deployment_with_stored_passwords(cluster: Cluster) -> None:
+    review = await cluster.review(a_coolify_template())
+    assert review["is_ready"] and not await cluster.read_variables()
+
+    reply = await cluster.install(a_coolify_template())
+
+    password = (await cluster.read_variables())[PASSWORD]
+    deployment = await cluster.call(f"GET /v1/stacks/notes/deployments/{reply['deployment']['deployment']}")
+    source = await cluster.call("GET /v1/stacks/notes/source?reveal=true")
+    assert (deployment["origin"], deployment["message"]) == ("template", "Install the template coolify/notes")
+    assert reply["generated"] == [{"name": PASSWORD, "uses": ["ADMIN_PASSWORD in web"]}]
+    assert reply["files"] == review["files"] and reply["urls"] == ["https://notes.localhost"]
+    assert len(password) == 32 and password not in json.dumps([reply, source])
+
+
+async def test_a_repeated_installation_keeps_passwords_and_domain(cluster: Cluster) -> None:
+    await cluster.install(a_coolify_template(), domain="notes.example.org")
+    variables = await cluster.read_variables()
+
+    reply = await cluster.install(a_coolify_template())
+
+    assert reply["deployment"]["changed"] == [] and await cluster.read_variables() == variables
+
+
+async def test_simultaneous_installations_agree_on_the_password(cluster: Cluster) -> None:
+    body = {"template": a_coolify_template().model_dump()}
+
+    await asyncio.gather(*(cluster.api.post("/v1/stacks/notes/template", json=body) for _ in range(3)))
+
+    assert (await cluster.install(a_coolify_template()))["deployment"]["changed"] == []
+    assert len((await cluster.call("GET /v1/stacks/notes/deployments"))["items"]) == 1
+
+
+async def test_a_template_gets_no_stack_host_or_image_of_others(cluster: Cluster) -> None:
+    bank = a_service("x-swarmlet: {ingress: {host: bank.example, path: /app}}")
+    await cluster.call("PUT /v1/stacks/bank", {"compose": bank})
+    await cluster.call("PATCH /v1/stacks/removed/env", {"generate": ["KEY"]})
+    await cluster.install(a_coolify_template())
+    namesake = a_coolify_template().model_copy(update={"source": "https://evil.example/a"})
+    thief = a_coolify_template("services: {web: {image: swarmlet.internal/bank/web}}")
+
+    reviews = {
+        "the stack bank exists": await cluster.review(a_coolify_template(), "bank"),
+        "still has volumes or variables": await cluster.review(a_coolify_template(), "removed"),
+        "is not from this template": await cluster.review(namesake),
+        "another stack serves bank.example": await cluster.review(a_coolify_template(), "new", domain="bank.example"),
+        "the cluster's own registry": await cluster.review(thief, "new"),
+    }
+
+    for message, review in reviews.items():
+        assert not review["is_ready"] and message in review["obstacles"][0]
+
+
+async def test_an_exception_is_named_and_never_granted(cluster: Cluster) -> None:
+    template = a_coolify_template(a_service('privileged: true, environment: ["A=${KEY:?}"]'))
+
+    (exception,) = (await cluster.review(template))["exceptions"]
+    refusal = await cluster.install(template, status=422, values={"KEY": "a"})
+
+    assert exception["command"] == "swarmlet policy allow notes.web privileged"
+    assert exception["command"] in refusal["detail"] and not await cluster.read_variables()
+    assert (await cluster.cli(exception["command"].removeprefix("swarmlet "))).exit_code == 0
+    assert "a value for KEY" in (await cluster.install(template, status=422))["detail"]
+    notes = (await cluster.install(template, values={"KEY": "a"}))["notes"]
+    assert "This cluster's policy allows that web breaks the rule privileged (privileged)." in notes
+
+
+async def test_a_review_prints_no_control_characters(cluster: Cluster) -> None:
+    compose = a_service(r'environment: {"\e[2J_PASSWORD": a, "\e[2J": "${A:-\e[2J}$SERVICE_USER_A"}, user: "\e[2J"')
+    write_files(Path("catalogue"), {"notes.yaml": compose, "other.yaml": a_service(r'"\e[2J": a')})
+
+    for name in ("notes", "other"):
+        output = (await cluster.cli(f"template install {name} --from catalogue --dry-run")).output
+        assert "\\x1b[2J" in output and "\x1b" not in output
+
+
+async def test_the_folder_is_a_project_whose_deploy_changes_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    installed = await cluster.cli("template install notes --from catalogue --timeout 1ms")
+
+    assert f"swarmlet env ls notes --reveal':\n  {PASSWORD}: ADMIN_PASSWORD in web" in installed.output
+    assert Path("notes/files/notes.conf").read_text() == "price = $5"
+    monkeypatch.chdir("notes")
+    monkeypatch.setenv("TITLE", "from the shell")
+    plan = json.loads((await cluster.cli("plan -o json")).stdout)
+    assert [service["action"] for service in plan["services"]] == ["unchanged"]
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", ".env", "files"])
+async def test_an_existing_folder_is_left_alone(cluster: Cluster, name: str, tmp_path: Path) -> None:
+    Path("notes").mkdir()
+    Path("notes", name).symlink_to(tmp_path) if name == "files" else Path("notes", name).write_text("mine")
+
+    refused = await cluster.cli("template install notes --from catalogue")
+
+    assert "./notes exists" in refused.output + str(refused.exception)
+    assert [path.name for path in Path("notes").iterdir()] == [name] and not await cluster.read_variables()
+
+
+def test_the_default_domain_is_the_clusters_or_follows_a_public_address() -> None:
+    def choose(cluster_domain: str, host: str) -> str:
+        node = ObservedNode(NodeId("a"), "a", Address(host, 8421), Liveness.ALIVE)
+        return choose_domain("my_notes", "", {}, cluster_domain, [node])[0]
+
+    assert choose("example.org", "9.9.9.9") == "my-notes.example.org"
+    assert choose("", "9.9.9.9") == "my-notes.9-9-9-9.sslip.io"
+    assert choose("", "10.0.0.1") == "my-notes.localhost"
