@@ -24,6 +24,7 @@ VERSIONS = {
     "kubernetes-client": "1.34.3",
     "kubernetes-node": "1.34.3",
     "kubernetes-server": "1.34.3",
+    "meilisearch": "1.5.1",
     "mysql5.7": "5.7.20",
     "mysql9": "9.6.0",
     "nodejs": "22.22.3",

@@ -23,11 +23,14 @@ def read_program(path: Path, name: str) -> dict[str, bytes]:
     return files
 
 
-def publish(upstream: Upstream, name: str, script: str, files: Mapping[str, bytes] = {}) -> None:
-    """Publish `docker.io/NAME`: busybox, some files, and a shell script as `/bin/start`."""
+def publish(
+    upstream: Upstream, name: str, script: str, files: Mapping[str, bytes] = {}, *, starts: bool = False
+) -> None:
+    """Publish `docker.io/NAME`: busybox, some files, and a shell script as `/bin/start`, which `starts` runs."""
     layers = [_pack_busybox(), scanners.pack_layer(files), scanners.pack_layer({"bin/start": script.encode()})]
     with tempfile.TemporaryDirectory() as directory:
-        layout = scanners.write_image(Path(directory), {ARCHITECTURE: layers}, can_run=False)
+        entrypoint = ("/bin/sh", "/bin/start") if starts else ()
+        layout = scanners.write_image(Path(directory), {ARCHITECTURE: layers}, can_run=False, entrypoint=entrypoint)
         target = f"docker://{upstream.address}/{name}"
         options = ("--dest-tls-verify=false", "--dest-compress-level=1")
         run("skopeo", "copy", *options, f"oci:{layout}", target, timeout_s=PUSH_TIMEOUT_S)

@@ -191,7 +191,9 @@ def pack_layer(files: Mapping[str, bytes]) -> bytes:
     return content.getvalue()
 
 
-def write_image(directory: Path, layers: Mapping[str, Sequence[bytes]], *, can_run: bool = True) -> Path:
+def write_image(
+    directory: Path, layers: Mapping[str, Sequence[bytes]], *, can_run: bool = True, entrypoint: Sequence[str] = ()
+) -> Path:
     """Write an OCI layout from the layers of each architecture. With several, its image is an index."""
     (blobs := directory / "blobs/sha256").mkdir(parents=True)
 
@@ -207,7 +209,8 @@ def write_image(directory: Path, layers: Mapping[str, Sequence[bytes]], *, can_r
     for architecture, own in layers.items():
         platform = {"os": "linux", "architecture": architecture}
         root = {"type": "layers", "diff_ids": [_digest(layer) for layer in (*base, *own)]}
-        config = store("config.v1+json", {**platform, "rootfs": root, "config": {"Cmd": ["/sleep", "3600"]}})
+        program = {"Entrypoint": entrypoint} if entrypoint else {"Cmd": ["/sleep", "3600"]}
+        config = store("config.v1+json", {**platform, "rootfs": root, "config": program})
         parts = [store("layer.v1.tar", layer) for layer in (*base, *own)]
         images.append(store_manifest("manifest.v1+json", config=config, layers=parts) | {"platform": platform})
     top = images if len(images) == 1 else [store_manifest("index.v1+json", manifests=images)]

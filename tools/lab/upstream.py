@@ -55,8 +55,11 @@ for name in open(sys.argv[-1]).read().split():
 class Upstream:
     """The registry. It runs until it is stopped or its lab is removed."""
 
-    def __init__(self, lab: Cluster, content: Path | None = None) -> None:
-        """Start it, with the images of `content`, and configure the hosts. Call this before their agents start."""
+    def __init__(self, lab: Cluster, content: Path | None = None, other_registry: str = "") -> None:
+        """Start it, with the images of `content`, and configure the hosts. Call this before their agents start.
+
+        It stands for docker.io, and for `other_registry`.
+        """
         self._workspace, self._directory = lab.workspace, lab.workspace.path / "upstream"
         self._host, self._port = lab.addresses[0].rpartition(".")[0] + ".254", a_free_port()
         self._log = self._directory / "registry.log"
@@ -65,7 +68,10 @@ class Upstream:
         if content is not None:
             (self._directory / "images").symlink_to(content)
         (self._directory / "registry.yml").write_text(REGISTRY.format(folder=self._directory, address=self.address))
-        (self._directory / "registries.conf").write_text(MAPPING.format(address=self.address))
+        mapping = MAPPING.format(address=self.address)
+        if other_registry:
+            mapping += f'[[registry]]\nprefix = "{other_registry}"\nlocation = "{self.address}"\ninsecure = true\n'
+        (self._directory / "registries.conf").write_text(mapping)
         self.environment = {"CONTAINERS_REGISTRIES_CONF": str(self._directory / "registries.conf"), "no_proxy": "*"}
         self.environment["NO_PROXY"] = "*"
         self.start()

@@ -104,7 +104,15 @@ class _Git:
         errors_path = self._directory / "errors"
         # These limits count blocks of 512 bytes, and KiB. macOS cannot limit memory.
         limits = f"ulimit -f {DOWNLOAD_MIB_MAX << 11}; ulimit -v {MEMORY_MIB_MAX << 10} 2>/dev/null"
-        command = ["sh", "-c", f'{limits}; exec git "$@"', "git", *GIT_OPTIONS, f"--git-dir={self.repository}", *arguments]
+        command = [
+            "sh",
+            "-c",
+            f'{limits}; exec git "$@"',
+            "git",
+            *GIT_OPTIONS,
+            f"--git-dir={self.repository}",
+            *arguments,
+        ]
         timeout_s = self._deadline - time.monotonic()
         # The output goes to files, so that their limit applies to it too.
         with output_path.open("wb") as output, errors_path.open("wb") as errors:

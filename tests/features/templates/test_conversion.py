@@ -123,7 +123,9 @@ def test_tokens_are_signed_with_the_key_that_the_stack_has_stored() -> None:
     coolify = a_coolify_template(a_service("environment: [VALUE=$SERVICE_SUPABASESERVICE_KEY]"))
     stored = {"TEMPLATE_RANDOM_KEY": "stored", "TEMPLATE_RANDOM_PASSWORD_JWT": "stored"}
 
-    claims = verify_token(read_environment(convert(a_dokploy_template(VALUE, manifest), stored=stored))["VALUE"], "stored")
+    claims = verify_token(
+        read_environment(convert(a_dokploy_template(VALUE, manifest), stored=stored))["VALUE"], "stored"
+    )
 
     assert (claims["role"], claims["exp"]) == ("anon", 1_893_456_000)
     assert verify_token(read_environment(convert(coolify, stored=stored))["VALUE"], "stored")["role"] == "service_role"
@@ -236,7 +238,10 @@ def test_a_file_with_a_password_is_completed_only_when_it_is_deployed() -> None:
     project = convert(a_dokploy_template(a_service("volumes: ['../files/conf:/etc/app']"), manifest))
 
     key = project.variables["TEMPLATE_RANDOM_KEY"]
-    assert read_files(project) == {"/etc/app/secret.ini": f"key={key} $HOME ${{HOME}}", "/etc/app/start.sh": "#!/bin/sh $1"}
+    assert read_files(project) == {
+        "/etc/app/secret.ini": f"key={key} $HOME ${{HOME}}",
+        "/etc/app/start.sh": "#!/bin/sh $1",
+    }
     assert project.files["files/conf-start.sh"] == "#!/bin/sh $1" and key not in "".join(project.files.values())
 
 

@@ -165,7 +165,12 @@ def test_every_route_is_at_or_below_the_users_domain(host: str) -> None:
 def test_descriptions_cannot_control_a_terminal_or_add_to_the_compose_file() -> None:
     evil = "a\x1b]0;title\x07\x9b2J\u2028include: [/etc/a]\ninclude: [/etc/b]"
     meta = {"description": evil, "tags": [evil], "links": {"docs": "javascript:alert(1)"}}
-    files = {"LICENSE": evil, "a/template.toml": "", "a/meta.json": json.dumps(meta), "a/docker-compose.yml": a_service("")}
+    files = {
+        "LICENSE": evil,
+        "a/template.toml": "",
+        "a/meta.json": json.dumps(meta),
+        "a/docker-compose.yml": a_service(""),
+    }
     files |= {"\x1b[2J.yaml": a_service(""), "..yaml": a_service(""), "-rf.yaml": a_service("")}
 
     (template,) = build_catalogue(files, evil, commit="").templates
@@ -176,12 +181,25 @@ def test_descriptions_cannot_control_a_terminal_or_add_to_the_compose_file() -> 
 
 
 FRAGMENTS = st.sampled_from(
-    [*"${}:-?/.~=\n\x1b", "$$", "..", "HOME", "${HOME}", "SERVICE_URL_A", "$SERVICE_PASSWORD_A", "${password}", "a", "1"]
+    [
+        *"${}:-?/.~=\n\x1b",
+        "$$",
+        "..",
+        "HOME",
+        "${HOME}",
+        "SERVICE_URL_A",
+        "$SERVICE_PASSWORD_A",
+        "${password}",
+        "a",
+        "1",
+    ]
 )
 KEYS = st.sampled_from(["a", "type", "source", "target", "content", "file", "environment", "published", "name", "<<"])
 TEXTS = st.lists(FRAGMENTS, max_size=6).map("".join)
 VALUES = st.recursive(
-    st.none() | TEXTS, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4), max_leaves=8
+    st.none() | TEXTS,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4),
+    max_leaves=8,
 )
 
 

@@ -31,7 +31,9 @@ class Cluster:
         return await response.json(content_type=None)
 
     async def review(self, template: Template, stack: str = "notes", **fields: object) -> Any:
-        return await self.call(f"POST /v1/dry-run/stacks/{stack}/template", {"template": template.model_dump(), **fields})
+        return await self.call(
+            f"POST /v1/dry-run/stacks/{stack}/template", {"template": template.model_dump(), **fields}
+        )
 
     async def install(self, template: Template, status: int = 200, **fields: object) -> Any:
         return await self.call("POST /v1/stacks/notes/template", {"template": template.model_dump(), **fields}, status)

@@ -165,6 +165,8 @@ class _Conversion:
             "networks": self._convert_networks(name, service),
             "deploy": {key: self._interpolate(deploy[key]) for key in DEPLOY_KEYS if key in deploy},
         }
+        if volumes and deploy.get("replicas", "1") not in ("0", "1"):
+            sections["x-swarmlet"] = {"volume_mode": "shared"}  # as under Docker
         return converted | {key: value for key, value in sections.items() if value}
 
     def _interpolate(self, value: Value, *, is_needed: bool = False) -> Value:
@@ -314,7 +316,8 @@ class _Conversion:
             }
             routes_by_service.setdefault(route.service, []).append({k: v for k, v in options.items() if v})
         for name, routes in routes_by_service.items():
-            services[name]["x-swarmlet"] = {"ingress": routes}
+            extension = expect_mapping(services[name].get("x-swarmlet"), name)
+            services[name]["x-swarmlet"] = extension | {"ingress": routes}
         return urls
 
     def _list_uses(self, services: dict[str, Section]) -> dict[str, list[str]]:

@@ -44,7 +44,7 @@ class Coolify(Dialect):
         for name, service in services.items():
             self._read_defaults(self._environments[name])
             self._read_files(name, service)
-        self._read_routes(read_header(compose).get("port", ""))
+        self._read_routes(read_header(compose).get("port", "").partition(",")[0])
 
     @override
     def look_up(self, name: str) -> str | None:
@@ -82,7 +82,9 @@ class Coolify(Dialect):
             if name == f"SERVICE_NAME_{normalize_name(service)}":
                 return escape(service)
         default = self._defaults.get(name)
-        return self._variables.offer_unless_derived(name, default and self._variables.interpolate(default, self.look_up))
+        return self._variables.offer_unless_derived(
+            name, default and self._variables.interpolate(default, self.look_up)
+        )
 
     def _select_generator(self, kind: str, length: int) -> Callable[[bytes], str]:
         match kind:

@@ -172,7 +172,8 @@ class Dokploy(Dialect):
     def _prepare_token(self, key_name: str, claims_name: str) -> Callable[[bytes], str]:
         """Return the generator for `${jwt:KEY:CLAIMS}`, whose optional arguments name variables."""
         key_text = self._find_variable(key_name) or ""
-        if key_name and not list_references(key_text):
+        is_own_name = key_name in self._definitions and not key_text  # as in `secret = "${jwt:secret}"`
+        if key_name and not is_own_name and not list_references(key_text):
             raise TemplateRefused(f"it signs a token with {quote_for_message(key_name)}, which is no random value")
         key = substitute(key_text, self._variables.values)
         now = int(self._variables.installation.now)
