@@ -238,8 +238,8 @@ def build_refusals(
 def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -> Iterator[str]:
     """Yield, for each violation in order, the command with which an admin can allow it.
 
-    Violations share commands: one `allow-path` command lists all data directories that a stack mounts from the host,
-    and one `allow` command lists all other rules that a service breaks.
+    Violations share commands: one `allow` command lists all data directories that a stack mounts from the host,
+    and another lists all other rules that a service breaks.
     """
     # Every violation needs an exception from its rule, unless it only mounts a data directory of the host.
     rules_by_service: dict[str, set[str]] = defaultdict(set)
@@ -260,7 +260,7 @@ def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -
         # A violation that needs no exception is the mount of a data directory.
         if finding.rule not in broken_rules:
             stack = stack_of(finding.service)
-            yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths_by_stack[stack]))}"
+            yield f"swarmlet policy allow {stack} {shlex.join(sorted(paths_by_stack[stack]))}"
             continue
 
         # `RESTRICTED` contains the rules of every security level. Any other rule is one that an admin has added.
