@@ -99,6 +99,7 @@ AREAS = {
     "secrets": "sealed_backups secrets worker_disk",
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
+    "templates": "templates",
     "updates": "dashboard_updates updates",
     "volumes": "data host_paths snapshot_sets volume_commands volume_faults volume_operations volume_safety "
     "volume_soak",

@@ -53,6 +53,7 @@ from swarmlet.features.logs.component import LogsComponent
 from swarmlet.features.logs.endpoints import LogChunk, LogSearchQuery, LogSearchReply, LogStreamQuery
 from swarmlet.features.machines.upgrade.driver import UpgradeDriver
 from swarmlet.features.metrics.history.service import MetricsHistory
+from swarmlet.features.templates.component import TemplatesComponent
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.main.features import load_routes
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
@@ -179,6 +180,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                 ):
                     agent.provide(service)
                 agent.provide(DeploymentLogs(agent, network, directory / "deployment-logs"))
+                agent.provide(TemplatesComponent(agent))
                 yield agent
             finally:
                 history.close()

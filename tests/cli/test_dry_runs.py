@@ -19,6 +19,7 @@ from tests.cluster.recovery.test_of_a_node import a_backup
 
 SCENARIOS = {
     "deploy": "bank -f compose.yaml",
+    "template install": "compose new --from .",
     "approve": "bank 2 --accept-risk detaches-data:ledger",
     "cancel": "bank 2",
     "rollback": "updated --to 1",

@@ -40,7 +40,7 @@ ALLOWED = (
     (r"POST volume.*/(upload|export|download)", "admin", "own"),
     (r"(POST|DELETE) (volume|stack)-backups/.*", "deployer", "own"),
     (r"GET backup-repositories", "viewer", "no"),
-    (r"POST volumes", "deployer", "any"),
+    (r"POST (volumes|templates/search)", "deployer", "any"),
     (r"POST volume-imports", "admin", "any"),
     (r"POST volumes/.*/(move|promote)", "operator", "own"),
     (r"GET (volumes|volume-operations)/{\w+}", "viewer", "own"),

@@ -44,14 +44,18 @@ def read_folder(folder: Path) -> Catalogue:
     """Return the catalogue in a folder. Raises `TemplateRefused`."""
     root = folder.resolve()
     contents = {}
+    size_bytes = 0
     try:
         for pattern in FILE_PATTERNS:
             for path in root.glob(pattern):
                 if path.resolve() != path or not path.is_file():
                     continue
                 with path.open("rb") as file:
-                    contents[path.relative_to(root).as_posix()] = file.read(FILE_BYTES_MAX + 1)
-                _require_few_files(str(root), len(contents))
+                    content = file.read(FILE_BYTES_MAX + 1)
+                contents[path.relative_to(root).as_posix()] = content
+                size_bytes += len(content)
+                if size_bytes > CATALOGUE_BYTES_MAX:
+                    raise TemplateRefused(f"{root} has more than {CATALOGUE_BYTES_MAX >> 20} MiB of templates")
     except (OSError, RuntimeError) as error:  # the latter is for a loop of links
         raise TemplateRefused(f"{root} cannot be read: {error}") from error
     return _decode(contents, str(root), commit="")
@@ -69,7 +73,8 @@ def fetch_repository(url: str) -> Catalogue:
             details, _, path = entry.partition("\t")
             if details.startswith(REGULAR_FILE_MODES) and is_catalogue_file(path):
                 ids_by_path[path] = details.split()[2]
-        _require_few_files(url, len(ids_by_path))
+        if len(ids_by_path) > FILES_MAX:
+            raise FetchFailed(f"it has more than {FILES_MAX:,} files of templates")
 
         # Without this fetch, git would make one request for each file.
         ids = "".join(f"{id_}\n" for id_ in ids_by_path.values())
@@ -128,11 +133,6 @@ class _Git:
             cause = " ".join(errors_path.read_bytes()[-300:].decode(errors="replace").split())
             raise FetchFailed(escape_unprintable(cause) or f"git has ended with status {done.returncode}")
         return output_path.read_bytes()
-
-
-def _require_few_files(source: str, count: int) -> None:
-    if count > FILES_MAX:
-        raise TemplateRefused(f"{source} has more than {FILES_MAX:,} files of templates")
 
 
 def _decode(contents: dict[str, bytes], source: str, commit: str) -> Catalogue:

@@ -61,6 +61,7 @@ AIMED = {
     "POST /v1/image-scans": [Request(body={"image": image}) for image in ("bank/teller:1", "bank.teller")],
     "GET /v1/image-scans/report": [Request("image=bank/teller:1"), Request("image=bank.teller")],
     "GET /v1/image-scans/sbom": [Request("image=bank/teller:1"), Request("image=bank.teller")],
+    "POST /v1/templates/search": [Request(body={"source": "file:///"})],
     "GET /v1/updates": [UNAIMED, BY_STACK],
     "GET /v1/volumes": [UNAIMED, BY_STACK],
     "GET /v1/jobs": [UNAIMED, BY_STACK],
@@ -127,7 +128,9 @@ async def test_t4_6_t4_7_another_stack_is_refused_or_sees_nothing_and_changes_no
 
         assert not revealed, (request, text)
         assert cluster.dump() == before, request
-        if endpoint.access.scope is Scope.FILTERED:
+        if route == "POST /v1/templates/search":  # it reads nothing in the cluster, and has no server to ask here
+            assert status == 422, text
+        elif endpoint.access.scope is Scope.FILTERED:
             assert status in (200, 403, 404), (request, text)
         elif endpoint.access.permissions:
             assert status == 403 and "lacks the permission" in text, text

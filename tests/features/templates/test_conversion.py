@@ -100,7 +100,7 @@ def test_dokploys_variables_are_shared_and_its_generators_are_not() -> None:
         password = "${password:20}"
         key = "${base64:32}"
         [config]
-        env = ["# a comment", "A=${password}", "B='${password}'", "C=${hash}:${hash}", "KEY=base64:${key}", "D=${A} # x"]
+        env = ["# note", "A=${password}", "B='${password}'", "C=${hash}:${hash}", "KEY=base64:${key}", "D=${A} # x"]
     """
     template = a_dokploy_template(a_service("env_file: .env"), manifest)
 
@@ -255,6 +255,20 @@ def test_relative_directories_become_volumes_that_nest_as_before() -> None:
         "/data/db": "app_data-db",
     }
     assert [mount.source for mount in services["db"].template.mounts] == ["app_data-db"]
+
+
+def test_replicas_share_their_volumes_as_under_docker() -> None:
+    project = convert(a_dokploy_template(a_service("volumes: ['cache:/cache'], deploy: {replicas: 3}")))
+
+    assert "volume_mode: shared" in project.files["compose.yaml"]
+
+
+def test_a_password_that_dokploy_would_not_pass_on_is_used_anyway() -> None:
+    template = a_dokploy_template(
+        a_service("environment: [A=$DB_PASSWORD]"), '[variables]\ndb_password = "${password}"'
+    )
+
+    assert len(read_environment(convert(template))["A"]) == 16
 
 
 def test_only_ports_with_a_number_on_the_host_are_published() -> None:

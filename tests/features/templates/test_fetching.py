@@ -101,10 +101,10 @@ async def test_the_agent_fetches_only_through_its_guard(tmp_path: Path, forge: S
 
     try:
         assert list_ids(Catalogue.model_validate_json(await fetch(rules))) == IDS
-        with pytest.raises(GitFailed, match="outbound.allow"):
+        with pytest.raises(GitFailed, match=r"outbound\.allow"):
             await fetch(OutboundRules())
         forge.intercept = lambda _path, _has_token: (403, b"a private page", {"Content-Type": "text/plain"})
-        with pytest.raises(GitFailed, match="^git cannot read it: check that it is a public repository[a-z ]*$"):
+        with pytest.raises(GitFailed, match=r"^git cannot read it: check that it is a public repository[a-z ]*$"):
             await fetch(rules)
     finally:
         await store.close()

@@ -154,7 +154,7 @@ def test_every_route_is_at_or_below_the_users_domain(host: str) -> None:
         main_domain = "${{domain}}"
         fixed = "bank.example"
         [config]
-        domains = [{{serviceName = "web", port = 1, host = "${{main_domain}}"}}, {{serviceName = "web", host = "{host}"}}]
+        domains = [{{serviceName = "web", host = "${{main_domain}}"}}, {{serviceName = "web", host = "{host}"}}]
     """
 
     first, second = parse(convert(a_dokploy_template(a_service(""), manifest))).services["web"].ingress

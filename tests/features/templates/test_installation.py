@@ -45,6 +45,10 @@ class Cluster:
         return await asyncio.to_thread(CliRunner().invoke, app, command, env=cli_environment(self.api))
 
 
+def read_files(folder: Path) -> dict[str, str]:
+    return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+
+
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     write_files(tmp_path / "user/catalogue", {"notes.yaml": NOTES})
@@ -135,7 +139,7 @@ async def test_the_folder_is_a_project_whose_deploy_changes_nothing(
     installed = await cluster.cli("template install notes --from catalogue --timeout 1ms")
 
     assert f"swarmlet env ls notes --reveal':\n  {PASSWORD}: ADMIN_PASSWORD in web" in installed.output
-    assert Path("notes/files/notes.conf").read_text() == "price = $5"
+    assert read_files(Path("notes"))["files/notes.conf"] == "price = $5"
     monkeypatch.chdir("notes")
     monkeypatch.setenv("TITLE", "from the shell")
     plan = json.loads((await cluster.cli("plan -o json")).stdout)
@@ -144,13 +148,21 @@ async def test_the_folder_is_a_project_whose_deploy_changes_nothing(
 
 @pytest.mark.parametrize("name", ["compose.yaml", ".env", "files"])
 async def test_an_existing_folder_is_left_alone(cluster: Cluster, name: str, tmp_path: Path) -> None:
-    Path("notes").mkdir()
-    Path("notes", name).symlink_to(tmp_path) if name == "files" else Path("notes", name).write_text("mine")
+    folder = write_files(tmp_path / "user/notes", {name: "mine"})
 
     refused = await cluster.cli("template install notes --from catalogue")
 
-    assert "./notes exists" in refused.output + str(refused.exception)
-    assert [path.name for path in Path("notes").iterdir()] == [name] and not await cluster.read_variables()
+    assert "./notes exists" in str(refused.exception)
+    assert read_files(folder) == {name: "mine"} and not await cluster.read_variables()
+
+
+async def test_a_link_in_place_of_the_folder_is_not_followed(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "elsewhere").mkdir()
+    (tmp_path / "user/notes").symlink_to(tmp_path / "elsewhere")
+
+    refused = await cluster.cli("template install notes --from catalogue")
+
+    assert "./notes exists" in str(refused.exception) and not read_files(tmp_path / "elsewhere")
 
 
 def test_the_default_domain_is_the_clusters_or_follows_a_public_address() -> None:

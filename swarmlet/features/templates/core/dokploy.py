@@ -202,7 +202,7 @@ def _to_value(value: object) -> Value:
 
 def _read_environment(section: Value) -> dict[str, str]:
     """Return the values in `config.env`, which is a table or a list of lines. Comments are left out."""
-    environment = {}
+    environment: dict[str, str] = {}
     for item in wrap_in_list(section):
         if isinstance(item, dict):
             environment |= {name: expect_text(value, name) for name, value in item.items() if isinstance(value, str)}
