@@ -13,7 +13,9 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import translate_validation_errors
+from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.listing import listing_command, show_table
@@ -71,7 +73,11 @@ def search(
 def install(
     name: Annotated[str, typer.Argument(help="A template, such as miniflux or coolify/miniflux.")],
     stack: Annotated[
-        str | None, typer.Argument(help="The name of its stack and of its new folder. Default: the template's.")
+        str | None,
+        typer.Argument(
+            help="The name of its stack and of its new folder. Default: the template's.",
+            autocompletion=complete_names(LIST_STACKS),
+        ),
     ] = None,
     source: SourceOption = None,
     domain: Annotated[

@@ -20,6 +20,9 @@ from swarmlet.features.templates.core.catalogue import (
 from swarmlet.features.volumes.component import VolumesComponent
 
 CATALOGUES_MAX = 4
+RETRY_S = 10.0
+"""How long a failure is remembered, so that repeated requests do not keep the sandbox busy."""
+SANDBOX_TIMEOUT_S = fetching.FETCH_TIMEOUT_S + 30
 
 
 class TemplatesComponent(AgentComponent):
@@ -28,8 +31,8 @@ class TemplatesComponent(AgentComponent):
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
         self._lock = asyncio.Lock()
-        self._cache: dict[str, tuple[float, Catalogue]] = {}
-        """The catalogues with their times of expiry, by URL, the oldest first."""
+        self._cache: dict[str, tuple[float, Catalogue | str]] = {}
+        """By URL: the time of expiry, and the catalogue or the cause of the failure."""
 
     async def list_templates(self, source: str) -> tuple[list[Template], list[str]]:
         """Return the templates of a source or of the default ones, and why any default one is missing.
@@ -51,25 +54,34 @@ class TemplatesComponent(AgentComponent):
         if not url.startswith(("https://", "http://")) or "@" in url:
             raise GitFailed("write the https:// URL of a public repository")
         Remote.parse(url)
-        if catalogue := self._find_cached(url):
-            return catalogue
-        async with self._lock:
-            return self._find_cached(url) or await self._fetch(url)
+        result = self._find_cached(url)
+        if result is None:
+            async with self._lock:
+                result = self._find_cached(url) or await self._fetch_into_cache(url)
+        if isinstance(result, str):
+            raise GitFailed(result)
+        return result
 
-    def _find_cached(self, url: str) -> Catalogue | None:
-        expires_at, catalogue = self._cache.get(url, (0.0, None))
-        return catalogue if time.monotonic() < expires_at else None
+    def _find_cached(self, url: str) -> Catalogue | str | None:
+        expires_at, result = self._cache.get(url, (0.0, None))
+        return result if time.monotonic() < expires_at else None
 
-    async def _fetch(self, url: str) -> Catalogue:
+    async def _fetch_into_cache(self, url: str) -> Catalogue | str:
+        result = await self._fetch(url)
+        self._cache[url] = (time.monotonic() + (RETRY_S if isinstance(result, str) else fetching.CACHE_S), result)
+        if len(self._cache) > CATALOGUES_MAX:
+            other_urls = self._cache.keys() - {url}
+            del self._cache[min(other_urls, key=lambda other_url: self._cache[other_url][0])]
+        return result
+
+    async def _fetch(self, url: str) -> Catalogue | str:
+        """Return a catalogue, or why it cannot be fetched."""
         store = self._agent.get(VolumesComponent).store
-        timeout_s = fetching.FETCH_TIMEOUT_S + 30
-        output = await run_with_git(store, self._agent.outbound, url, fetching.__name__, timeout_s, CATALOGUE_BYTES_MAX)
+        outbound = self._agent.outbound
         try:
-            catalogue = await asyncio.to_thread(Catalogue.model_validate_json, output)
+            output = await run_with_git(store, outbound, url, fetching.__name__, SANDBOX_TIMEOUT_S, CATALOGUE_BYTES_MAX)
+            return await asyncio.to_thread(Catalogue.model_validate_json, output)
+        except GitFailed as error:
+            return str(error)
         except ValidationError:  # only the end of a longer output is kept
-            raise GitFailed(f"it has more than {CATALOGUE_BYTES_MAX >> 20} MiB of templates") from None
-        self._cache.pop(url, None)
-        if len(self._cache) == CATALOGUES_MAX:
-            del self._cache[next(iter(self._cache))]
-        self._cache[url] = (time.monotonic() + fetching.CACHE_S, catalogue)
-        return catalogue
+            return f"it has more than {CATALOGUE_BYTES_MAX >> 20} MiB of templates"
