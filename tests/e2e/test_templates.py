@@ -73,5 +73,5 @@ def test_a_terminal_asks_for_values_and_a_script_is_told_the_option(
         terminal.type("y\n")
         assert "healthy" in terminal.read_to_end()
 
-    assert "sesame" in agent.cli("env", "ls", "counter", "--reveal").stdout
+    assert "sesame" in agent.cli("env", "ls", "--stack", "counter", "--reveal").stdout
     assert "sesame" not in Path("counter/compose.yaml").read_text()

@@ -79,7 +79,7 @@ class Application(ABC):
         """Return a generated value in the way that the installation has told the user."""
         if variable not in self._logins:
             line = next(line for line in self.installation.splitlines() if f" {variable} in {self.name}" in line)
-            stored = json.loads(self.cli("env", "ls", self.name, "--reveal", "-o", "json").stdout)
+            stored = json.loads(self.cli("env", "ls", "--stack", self.name, "--reveal", "-o", "json").stdout)
             self._logins[variable] = next(
                 item["value"] for item in stored if item["name"] == line.split(":")[0].strip()
             )
@@ -183,6 +183,10 @@ class Prometheus(Application):
 
     def read_release(self, number: int) -> dict[str, bytes]:
         return read_program(unpack_programs("usr/bin", "prometheus", "promtool") / "prometheus", "prometheus")
+
+    def install(self) -> None:
+        self.cli("image", "pull", f"docker.io/{self.image}")  # or the host's own stand-in of this name would run
+        super().install()
 
     def write(self, name: str) -> None:
         earlier_times = self._list_sample_times()

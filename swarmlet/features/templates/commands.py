@@ -2,7 +2,6 @@
 
 import hashlib
 import os
-import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -239,7 +238,7 @@ def _require_ready(review: InstallReply) -> None:
 def _format_next_steps(reply: InstallReply, stack: str) -> Iterator[str]:
     yield f"The project is in ./{stack}. To change it, edit compose.yaml and run 'swarmlet deploy' there."
     if reply.generated:
-        yield f"To see its generated logins and passwords, run 'swarmlet env ls {shlex.quote(stack)} --reveal':"
+        yield f"To see its generated logins and passwords, run 'swarmlet env ls --stack {stack} --reveal':"
     for generated in reply.generated:
         yield f"  {generated.name}: {', '.join(generated.uses[:USES_SHOWN_MAX]) or 'in a file or a command'}"
 

@@ -138,7 +138,7 @@ async def test_the_folder_is_a_project_whose_deploy_changes_nothing(
 ) -> None:
     installed = await cluster.cli("template install notes --from catalogue --timeout 1ms")
 
-    assert f"swarmlet env ls notes --reveal':\n  {PASSWORD}: ADMIN_PASSWORD in web" in installed.output
+    assert f"swarmlet env ls --stack notes --reveal':\n  {PASSWORD}: ADMIN_PASSWORD in web" in installed.output
     assert read_files(Path("notes"))["files/notes.conf"] == "price = $5"
     monkeypatch.chdir("notes")
     monkeypatch.setenv("TITLE", "from the shell")

@@ -113,7 +113,7 @@ class Variables:
         if value is None:
             return default
         if stored not in (None, value):
-            remedy = f"omit it, or change it with 'swarmlet env set {self.installation.stack} {VALUE_PREFIX}{name}'"
+            remedy = f"omit it, or run 'swarmlet env set --stack {self.installation.stack} {VALUE_PREFIX}{name}'"
             raise TemplateRefused(f"the stack has another value for {name}, on which its data may depend: {remedy}")
         self.values[VALUE_PREFIX + name] = value
         return f"${{{VALUE_PREFIX}{name}:?}}" if value else ""
