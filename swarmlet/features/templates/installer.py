@@ -63,6 +63,7 @@ class Installer:
         try:
             reply.notes += review.check_stack(self._call.state, self._stack, self._stored, self._template)
             await self._convert()
+            review.require_earlier_passwords(self._call.state, self._stack, self._stored, self._project.uses)
             await self._plan()
         except TemplateRefused as error:
             reply.obstacles.append(str(error))
@@ -143,6 +144,10 @@ class Installer:
             return
         reply.plan = await call.plan_change(transaction, update.parsed)
         reply.plan.warnings += [*update.effects.warnings, *update.images.warnings]
+        for service in reply.plan.services:
+            if service.problem and not reply.plan.settled:
+                reasons = "; ".join([service.problem, *sorted(set(service.per_node.values()))])
+                reply.notes.append(f"{service.name} would not start on this cluster: {reasons}.")
 
     def _report_refusals(self, refusals: Sequence[AdmissionRefusal]) -> None:
         reasons_by_command: dict[str, list[str]] = {}

@@ -199,6 +199,7 @@ def test_a_given_value_is_stored_and_stays() -> None:
         ("environment: [A=$ADMIN_PASSWORD]", "ADMIN_PASSWORD"),
         ("environment: [POSTGRES_PASSWORD]", "POSTGRES_PASSWORD"),
         ("environment: [POSTGRES_PASSWORD=$SERVICE_UNKNOWN_A]", "SERVICE_UNKNOWN_A"),
+        ("command: 'serve --key $SERVICE_SECRET_A'", "SERVICE_SECRET_A"),
         ("volumes: ['$MEDIA:/media']", "MEDIA"),
     ],
 )
@@ -207,6 +208,25 @@ def test_a_needed_value_or_an_unset_password_is_asked_for(keys: str, name: str) 
         assert list_missing(convert(template)) == [name]
         answered = convert(template, given={name: "/srv"})
         assert not list_missing(answered) and "/srv" in parse(answered).services["web"].model_dump_json()
+
+
+@pytest.mark.parametrize(
+    "manifest",
+    [
+        '[config.env]\nDB_PASSWORD = "${randomText}"',
+        '[variables]\na = "${randomText}"\n[[config.mounts]]\nfilePath = "a"\ncontent = "${a}"',
+    ],
+)
+def test_an_unknown_generator_is_asked_for(manifest: str) -> None:
+    template = a_dokploy_template(a_service("env_file: .env"), manifest)
+
+    assert list_missing(convert(template)) == ["RANDOMTEXT"]
+
+
+def test_an_unknown_generator_in_a_file_is_stated_as_a_fixed_password() -> None:
+    manifest = '[[config.mounts]]\nfilePath = "a"\ncontent = "password = ${randomText}"'
+
+    assert "the file a" in convert(a_dokploy_template(a_service("volumes: ['../files/a:/a']"), manifest)).notes[0]
 
 
 def test_fixed_and_empty_passwords_are_stated() -> None:

@@ -81,6 +81,14 @@ async def test_a_repeated_installation_keeps_passwords_and_domain(cluster: Clust
     assert reply["deployment"]["changed"] == [] and await cluster.read_variables() == variables
 
 
+async def test_a_renamed_password_is_not_generated_anew_for_kept_data(cluster: Cluster) -> None:
+    await cluster.install(a_coolify_template())
+
+    review = await cluster.review(a_coolify_template(NOTES.replace("PASSWORD_ADMIN", "PASSWORD_OWNER")))
+
+    assert "lacks the variables TEMPLATE_RANDOM_PASSWORD_OWNER" in review["obstacles"][0]
+
+
 async def test_simultaneous_installations_agree_on_the_password(cluster: Cluster) -> None:
     body = {"template": a_coolify_template().model_dump()}
 

@@ -314,7 +314,8 @@ class _Conversion:
                 "path": escape(route.path),
                 "strip_path": Unquoted("true") if route.strips_path else None,
             }
-            routes_by_service.setdefault(route.service, []).append({k: v for k, v in options.items() if v})
+            used_options: Section = {key: value for key, value in options.items() if value}
+            routes_by_service.setdefault(route.service, []).append(used_options)
         for name, routes in routes_by_service.items():
             extension = expect_mapping(services[name].get("x-swarmlet"), name)
             services[name]["x-swarmlet"] = extension | {"ingress": routes}

@@ -132,8 +132,9 @@ class Coolify(Dialect):
         is_single = len({service for service, _, _ in declarations}) == 1
         for service, address, path in declarations:
             name = normalize_name(address["name"])
-            if not address["port"] and any(route.service == service for route in self.routes) and not path:
-                self._locations.setdefault((name, ""), next(r.host for r in self.routes if r.service == service))
+            earlier_hosts = [route.host for route in self.routes if route.service == service]
+            if earlier_hosts and not address["port"] and not path:  # it is another name for the service's address
+                self._locations.setdefault((name, ""), earlier_hosts[0])
                 continue
             probed_ports = _PROBED_PORT.findall(" ".join(list_texts(self._services[service].get("healthcheck"))))
             port = address["port"] or (main_port if is_single else "") or next(iter(probed_ports), "")

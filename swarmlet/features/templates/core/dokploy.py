@@ -95,7 +95,8 @@ class Dokploy(Dialect):
         text = self._environment[name].strip()
         quote = text[0] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else ""
         text = text[1:-1] if quote else text.partition(" #")[0].rstrip()
-        value = self._expand(text, name, escape if quote == "'" else self._interpolate)
+        interpolate = partial(self._variables.interpolate, lookup=self.look_up, is_needed=is_own_password(name))
+        value = self._expand(text, name, escape if quote == "'" else interpolate)
         # A value from `[variables]` is set there, so that all its uses change together.
         return value if value and _PLACEHOLDER.search(text) else self._variables.offer(name, value)
 
@@ -105,12 +106,9 @@ class Dokploy(Dialect):
         value = self._expand(expect_text(self._definitions[name], name), name, self._interpolate_if_braced)
         return self._variables.offer_unless_derived(name, value)
 
-    def _interpolate(self, text: str) -> str:
-        return self._variables.interpolate(text, self.look_up)
-
     def _interpolate_if_braced(self, text: str) -> str:
-        # An unknown `${…}` must not end up in a file as a literal, and hence predictable, password.
-        return self._interpolate(text) if "${" in text else escape(text)
+        # An unknown `${…}` may be a misspelt generator. It must become neither a literal nor an empty password.
+        return self._variables.interpolate(text, self.look_up, is_needed=True) if "${" in text else escape(text)
 
     def _expand(self, text: str, label: str, convert_rest: Callable[[str], str]) -> str:
         """Replace generators and `[variables]` in a text, and convert the text between them with a function."""

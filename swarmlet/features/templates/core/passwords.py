@@ -9,14 +9,16 @@ from swarmlet.model.redaction import has_credentials
 
 _KEY = r"(?:secret|encryption|master|app)_?key(?:_base)?"
 _PASSWORD = rf"(?:password|passwd|passphrase|(?<![a-z])pass|pwd|secret|salt|{_KEY})"
-_PASSWORD_NAME = re.compile(rf"(?i){_PASSWORD}$")
+_PASSWORD_NAME = re.compile(rf"(?i){_PASSWORD}$|^SERVICE_[A-Z]*(PASS|SECRET)")
+"""The second form is a generator that Coolify does not have."""
 _TOKEN_NAME = re.compile(r"(?i)(token|api_?key|access_?key)$")
 _OTHER_PARTY = re.compile(
     r"(?i)smtp|mail|imap|client_?secret|oauth|oidc|openid|saml|ldap|proxy|aws|s3|azure|google|github|stripe|captcha"
 )
 """Matches the name of a credential for an optional account elsewhere, which protects nothing of the application's."""
 _ASSIGNMENT = re.compile(rf"(?im)^[ \t\"'-]*[\w.-]{{0,64}}{_PASSWORD}[\"']?[ \t]*[:=][ \t]*[\"']?([^\s\"',]*)")
-_NO_PASSWORD = re.compile(r"(?i)true|false|yes|no|on|off|null|none|[01]|/.*|.*\$\{.*")
+_NO_PASSWORD = re.compile(r"(?i:true|false|yes|no|on|off|null|none)|[01]|/.*|.*\$[{(]?[A-Z_].*")
+"""Matches a switch, a path, or a value from a variable. `${lowerCase}` is more likely a misspelt generator."""
 
 
 def is_own_password(name: str) -> bool:

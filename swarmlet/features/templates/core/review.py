@@ -48,6 +48,16 @@ def check_stack(state: ClusterState, stack: StackName, stored: Mapping[str, str]
     return [f"The stack {stack} was installed before. Its passwords and any kept volumes are used again."]
 
 
+def require_earlier_passwords(
+    state: ClusterState, stack: StackName, stored: Mapping[str, str], random_names: Iterable[str]
+) -> None:
+    """Raise `TemplateRefused` if a stack with data would get a new password, as after its template has renamed one."""
+    new_names = [name for name in random_names if not stored.get(name)]
+    if new_names and state.volumes_of_stack(stack):
+        remedy = f"store the earlier values, or new ones, with 'swarmlet env set --stack {stack}'"
+        raise TemplateRefused(f"{stack} has data, but lacks the variables {', '.join(new_names)}: {remedy}")
+
+
 def choose_domain(
     stack: str, requested: str, stored: Mapping[str, str], cluster_domain: str, nodes: Iterable[ObservedNode]
 ) -> tuple[str, str]:
