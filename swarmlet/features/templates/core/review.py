@@ -51,11 +51,11 @@ def check_stack(state: ClusterState, stack: StackName, stored: Mapping[str, str]
 def require_earlier_passwords(
     state: ClusterState, stack: StackName, stored: Mapping[str, str], random_names: Iterable[str]
 ) -> None:
-    """Raise `TemplateRefused` if a stack with data would get a new password, as after its template has renamed one."""
+    """Raise `TemplateRefused` if an installed stack would get a new password, as after its template has renamed one."""
     new_names = [name for name in random_names if not stored.get(name)]
-    if new_names and state.volumes_of_stack(stack):
+    if new_names and (stack in state.stacks or state.volumes_of_stack(stack)):
         remedy = f"store the earlier values, or new ones, with 'swarmlet env set --stack {stack}'"
-        raise TemplateRefused(f"{stack} has data, but lacks the variables {', '.join(new_names)}: {remedy}")
+        raise TemplateRefused(f"{stack} was installed before, but lacks the variables {', '.join(new_names)}: {remedy}")
 
 
 def choose_domain(
