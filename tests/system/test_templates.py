@@ -8,6 +8,7 @@ repositories or to copies of them.
 import http.client
 import json
 import os
+import re
 import shutil
 import ssl
 from abc import ABC, abstractmethod
@@ -73,16 +74,14 @@ class Application(ABC):
     def install(self) -> None:
         source = os.environ.get(f"SWARMLET_{self.format.upper()}_TEMPLATES", str(TEMPLATES))
         done = self.cli("template", "install", self.template, f"--from={source}", f"--domain={self.name}.test")
-        self.installation = output(done)
+        self.installation = done.stderr
 
     def find_login(self, variable: str) -> str:
         """Return a generated value in the way that the installation has told the user."""
         if variable not in self._logins:
-            line = next(line for line in self.installation.splitlines() if f" {variable} in {self.name}" in line)
+            (name,) = re.findall(rf"(?m)^  (\w+):.* {variable} in {self.name}", self.installation)
             stored = json.loads(self.cli("env", "ls", "--stack", self.name, "--reveal", "-o", "json").stdout)
-            self._logins[variable] = next(
-                item["value"] for item in stored if item["name"] == line.split(":")[0].strip()
-            )
+            self._logins[variable] = {item["name"]: item["value"] for item in stored}[name]
         return self._logins[variable]
 
     def read_running_release(self) -> int:
