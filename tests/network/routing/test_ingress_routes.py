@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.dataplane.ingress.rules import Backend, RateLimit, Rule
 from swarmlet.dataplane.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend_route_key
 from swarmlet.model.frozen import encode
-from swarmlet.model.ids import Address, ServiceId, TaskId
+from swarmlet.model.ids import Address, TaskId
 from swarmlet.model.objects import Service, Stack
 from swarmlet.model.observed import Health
 from swarmlet.model.service.callers import AllowedSource
@@ -16,7 +16,6 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
-    IngressCanary,
     RequestRateLimit,
     SharedMiddleware,
 )
@@ -37,7 +36,6 @@ from tests.network.network_builders import (
 
 TEMPLATE = a_template().model_copy(update={"ingress_ports": (8080,)})
 SHOP = HttpRoute(host="shop.example.org", port=8080, policy=HttpPolicy())
-NEXT = ServiceId("shop.next")
 
 
 def answering(*routes: HttpRoute, name: str = "web", template: TaskTemplate = TEMPLATE, **spec: Any) -> Service:
@@ -57,7 +55,7 @@ def test_http_route_becomes_a_rule_with_healthy_local_and_remote_endpoints() -> 
 
     table = RouteTable.from_state(a_state(answering(SHOP), here, there, starting), observed, ALICE)
 
-    assert table.rules == (Rule("shop.example.org", "/", (Backend(WEB, 8080),)),)
+    assert table.rules == (Rule("shop.example.org", "/", Backend(WEB, 8080)),)
     assert table.routes[backend_route_key(WEB, 8080)].endpoints == (
         RoutedEndpoint(ALICE, TaskId("t1"), 8080, Address("127.0.0.1", 5001)),
         RoutedEndpoint(BOB, TaskId("t2"), 8080, None),
@@ -106,17 +104,8 @@ def test_redirect_has_no_backend() -> None:
 
     table = RouteTable.from_state(a_state(service), observed_nodes({}), ALICE)
 
-    assert table.rules == (Rule("old.example.org", "/", (), redirect="https://new.example.org", owner=WEB),)
+    assert table.rules == (Rule("old.example.org", "/", None, redirect="https://new.example.org", owner=WEB),)
     assert not table.routes
-
-
-def test_canary_gets_its_share_only_while_its_service_exists() -> None:
-    canary = HttpPolicy(canary=IngressCanary(service=NEXT, percent=10))
-    service, newer = answering(SHOP.model_copy(update={"policy": canary})), a_service("next", TEMPLATE)
-
-    assert rules_of(service, newer)[0].backends == (Backend(WEB, 8080, 90), Backend(NEXT, 8080, 10))
-    assert backend_route_key(NEXT, 8080) in RouteTable.from_state(a_state(newer), observed_nodes({}), ALICE).routes
-    assert rules_of(service)[0].backends == (Backend(WEB, 8080),)
 
 
 def test_oldest_service_wins_a_route_conflict_which_is_reported() -> None:
@@ -125,7 +114,7 @@ def test_oldest_service_wins_a_route_conflict_which_is_reported() -> None:
 
     table = RouteTable.from_state(state, observed_nodes({}), ALICE)
 
-    assert [rule.backends[0].service for rule in table.rules] == [WEB]
+    assert [rule.service for rule in table.rules] == [WEB]
     assert [str(conflict) for conflict in table.conflicts] == [
         "the ingress of shop.api at shop.example.org/ is taken by shop.web"
     ]
