@@ -80,6 +80,12 @@ def parse_env_file(
     return values
 
 
+def locate_variables(text: str, filename: str) -> dict[str, int]:
+    """Return the last line of an env file that gives each variable a value. Raises `ComposeError`."""
+    assignments = _parse_assignments(text, filename)
+    return {name: place.line for name, place, template in assignments if template is not None}
+
+
 def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -> dict[str, str]:
     """Parse an env file like `docker run --env-file`, taking values literally. Raises `ComposeError`."""
     check_file_size(text, filename)

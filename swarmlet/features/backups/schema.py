@@ -44,6 +44,8 @@ class StackBackupsView(ApiModel):
     """Empty if the stack is backed up only on demand."""
     repository: str
     """Where its next backup goes. That repository may not exist yet."""
+    obstacle: str
+    """Why a request for a backup would be refused now."""
     problem: str
     volumes: list[str]
     """The volumes that its next backup covers."""

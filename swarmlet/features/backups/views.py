@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.features.backups.core.methods import list_restored_together
-from swarmlet.features.backups.core.requests import find_latest_set
+from swarmlet.features.backups.core.requests import find_backup_obstacle, find_latest_set
 from swarmlet.features.backups.schema import BackupSetView, StackBackupsView, VolumeBackupsView
 from swarmlet.features.volumes.backup_schema import RestoreTestView
 from swarmlet.features.volumes.protection.problems import BackupProblem
@@ -75,6 +75,7 @@ def build_stack_view(
         state=next((name for name, applies in condition_by_state.items() if applies), "none"),
         schedule=policy.schedule if is_scheduled else "",
         repository=policy.repository,
+        obstacle=find_backup_obstacle(state, stack, policy.repository, volumes),
         problem="; ".join(problem.message for problem in own_problems),
         volumes=[volume.name for volume in volumes],
         uncovered=uncovered,

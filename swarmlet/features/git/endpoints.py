@@ -104,6 +104,8 @@ class FollowDetails(FollowView):
     """The options, the public keys and the log of the last deployment."""
 
     options: FollowOptions
+    has_token: bool
+    """Whether an access token is stored."""
     deploy_key: str
     age_recipient: str
     output: str

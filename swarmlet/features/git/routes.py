@@ -100,7 +100,10 @@ async def get_follow(call: Call) -> FollowDetails:
         with suppress(SwarmletError):  # only the log needs a leader
             lines = await call.agent.get(DeploymentLogs).read(deployment.value, after=0)
             output = "\n".join(line.text for line in lines[-OUTPUT_LINES_MAX:])
-    return FollowDetails.from_sources(view, keys, options=source.options, output=output)
+
+    vault = call.agent.vault
+    has_token = not vault.is_data_key_missing(state, source.token) and vault.decrypt(state, source.token) != b""
+    return FollowDetails.from_sources(view, keys, options=source.options, has_token=has_token, output=output)
 
 
 @routes.handle(endpoints.FOLLOW)

@@ -3,6 +3,8 @@
 All builders raise `AdmissionError`.
 """
 
+from collections.abc import Sequence
+
 from swarmlet.features.backups.core.methods import list_restored_together, policy_of
 from swarmlet.features.backups.core.restore_tests import build_test_start
 from swarmlet.features.volumes.core.cluster import is_available, may_hold_data, node_name
@@ -74,22 +76,35 @@ def build_backup_request(
 
     repository = request.repository or policy_of_set(volumes).repository
     if not lacks_destination(state, repository):
-        if require_repository(state, repository).value.is_read_only:
-            raise refuse(
-                stack, f"repository {repository} is read-only: see 'swarmlet backup repository take-over --help'"
-            )
-    elif not can_store_on_nodes(state):
-        raise refuse(stack, f"The cluster has no place for backups. {advise_destination(state)}")
+        require_repository(state, repository)
+    if obstacle := find_backup_obstacle(state, stack, repository, volumes):
+        raise refuse(stack, obstacle)
 
     request = request.model_copy(update={"repository": repository, "is_standalone": bool(volume_name)})
     writes = []
     for volume in volumes:
         record = record_of(state, volume) or VolumeBackups(name=volume.name, stack=stack, created_at=now)
-        if record.request or record.pending_restore:
-            waiting = "backup" if record.request else "restore"
-            raise refuse(stack, f"a {waiting} of {stack} is pending: see 'swarmlet backup ls {stack}'")
         writes.append(build_record_write(state, record.model_copy(update={"request": request})))
     return merge_all(writes, f"request a backup of {volume_name or stack}")
+
+
+def find_backup_obstacle(state: ClusterState, stack: StackName, repository: str, volumes: Sequence[Volume]) -> str:
+    """Return why a backup of these volumes cannot be requested now; empty if it can."""
+    stored = repositories_of(state).get(repository)
+    if lacks_destination(state, repository):
+        if not can_store_on_nodes(state):
+            return f"The cluster has no place for backups. {advise_destination(state)}"
+    elif stored is None:
+        return f"there is no repository {repository}: see 'swarmlet backup repository ls'"
+    elif stored.value.is_read_only:
+        return f"repository {repository} is read-only: see 'swarmlet backup repository take-over --help'"
+
+    for volume in volumes:
+        record = record_of(state, volume)
+        if record and (record.request or record.pending_restore):
+            waiting = "backup" if record.request else "restore"
+            return f"a {waiting} of {stack} is pending: see 'swarmlet backup ls {stack}'"
+    return ""
 
 
 def _require_standalone(state: ClusterState, stack: StackName, name: str) -> Volume:

@@ -67,6 +67,7 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
         vips=vips,
         http_port=http_port,
         https_port=https_port,
+        domain=call.agent.config.current.ingress.domain or "",
     )
 
 

@@ -70,3 +70,5 @@ class IngressView(ApiModel):
     http_port: int = 80
     """0 if it is disabled, like `https_port`."""
     https_port: int = 443
+    domain: str = ""
+    """The setting `ingress.domain`, under which previews get their host names."""

@@ -1,5 +1,6 @@
 """Routes that inspect, stop, start and remove stacks."""
 
+import asyncio
 import re
 from collections.abc import Sequence
 from secrets import token_hex
@@ -33,7 +34,7 @@ from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.refusals import require_stack
+from swarmlet.workloads.admission.refusals import format_name_list, require_stack
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import stopping
 from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
@@ -115,10 +116,17 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
 
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
         raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet stack ls'")
-    for name in (*request.values, *request.generate):
+
+    # Imported here, because an agent that never parses a Compose file need not load the parser.
+    from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
+
+    pasted = await asyncio.to_thread(parse_pasted_variables, request.env_file)
+    for name in (*request.values, *request.generate, *pasted.values):
         # COMPOSE_FILE and its relatives would choose the files that other users' machines read.
         if not re.fullmatch(r"(?!COMPOSE_)[A-Za-z_][A-Za-z0-9_]{0,127}", name):
-            raise web.HTTPBadRequest(text=f"cannot store {name[:128]!r}: use letters, digits and _, but not COMPOSE_*")
+            place = f"line {pasted.lines[name]}: " if name in pasted.values else ""
+            remedy = "use letters, digits and _, but not COMPOSE_*"
+            raise web.HTTPBadRequest(text=f"{place}cannot store {name[:128]!r}: {remedy}")
 
     def build(state: ClusterState) -> Transaction:
         # `expected` makes the change a compare-and-set, so that it overwrites no value that the caller has not seen.
@@ -130,8 +138,15 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
         # A generated value never replaces an existing one, which may already be a database's password.
         existing = list_variable_names(state, stack)
         generated = {name: token_hex(32) for name in request.generate if name not in existing}
-        changes = generated | request.values
+        changes = generated | pasted.values | request.values
         transaction, changed_names = build_variables_change(state, call.agent.vault, stack, changes, call.now())
+
+        # For the same reason, a file replaces a value only on request.
+        replaced = [name for name in changed_names if name in existing and name in pasted.values]
+        if replaced and not request.env_file_replaces:
+            places = format_name_list([f"{name} (line {pasted.lines[name]})" for name in replaced])
+            remedy = "remove each such line, or allow replacing stored values"
+            raise web.HTTPConflict(text=f"another value is stored for {places}: {remedy}")
         changed[:] = changed_names  # a conflict repeats this function, and only its last result counts
         return transaction
 

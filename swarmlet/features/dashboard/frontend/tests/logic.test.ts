@@ -202,7 +202,8 @@ test("a backup is called tested only if it is whole and the services have starte
 });
 
 test("other nodes are offered as a destination only where there are any", () => {
-  const offersNodes = (count: number) => listDestinationKinds(count).some(([kind]) => kind === "nodes");
+  const offersNodes = (count: number) =>
+    listDestinationKinds(count).some(([kind, , obstacle]) => kind === "nodes" && !obstacle);
   deepEqual([1, 2].map(offersNodes), [false, true]);
 });
 

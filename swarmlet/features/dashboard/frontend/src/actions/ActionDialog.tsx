@@ -12,24 +12,27 @@ import type { Action } from "./action";
 import { PLAN_CHANGED } from "./Plan";
 import { useSubmit } from "./useSubmit";
 
-const TOAST_MS = 4000;
+const TOAST_MS = 6000;
 const pending = signal<Action | null>(null);
 export const toast = signal("");
 
 export function ActionButton({ action, primary }: { action: Action; primary?: boolean }) {
   if (!can(action.permission, action.stack)) return null;
-  const reason = readOnlyReason.value;
+  const reason = readOnlyReason.value || action.obstacle;
+  if (reason) return <DisabledButton label={action.label} reason={reason} />;
   return (
-    <button
-      class={primary ? "primary" : ""}
-      disabled={!!reason}
-      title={reason}
-      onClick={() => (pending.value = action)}
-    >
+    <button class={primary ? "primary" : ""} onClick={() => (pending.value = action)}>
       {action.label}
     </button>
   );
 }
+
+/** A button that only says why it cannot be used. It still takes focus and taps, since a phone shows no tooltip. */
+export const DisabledButton = ({ label, reason }: { label: string; reason: string }) => (
+  <button type="button" aria-disabled="true" title={reason} onClick={() => (toast.value = reason)}>
+    {label}
+  </button>
+);
 
 export function ActionHost() {
   useEffect(() => () => void (pending.value = null), []);
@@ -51,6 +54,7 @@ function ActionDialog({ action }: { action: Action }) {
   const [values, setValues] = useState(action.fields?.map((field) => field.initial ?? "") ?? []);
   const [loaded, setLoaded] = useState<Resource<string[]>>({ data: action.load ? undefined : values });
   const [result, setResult] = useState<Children>();
+  const title = action.title ?? `${action.label} ${action.target}`.trim();
   const call = action.build(...values);
   const [preview, setPreview] = useState<Resource<unknown>>({});
 
@@ -63,7 +67,7 @@ function ActionDialog({ action }: { action: Action }) {
   useLayoutEffect(() => {
     let isCurrent = true;
     setPreview({});
-    if (!loaded.data) return;
+    if (!loaded.data || action.validate?.(...values)) return;
     action.preview?.fetch(call).then(
       (data) => isCurrent && setPreview({ data }),
       (error: Error) => isCurrent && setPreview({ error: error.message }),
@@ -81,12 +85,13 @@ function ActionDialog({ action }: { action: Action }) {
     const reply = await request(call.method, call.path, call.body ?? {});
     const shown = action.onDone?.(reply, ...values);
     if (shown) return setResult(shown);
-    toast.value = `${`${action.label} ${action.target}`.trim()}: accepted`;
+    toast.value = `${title}: accepted`;
     close();
   });
   useLayoutEffect(() => dialog.current?.showModal(), []);
   const forget = () => pending.value === action && (pending.value = null);
-  const isReady = !!loaded.data && (!action.preview || !!preview.data);
+  const objection = action.validate?.(...values) || "";
+  const isReady = !objection && !!loaded.data && (!action.preview || !!preview.data);
 
   const form = (
     <>
@@ -100,6 +105,7 @@ function ActionDialog({ action }: { action: Action }) {
                 <Input
                   key={index}
                   field={field}
+                  obstacle={field.findObstacle?.(...values)}
                   value={values[index]!}
                   onInput={(next) => setValues(values.map((value, at) => (at === index ? next : value)))}
                 />
@@ -107,8 +113,11 @@ function ActionDialog({ action }: { action: Action }) {
           )
         }
       </Loaded>
-      {action.preview && loaded.data && <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>}
+      {action.preview && loaded.data && !objection && (
+        <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>
+      )}
       <Command text={call.command} />
+      <Notice text={objection} />
       <Notice tone="bad" text={error || readOnlyReason.value} />
       <div class="row end">
         <button type="button" disabled={isBusy} onClick={close}>
@@ -131,9 +140,7 @@ function ActionDialog({ action }: { action: Action }) {
       onCancel={(event) => isBusy && event.preventDefault()}
     >
       <form class="column" onSubmit={submit}>
-        <h2 id="action-title">
-          {action.label} {action.target}
-        </h2>
+        <h2 id="action-title">{title}</h2>
         {result ?? form}
         {result && (
           <div class="row end">

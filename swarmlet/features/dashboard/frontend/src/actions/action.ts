@@ -10,17 +10,23 @@ export interface Action {
   /** The label of the button that closes the dialog, if "Cancel" would be ambiguous. */
   dismissLabel?: string;
   target: string;
+  /** The dialog's heading, if the label followed by the target does not read well. */
+  title?: string;
   description: Children;
   /** What the user must read before confirming. */
   details?: Children;
   permission: Permission;
   /** The stack in which the permission is needed. Without it, the permission must be cluster-wide. */
   stack?: string;
+  /** Why it cannot work now. Its button is then disabled, and says this. */
+  obstacle?: string | false;
   isDestructive?: boolean;
   fields?: Field[];
   preview?: Preview<any>;
   /** Fetch the initial values of the fields. */
   load?(): Promise<string[]>;
+  /** Return why these values cannot work, if so. The dialog shows that, and cannot be confirmed. */
+  validate?(...values: string[]): string | false;
   /** Throw if the target has changed since the dialog opened. */
   verify?(...values: string[]): Promise<void>;
   /** Build the request from the values of the fields. */

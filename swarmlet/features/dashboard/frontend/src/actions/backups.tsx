@@ -6,10 +6,11 @@ import { Command } from "../components/Command";
 import { Loaded, Notice } from "../components/layout";
 import { DEFAULT_REPOSITORY, listDestinationKinds } from "../logic/backups";
 import { quote } from "../logic/format";
+import { pageUrl } from "../logic/urls";
 import { can, status } from "../state/cluster";
 import { useApi, type Resource } from "../state/resource";
 import type { Action } from "./action";
-import { ActionButton } from "./ActionDialog";
+import { ActionButton, DisabledButton } from "./ActionDialog";
 
 const repositoryPath = (name: string) => `/v1/backup-repositories/${encodeURIComponent(name)}`;
 const isKind =
@@ -81,7 +82,7 @@ const setDestination = (): Action => ({
 
 export const showPassword = (name: string): Action => ({
   label: "Show the password",
-  target: name,
+  target: `of ${name}`,
   description: "It opens all backups in this repository, and the cluster's secrets in them.",
   permission: "administer",
   build: () => ({
@@ -123,8 +124,22 @@ export const DestinationButton = () => (useMissingDestination() ? <ActionButton 
 export function BackUpButton({ view, volume }: { view?: api.StackBackupsView; volume?: string }) {
   const isMissing = useMissingDestination();
   if (!view || (!volume && !view.volumes.length)) return null;
-  const needsDestination = isMissing && view.repository === DEFAULT_REPOSITORY;
+  if (isMissing && view.repository === DEFAULT_REPOSITORY)
+    return <ActionButton action={{ ...setDestination(), label: "Back up", title: "Set a backup destination" }} />;
+  return <ActionButton action={{ ...backUp(view.stack, volume), obstacle: view.obstacle }} />;
+}
+
+/** The link to the timeline, which restores a stack's data. */
+export function RestoreLink({ stack }: { stack: string }) {
+  const { data, status } = useApi(can("deploy", stack) && "/v1/stacks/{stack}/timeline", { stack });
+  if (!data && !status) return null;
+  if (data?.items.every((point) => point.unavailable)) {
+    const reason = data.items[0]?.unavailable ?? "There is no snapshot or backup to restore yet.";
+    return <DisabledButton label="Restore…" reason={reason} />;
+  }
   return (
-    <ActionButton action={needsDestination ? { ...setDestination(), label: "Back up" } : backUp(view.stack, volume)} />
+    <a class="button" href={pageUrl("stacks", stack, "deployments")}>
+      Restore…
+    </a>
   );
 }

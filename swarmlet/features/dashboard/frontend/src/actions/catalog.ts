@@ -5,6 +5,8 @@ import { quote, stackOf } from "../logic/format";
 import type { Action } from "./action";
 import { PLAN } from "./Plan";
 
+const STOPPED = "It is stopped. Start its stack first.";
+
 const onService = (id: string) => ({ target: id, permission: "deploy", stack: stackOf(id) }) as const;
 
 export const scale = ({ id, desired }: api.ServiceView): Action => ({
@@ -16,16 +18,17 @@ export const scale = ({ id, desired }: api.ServiceView): Action => ({
     method: "PATCH",
     path: `/v1/services/${id}`,
     body: { replicas: Number(replicas) } satisfies api.ScaleRequest,
-    command: `swarmlet service scale ${id}=${replicas}`,
+    command: `swarmlet scale ${id}=${replicas}`,
   }),
 });
 
-export const restart = (id: string): Action => ({
+export const restart = ({ id, is_stopped }: api.ServiceView): Action => ({
   ...onService(id),
   label: "Restart",
   description: "Replace all tasks, following the service's update policy.",
+  obstacle: is_stopped && STOPPED,
   isDestructive: true,
-  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet service restart ${id}` }),
+  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet restart ${id}` }),
 });
 
 const ROLLOUT_CONTROLS = {
@@ -50,26 +53,30 @@ export function controlRollout(id: string, shown: api.RolloutView, label: keyof 
       method: "POST",
       path: `/v1/services/${id}/rollout`,
       body: { action } satisfies api.RolloutRequest,
-      command: `swarmlet service rollout ${action} ${id}`,
+      command: `swarmlet service ${action} ${id}`,
     }),
   };
 }
 
-export const runJob = (id: string): Action => ({
+export const runJob = ({ id, is_stopped }: api.ServiceView | api.JobView): Action => ({
   ...onService(id),
   label: "Run",
   description: "Start a run of this job now.",
+  obstacle: is_stopped && STOPPED,
   build: () => ({ method: "POST", path: `/v1/jobs/${id}/runs`, command: `swarmlet job run ${id}` }),
 });
 
-export const drain = ({ id, name }: api.NodeView): Action => ({
+export const drain = ({ id, name }: api.NodeView, nodes: api.NodeView[]): Action => ({
   label: "Drain",
   target: name,
   description: "Move all tasks and volumes to other nodes, and place no new tasks here.",
+  obstacle:
+    !nodes.some((node) => node.id !== id && node.liveness === "alive" && !node.cordoned) &&
+    "No other node can take its tasks. Add a node, or uncordon one.",
   permission: "operate",
   isDestructive: true,
   preview: PLAN,
-  build: () => ({ method: "PUT", path: `/v1/nodes/${id}/drain`, command: `swarmlet node drain ${quote(name)}` }),
+  build: () => ({ method: "PUT", path: `/v1/nodes/${id}/drain`, command: `swarmlet machine drain ${quote(name)}` }),
 });
 
 export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
@@ -81,7 +88,7 @@ export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
     method: "PATCH",
     path: `/v1/nodes/${id}`,
     body: { cordoned: !cordoned } satisfies Partial<api.NodeChange>,
-    command: cordoned ? `swarmlet node uncordon ${quote(name)}` : `swarmlet node cordon ${quote(name)}`,
+    command: cordoned ? `swarmlet machine uncordon ${quote(name)}` : `swarmlet machine cordon ${quote(name)}`,
   }),
 });
 

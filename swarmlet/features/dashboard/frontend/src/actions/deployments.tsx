@@ -6,6 +6,7 @@ import { quote } from "../logic/format";
 import { pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
 import { buildRequest, startDraft } from "../state/drafts";
+import type { Resource } from "../state/resource";
 import type { Action } from "./action";
 import { toast } from "./ActionDialog";
 import { PLAN, Risks } from "./Plan";
@@ -62,22 +63,27 @@ export const cancelDeployment = ({ stack, number }: api.DeploymentView): Action 
   }),
 });
 
+function findRedeployObstacle(stack: string, source: Resource<api.SourceView>): string {
+  if (source.status === 404)
+    return "The cluster does not have this stack's files. Run 'swarmlet deploy' in its project.";
+  if (source.data?.is_masked && !can("read-secrets", stack))
+    return "The files contain credentials, so this needs the permission read-secrets. Move them to variables.";
+  return "";
+}
+
 /** Deploy the current source again, as an edit that changes nothing. */
-export function redeploy(stack: string): Action {
+export function redeploy(stack: string, deployed: Resource<api.SourceView>): Action {
   let body: Partial<api.DeployRequest> = {};
   return {
     ...onStack(stack),
     label: "Redeploy",
     target: stack,
     description: "Deploy the current files again, with the stored variables. Only services that differ get new tasks.",
+    obstacle: findRedeployObstacle(stack, deployed),
     fields: [{ label: "Pull newer images", kind: "checkbox", hint: "Otherwise each upstream tag keeps its digest." }],
     preview: PLAN,
     async load() {
       let source = await request<api.SourceView>("GET", pathOf(stack, "/source"));
-      if (source.is_masked && !can("read-secrets", stack))
-        throw new Error(
-          "The files contain credentials, so this needs the permission read-secrets. Move them to variables.",
-        );
       if (source.is_masked) source = await request<api.SourceView>("GET", pathOf(stack, "/source?reveal=1"));
       body = buildRequest(startDraft(source, source.number));
       return [""];
@@ -99,7 +105,7 @@ export const redeployBranch = (stack: string): Action => ({
   ...onStack(stack),
   label: "Redeploy",
   target: stack,
-  description: "Deploy the branch's newest commit again. If following is paused, this also resumes it.",
-  build: () => ({ method: "POST", path: pathOf(stack, "/git/resume"), command: `swarmlet stack resume ${stack}` }),
+  description: "Deploy the branch's newest commit again. If deploys from Git are paused, this also resumes them.",
+  build: () => ({ method: "POST", path: pathOf(stack, "/git/resume"), command: `swarmlet git resume ${stack}` }),
   onDone: () => void (location.hash = pageUrl("stacks", stack)),
 });

@@ -1,12 +1,11 @@
-/** The actions on a whole stack, its variables and secrets, and its Git repository. */
+/** The actions on a whole stack, its variables and its secrets. */
 import { request } from "../api/http";
 import type * as api from "../api/schema";
-import { Command } from "../components/Command";
 import type { Field } from "../components/Input";
-import { Facts, Notice } from "../components/layout";
-import { quote } from "../logic/format";
+import { formatFlag, formatOption, quote } from "../logic/format";
 import { encodeBase64 } from "../logic/text";
 import { pageUrl } from "../logic/urls";
+import { can } from "../state/cluster";
 import type { Action } from "./action";
 import { PLAN } from "./Plan";
 
@@ -19,9 +18,10 @@ const VARIABLE_NAME: Field = { label: "Name", pattern: "[A-Za-z_]\\w*", placehol
 
 export const onStack = (stack: string) => ({ target: stack, permission: "deploy", stack }) as const;
 export const pathOf = (stack: string, rest = "") => `/v1/stacks/${encodeURIComponent(stack)}${rest}`;
-const option = (name: string, value: string | number | undefined | null) =>
-  value ? ` ${name} ${quote(`${value}`)}` : "";
-const flag = (name: string, isSet: unknown) => (isSet ? ` ${name}` : "");
+
+/** Return why the user cannot create a stack of this name, if so. */
+export const checkMayDeploy = (name: string) =>
+  name !== "" && !can("deploy", name) && `Your role does not allow a stack named ${name}.`;
 
 const CONTROLS = {
   Stop: "Stop all services, in the order of their dependencies. Their data is kept.",
@@ -37,7 +37,7 @@ export const controlStack = (stack: string, label: keyof typeof CONTROLS): Actio
   build: () => ({
     method: "POST",
     path: pathOf(stack, `/${label.toLowerCase()}`),
-    command: `swarmlet stack ${label.toLowerCase()} ${stack}`,
+    command: `swarmlet ${label.toLowerCase()} ${stack}`,
   }),
 });
 
@@ -45,24 +45,27 @@ export const removeStack = ({ name, parent }: api.StackView): Action => ({
   ...onStack(name),
   label: "Remove",
   description: parent
-    ? "Remove this clone and DELETE its volumes."
+    ? "Remove this preview and DELETE its volumes."
     : "Remove all services, with the stack's history and Compose source. Its volumes and their backups are kept.",
   isDestructive: true,
   fields: [{ label: `Type ${name} to confirm`, pattern: name }],
   preview: PLAN,
-  build: () => ({ method: "DELETE", path: pathOf(name), command: `swarmlet stack rm ${name}` }),
+  build: () => ({ method: "DELETE", path: pathOf(name), command: `swarmlet rm ${name}` }),
   onDone: () => void (location.hash = pageUrl("stacks")),
 });
 
-export const cloneStack = (stack: string): Action => ({
+export const createPreview = (stack: string, clone?: api.CloneView): Action => ({
   ...onStack(stack),
   permission: "exec",
-  label: "Clone",
+  label: "Preview",
+  title: `Create a preview of ${stack}`,
+  confirmLabel: "Create",
+  obstacle: !!clone && clone.step !== "created" && `${stack} is itself an incomplete copy.`,
   description:
     "Start an isolated copy with the data of this moment. It has no outbound " +
     `network, published ports or schedules, and ${stack} does not change.`,
   fields: [
-    { ...STACK_NAME, initial: `${stack}-copy` },
+    { ...STACK_NAME, initial: `${stack}-preview` },
     {
       label: "Remove it and its data",
       options: [
@@ -77,6 +80,7 @@ export const cloneStack = (stack: string): Action => ({
       hint: "Anybody who can reach that host name then sees the copied data.",
     },
   ],
+  validate: checkMayDeploy,
   build: (name, hours, hasRoutes) => ({
     method: "POST",
     path: pathOf(stack, "/clones"),
@@ -86,16 +90,17 @@ export const cloneStack = (stack: string): Action => ({
       has_routes: !!hasRoutes,
     } satisfies Partial<api.CloneRequest>,
     command:
-      `swarmlet stack clone ${stack} ${quote(name)}` +
-      `${option("--ttl", hours && `${hours}h`)}${flag("--no-routes", !hasRoutes)}`,
+      `swarmlet preview create ${stack} ${quote(name)}` +
+      `${formatOption("--ttl", hours && `${hours}h`)}${formatFlag("--no-routes", !hasRoutes)}`,
   }),
   onDone: ({ name }: api.CloneView) => void (location.hash = pageUrl("stacks", name)),
 });
 
-const TAKES_EFFECT = "This takes effect with the next deploy. A stack that follows Git is deployed again at once.";
+const TAKES_EFFECT =
+  "This takes effect with the next deploy. A stack that is connected to Git is deployed again at once.";
 
 const changeVariables = (stack: string, body: Partial<api.VariablesChange>, command: string) =>
-  ({ method: "PATCH", path: pathOf(stack, "/env"), body, command: `swarmlet stack env ${command}` }) as const;
+  ({ method: "PATCH", path: pathOf(stack, "/env"), body, command: `swarmlet env ${command}` }) as const;
 
 export const addVariable = (stack: string): Action => ({
   ...onStack(stack),
@@ -111,8 +116,31 @@ export const addVariable = (stack: string): Action => ({
     changeVariables(
       stack,
       { expected: { [name]: null }, ...(isRandom ? { generate: [name] } : { values: { [name]: value } }) },
-      `set ${stack}${flag("--generate", isRandom)} ${quote(name || "NAME")}`,
+      `set ${stack}${formatFlag("--generate", isRandom)} ${quote(name || "NAME")}`,
     ),
+});
+
+/** Store a whole env file. The agent parses it, with the parser that a deploy uses. */
+export const pasteVariables = (stack: string, hasVariables: boolean): Action => ({
+  ...onStack(stack),
+  label: "Paste .env",
+  title: `Paste variables into ${stack}`,
+  confirmLabel: "Store",
+  description: `All of them are stored encrypted, or none if a line has an error. ${TAKES_EFFECT}`,
+  fields: [
+    { label: "Contents of the file", kind: "textarea", rows: 12, placeholder: "NAME=value" },
+    {
+      label: "Replace stored values that differ",
+      kind: "checkbox",
+      hint: "The old values cannot be recovered, and a database may still expect its old password.",
+      isShown: () => hasVariables,
+    },
+  ],
+  build: (text, replaces) =>
+    changeVariables(stack, { env_file: text, env_file_replaces: !!replaces }, `set ${stack} --file .env`),
+  onDone: ({ changed }: api.VariablesReply) => (
+    <p>{changed.length ? `Stored ${changed.join(", ")}.` : "Nothing has changed: the file has no new value."}</p>
+  ),
 });
 
 /** Edit or remove a variable, unless somebody else has changed it since the dialog opened. */
@@ -136,7 +164,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
       changeVariables(
         stack,
         { expected: { [name]: before }, values: { [name]: isEdit ? value : null } },
-        `${isEdit ? "set" : "unset"} ${stack} ${name}`,
+        isEdit ? `set ${stack} ${name}` : `unset ${name} --stack ${stack}`,
       ),
   };
 }
@@ -171,90 +199,6 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
     method: "POST",
     path: `/v1/${kind}s/${encodeURIComponent(name)}/rotate`,
     body: { value: encodeBase64(value) } satisfies Partial<api.SecretRotation>,
-    command: `swarmlet ${kind} rotate ${quote(name)}`,
-  }),
-});
-
-export const follow = (stack: string): Action => ({
-  ...onStack(stack),
-  permission: "administer",
-  label: "Follow a repository",
-  confirmLabel: "Follow",
-  target: `with ${stack}`,
-  description: "Deploy the branch now, and after each push. Its Compose file replaces the stack's.",
-  fields: [
-    { label: "Repository", placeholder: "git@github.com:team/shop.git" },
-    { label: "Branch", placeholder: "The default branch", isOptional: true },
-    { label: "Directory", placeholder: "The top directory", isOptional: true },
-    { label: "Access token", kind: "password", isOptional: true, hint: "For HTTPS, commit statuses and previews." },
-    { label: "Rehearse each commit on a clone first", kind: "checkbox" },
-    { label: "Preview each pull request", kind: "checkbox", hint: "With empty data, under the cluster's domain." },
-    { label: "Build images on a node", kind: "checkbox", hint: "A build can become root there." },
-  ],
-  build: (url, branch, path, token, rehearses, previews, builds) => ({
-    method: "PUT",
-    path: pathOf(stack, "/git"),
-    body: {
-      token: token || null,
-      // The cluster keeps an option that is null, so an empty field is sent as an empty value.
-      options: {
-        url,
-        branch,
-        path,
-        rehearses: !!rehearses,
-        previews: previews ? {} : false,
-        builds: !!builds,
-      },
-    },
-    command:
-      `swarmlet stack follow ${stack} ${quote(url || "URL")}${option("--branch", branch)}${option("--path", path)}` +
-      `${flag("--token-stdin", token)}${flag("--rehearse", rehearses)}${flag("--previews", previews)}` +
-      flag("--allow-builds", builds),
-  }),
-  onDone: (reply: api.FollowReply) => (
-    <>
-      {reply.host_keys.length > 0 && (
-        <>
-          <p>Add this deploy key to the repository, read-only:</p>
-          <Command text={reply.deploy_key} isValue />
-          <Notice text={["These keys of the server are now trusted. Compare them with its own:", ...reply.host_keys]} />
-        </>
-      )}
-      <p>The cluster polls the repository. To deploy without delay, add a webhook:</p>
-      <Facts
-        facts={{
-          URL: <code>{reply.webhook_url || `https://VOTER:8420${reply.webhook_path}`}</code>,
-          Secret: <code>{reply.webhook_secret}</code>,
-          "Commit statuses": reply.forge || "none, without an access token",
-        }}
-      />
-    </>
-  ),
-});
-
-const GIT_CONTROLS = {
-  Pause: ["POST", "/git/pause", "Deploy no new commits until you resume."],
-  Resume: ["POST", "/git/resume", "Deploy the branch's newest commit now, and then after each push."],
-  Unfollow: ["DELETE", "/git", "Stop deploying from the repository. The stack keeps running, and can be edited here."],
-} as const;
-
-export function controlGit(stack: string, label: keyof typeof GIT_CONTROLS): Action {
-  const [method, rest, description] = GIT_CONTROLS[label];
-  const command = `swarmlet stack ${label.toLowerCase()} ${stack}`;
-  return { ...onStack(stack), label, description, build: () => ({ method, path: pathOf(stack, rest), command }) };
-}
-
-export const approve = (stack: string, commit: string): Action => ({
-  ...onStack(stack),
-  permission: "administer",
-  label: "Approve",
-  target: commit.slice(0, 8),
-  description: "Let this commit run, with the stack's variables and secrets. Read its changes first.",
-  isDestructive: true,
-  build: () => ({
-    method: "POST",
-    path: pathOf(stack, "/git/approvals"),
-    body: { commit } satisfies api.ForkApprovalRequest,
-    command: `swarmlet stack approve ${stack} ${commit}`,
+    command: `swarmlet secret rotate ${quote(name)}${formatFlag("--config", kind === "config")}`,
   }),
 });

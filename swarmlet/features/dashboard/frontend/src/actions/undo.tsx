@@ -9,7 +9,7 @@ import { formatRestore } from "../logic/timeline";
 import { pageUrl } from "../logic/urls";
 import type { Action, Call, Preview } from "./action";
 import { Plan } from "./Plan";
-import { onStack, pathOf, STACK_NAME } from "./stacks";
+import { checkMayDeploy, onStack, pathOf, STACK_NAME } from "./stacks";
 
 const dryRun = <T,>({ path, body }: Call) => request<T>("POST", path.replace("/v1/", "/v1/dry-run/"), body);
 const showDeployment = (reply: { stack: string; number: number }) => void (location.hash = deploymentUrl(reply));
@@ -51,7 +51,7 @@ const RESTORE: Preview<api.RestoreReply> = {
 export const rollBackStack = (stack: string, to: number): Action => ({
   ...onStack(stack),
   label: `Roll back to ${to}`,
-  target: `in ${stack}`,
+  title: `Roll ${stack} back to deployment ${to}`,
   description: "Return all services to this deployment's code. The data stays as it is.",
   isDestructive: true,
   preview: ROLLBACK,
@@ -64,11 +64,12 @@ export const rollBackStack = (stack: string, to: number): Action => ({
   onDone: showDeployment,
 });
 
-export const rollBackService = ({ id, stack, name }: api.ServiceView): Action => ({
+export const rollBackService = ({ id, stack, name, rollout }: api.ServiceView): Action => ({
   ...onStack(stack),
   label: "Roll back",
   target: id,
   description: "Return this service to its last healthy code, and abandon any rollout. The data stays as it is.",
+  obstacle: rollout?.number === 1 && "This is the service's first revision.",
   isDestructive: true,
   preview: ROLLBACK,
   build: () => ({
@@ -100,8 +101,10 @@ export const restoreBeside = (stack: string, point: api.RestorePointView): Actio
   ...onStack(stack),
   permission: "exec",
   label: "Restore beside",
-  description: "Start an isolated copy with this data and the code of that time. It serves the routes as NAME.HOST.",
+  title: `Restore a copy beside ${stack}`,
+  description: "Start an isolated preview with this data and the code of that time. It serves the routes as NAME.HOST.",
   fields: [{ ...STACK_NAME, initial: `${stack}-restored` }],
+  validate: checkMayDeploy,
   preview: RESTORE,
   build: (name) => ({
     method: "POST",

@@ -22,7 +22,7 @@ export function applyUpdate(update: UpdateView): Action {
     label: "Update",
     target: `${services.join(", ")} of ${stack}`,
     description:
-      `Rehearse ${describeVersions(update)} on a clone, and deploy it if it passes. ` +
+      `Rehearse ${describeVersions(update)} on a copy, and deploy it if it passes. ` +
       "If the rehearsal finds a risk, the deployment is held for approval.",
     build: () => ({
       method: "POST",

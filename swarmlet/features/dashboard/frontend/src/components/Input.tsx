@@ -1,33 +1,47 @@
 /** A labelled input of a form. Every value is a string; that of an unchecked box is empty. */
 
+export type Option = [value: string, text: string, obstacle?: string];
+
 export interface Field {
   label: string;
   initial?: string;
   kind?: "number" | "email" | "datetime-local" | "password" | "checkbox" | "textarea";
-  /** Makes it a choice among values with their texts. */
-  options?: [value: string, text: string][];
+  /** Makes it a choice among values with their texts. An option with an obstacle is disabled, and says why. */
+  options?: Option[];
   min?: number;
+  max?: number;
+  rows?: number;
   pattern?: string;
   placeholder?: string;
   hint?: string;
   isOptional?: boolean;
   /** Decide from the values of all fields whether it applies. */
   isShown?(...values: string[]): boolean;
+  /** Return why a checkbox cannot be checked, if so. */
+  findObstacle?(...values: string[]): string;
 }
 
-export function Input({ field, value, onInput }: { field: Field; value: string; onInput(value: string): void }) {
-  const { label, kind, options, min, pattern, placeholder, hint, isOptional } = field;
+interface Props {
+  field: Field;
+  value: string;
+  obstacle?: string;
+  onInput(value: string): void;
+}
+
+export function Input({ field, value, obstacle, onInput }: Props) {
+  const { label, kind, options, min, max, rows = 3, pattern, placeholder, hint, isOptional } = field;
   if (kind === "checkbox")
     return (
       <label class="check">
         <input
           type="checkbox"
           checked={!!value}
+          disabled={!!obstacle && !value}
           onChange={(event) => onInput(event.currentTarget.checked ? "1" : "")}
         />
         <span>
           {label}
-          <small>{hint}</small>
+          <small>{obstacle || hint}</small>
         </span>
       </label>
     );
@@ -43,14 +57,16 @@ export function Input({ field, value, onInput }: { field: Field; value: string; 
       {label}
       {options ? (
         <select {...shared} required={false}>
-          {options.map(([value, text]) => (
-            <option value={value}>{text}</option>
+          {options.map(([value, text, obstacle]) => (
+            <option value={value} disabled={!!obstacle}>
+              {obstacle ? `${text} (${obstacle})` : text}
+            </option>
           ))}
         </select>
       ) : kind === "textarea" ? (
-        <textarea rows={3} {...shared} {...text} />
+        <textarea rows={rows} {...shared} {...text} />
       ) : (
-        <input type={(kind ?? "text") as "text"} {...{ min, pattern, autocomplete }} {...shared} {...text} />
+        <input type={(kind ?? "text") as "text"} {...{ min, max, pattern, autocomplete }} {...shared} {...text} />
       )}
       {hint && <small>{hint}</small>}
     </label>

@@ -12,13 +12,10 @@ export function judgeSet({ is_complete, warning, test }: BackupSetView): string 
   return test.has_started_services ? "tested" : "files compared";
 }
 
-/** Return the kinds of destinations that can work in a cluster, with their texts. */
-export function listDestinationKinds(nodeCount: number): [value: string, text: string][] {
-  const kinds: [string, string][] = [
-    ["s3", "S3 bucket"],
-    ["sftp", "SFTP server"],
-    ["directory", "Directory on a second disk"],
-  ];
-  if (nodeCount > 1) kinds.push(["nodes", "Other nodes of this cluster"]);
-  return kinds;
-}
+/** Return the kinds of destinations with their texts, and why one cannot work in this cluster. */
+export const listDestinationKinds = (nodeCount: number): [value: string, text: string, obstacle?: string][] => [
+  ["s3", "S3 bucket"],
+  ["sftp", "SFTP server"],
+  ["directory", "Directory on a second disk"],
+  ["nodes", "Other nodes", nodeCount > 1 ? "" : "the cluster has only one"],
+];

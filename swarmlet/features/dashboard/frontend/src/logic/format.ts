@@ -40,6 +40,9 @@ export function shortenImage(image: string): string {
   return digest && !/:[^/]+$/.test(name) ? `${name}@${digest.slice(0, 12)}` : name;
 }
 
+export const formatOption = (name: string, value: string) => (value ? ` ${name} ${quote(value)}` : "");
+export const formatFlag = (name: string, isSet: unknown) => (isSet ? ` ${name}` : "");
+
 /** Quote an argument for a POSIX shell, so that a copied command cannot run anything else. */
 export function quote(argument: string): string {
   return /^[\w@%+=:,./-]+$/.test(argument) ? argument : `'${argument.replaceAll("'", `'\\''`)}'`;

@@ -25,6 +25,16 @@ export function mergeLines<Line extends { at: number }>(lines: Line[], added: Li
     .slice(-limit);
 }
 
+/** Split a command into words as a POSIX shell does, without expanding anything. Return null if a quote is open. */
+export function splitWords(text: string): string[] | null {
+  const word = /(?:'[^']*'|"(?:[^"\\]|\\.)*"|\\.|[^\s'"\\])+/g;
+  if (text.replace(word, "").trim()) return null;
+  const quoted = /'([^']*)'|"((?:[^"\\]|\\.)*)"|\\(.)/g;
+  const unquote = (_all: string, single?: string, double?: string, escaped?: string) =>
+    single ?? escaped ?? double!.replace(/\\(["\\])/g, "$1");
+  return (text.match(word) ?? []).map((found) => found.replace(quoted, unquote));
+}
+
 /** Encode a text's UTF-8 bytes in base64. */
 export const encodeBase64 = (text: string) =>
   btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));

@@ -40,7 +40,7 @@ export function JobsPage() {
                 },
                 timeColumn("Next run", (job) => job.next_at),
                 { title: "Problem", value: (job) => job.problem || job.last?.reason || "", wraps: true },
-                { title: "Action", cell: (job) => <ActionButton action={runJob(job.id)} /> },
+                { title: "Action", cell: (job) => <ActionButton action={runJob(job)} /> },
               ]}
             />
           )}

@@ -154,10 +154,11 @@ export function NodePage({ id }: { id: string }) {
   const resource = useApi("/v1/nodes/{node}", { node: id });
   const { data } = resource;
   const hostColumns = useHostColumns();
+  const nodes = useApi("/v1/nodes").data?.items;
   const actions = data && (
     <>
       <ActionButton action={toggleCordon(data)} />
-      {!data.drain && <ActionButton action={drain(data)} />}
+      {!data.drain && nodes && <ActionButton action={drain(data, nodes)} />}
     </>
   );
   return (

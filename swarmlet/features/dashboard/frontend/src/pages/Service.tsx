@@ -69,12 +69,12 @@ export function ServicePage({ id }: { id: string }) {
 }
 
 function Actions({ service }: { service: ServiceView }) {
-  if (isJob(service)) return <ActionButton action={runJob(service.id)} />;
+  if (isJob(service)) return <ActionButton action={runJob(service)} />;
   return (
     <>
       {service.mode === "replicated" && <ActionButton action={scale(service)} />}
-      <ActionButton action={restart(service.id)} />
-      {service.rollout?.number !== 1 && <ActionButton action={rollBackService(service)} />}
+      <ActionButton action={restart(service)} />
+      <ActionButton action={rollBackService(service)} />
     </>
   );
 }

@@ -1,7 +1,7 @@
 /** The list of stacks, and one stack: the main page. */
 import { useEffect, useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
-import { cloneStack, controlStack, removeStack, STACK_NAME } from "../actions/stacks";
+import { checkMayDeploy, controlStack, createPreview, removeStack, STACK_NAME } from "../actions/stacks";
 import type { CloneView, FollowView, IngressView, StackView, UnsettledDeploymentView } from "../api/schema";
 import { Command } from "../components/Command";
 import { Search } from "../components/controls";
@@ -55,6 +55,8 @@ export const NewStackPage = () => (
 /** The ways to deploy an application. */
 export function Welcome({ title = "Deploy an application" }: { title?: string }) {
   const [name, setName] = useState("");
+  const exists = useApi("/v1/stacks").data?.items.some((stack) => stack.name === name);
+  const objection = exists ? `${name} exists already. Choose another name.` : checkMayDeploy(name) || "";
   function open(event: SubmitEvent) {
     event.preventDefault();
     location.hash = pageUrl("stacks", name, (event.submitter as HTMLButtonElement | null)?.value || "compose");
@@ -70,11 +72,16 @@ export function Welcome({ title = "Deploy an application" }: { title?: string })
               each push.
             </p>
             <Input field={{ ...STACK_NAME, placeholder: "shop" }} value={name} onInput={setName} />
+            <Notice text={objection} />
             <div class="row">
-              <button class="primary" value="compose">
+              <button class="primary" value="compose" disabled={!!objection}>
                 Write a Compose file
               </button>
-              <button value="git">Follow a repository</button>
+              {can("administer", name || ANY_STACK) && (
+                <button value="git" disabled={!!objection}>
+                  Connect a repository
+                </button>
+              )}
             </div>
           </form>
         )}
@@ -182,8 +189,8 @@ function StackCard({
             Runs deployment {stack.deployment}, <Time at={stack.deployed_at} />
           </>
         )}
-        {stack?.parent && ` · ${follow ? "preview" : "clone"} of ${stack.parent}`}
-        {follow && !stack?.parent && `${stack ? " · " : ""}follows ${branchOf(follow) || "Git"}: ${follow.state}`}
+        {stack?.parent && ` · preview of ${stack.parent}`}
+        {follow && !stack?.parent && `${stack ? " · " : ""}Git ${branchOf(follow) || "branch"}: ${follow.state}`}
       </small>
     </section>
   );
@@ -238,14 +245,14 @@ export function StackPage({ id }: { id: string }) {
       title={id}
       parent={<a href="#/stacks">Stacks</a>}
       state={stack ? stackHealth(stack, clone) : isNew ? "not deployed" : undefined}
-      actions={stack && <Actions stack={stack} isEditable={!!follows.data && !follow} />}
+      actions={stack && <Actions stack={stack} clone={clone} isEditable={!!follows.data && !follow} />}
     >
       <Loaded from={isNew ? { data: true } : { ...resource, data: !!stack }}>{() => tabs}</Loaded>
     </Page>
   );
 }
 
-function Actions({ stack, isEditable }: { stack: StackView; isEditable: boolean }) {
+function Actions({ stack, clone, isEditable }: { stack: StackView; clone?: CloneView; isEditable: boolean }) {
   const { name, services } = stack;
   const isRunning = services.some((service) => !service.is_stopped);
   return (
@@ -253,7 +260,7 @@ function Actions({ stack, isEditable }: { stack: StackView; isEditable: boolean 
       {services.some((service) => service.is_stopped) && <ActionButton action={controlStack(name, "Start")} />}
       {isRunning && <ActionButton action={controlStack(name, "Restart")} />}
       {isRunning && <ActionButton action={controlStack(name, "Stop")} />}
-      <ActionButton action={cloneStack(name)} />
+      <ActionButton action={createPreview(name, clone)} />
       <ActionButton action={removeStack(stack)} />
       {isEditable && can("deploy", name) && route.value.segments[2] !== "compose" && (
         <a class="button primary" href={pageUrl("stacks", name, "compose")}>
@@ -309,15 +316,15 @@ function Summary({ name, stack, follow, clone, clones }: Props & { stack: StackV
               </>
             ),
             Commit: !!current?.commit && <Commit commit={current.commit} repository={follow?.repository} />,
-            Follows: !!follow && <a href={pageUrl("stacks", name, "git")}>{branchOf(follow) || follow.repository}</a>,
-            "Clone of": !!clone && (
+            Branch: !!follow && <a href={pageUrl("stacks", name, "git")}>{branchOf(follow) || follow.repository}</a>,
+            "Preview of": !!clone && (
               <>
                 <Link to="stacks" id={clone.parent} />{" "}
                 <span class="muted">with the data of {formatDate(clone.data_at)}</span>
               </>
             ),
             Expires: !!clone?.expires_at && <Time at={clone.expires_at} />,
-            Clones: clones.length > 0 && <Links to="stacks" ids={clones.map((other) => other.name)} />,
+            Previews: clones.length > 0 && <Links to="stacks" ids={clones.map((other) => other.name)} />,
           }}
         />
       </Card>

@@ -1,6 +1,6 @@
 /** The list of volumes, and one volume with its copies, backups and snapshots. */
 import { ActionButton } from "../actions/ActionDialog";
-import { BackUpButton, DestinationButton, showPassword } from "../actions/backups";
+import { BackUpButton, DestinationButton, RestoreLink, showPassword } from "../actions/backups";
 import type { BackupView, RepositoryView, VolumeCopyView, VolumeSnapshotView, VolumeView } from "../api/schema";
 import { Search } from "../components/controls";
 import { Card, Facts, Loaded, Notice, Page } from "../components/layout";
@@ -8,7 +8,6 @@ import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table"
 import { Badge, Link, Links, Time } from "../components/values";
 import { formatBytes, formatDuration, quote, UNKNOWN } from "../logic/format";
 import { describeReplicas, lagOf, volumeHealth } from "../logic/health";
-import { pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
 import { useApi } from "../state/resource";
 
@@ -81,7 +80,8 @@ export function VolumePage({ id }: { id: string }) {
   const backups = useApi("/v1/stack-backups").data?.items.find(({ stack }) => stack === data?.stack);
   // A mounted volume is backed up only with its stack.
   const isUnmounted = data?.used_by.length === 0;
-  const canBackUp = isUnmounted || backups?.volumes.includes(id);
+  const isManaged = ["local", "btrfs"].includes(data?.volume_class ?? "");
+  const canBackUp = (isUnmounted && isManaged) || backups?.volumes.includes(id);
   return (
     <Page
       title={id}
@@ -163,11 +163,7 @@ function Backups({ volume }: { volume: string }) {
           <>
             <code>{view.schedule}</code>
             <Badge state={view.state} />
-            {view.stack && (
-              <a class="button" href={pageUrl("stacks", view.stack, "deployments")}>
-                Restore…
-              </a>
-            )}
+            {view.stack && <RestoreLink stack={view.stack} />}
           </>
         )
       }

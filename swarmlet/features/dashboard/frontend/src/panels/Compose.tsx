@@ -80,7 +80,7 @@ function Files({ name, stack, follow, source }: Props & { source?: SourceView })
     <>
       {follow && (
         <Explanation>
-          This stack follows Git, so change it there. It was deployed from{" "}
+          This stack is connected to Git, so change it there. It was deployed from{" "}
           <CommitLink stack={name} repository={follow.repository} /> of{" "}
           <a href={pageUrl("stacks", name, "git")}>its branch</a>.
         </Explanation>
@@ -93,7 +93,7 @@ function Files({ name, stack, follow, source }: Props & { source?: SourceView })
         </Explanation>
       )}
       {stack && !source && !follow && (
-        <Notice text="This stack has no source: it was cloned or restored, or its files are too large. A file that you deploy here replaces all its services." />
+        <Notice text="This stack has no source: it is a preview or was restored, or its files are too large. A file that you deploy here replaces all its services." />
       )}
       {isOutdated && draft === kept && (
         <Notice text="Somebody has deployed this stack since you began to edit. Copy your changes, discard them, and make them again in the new source." />
@@ -145,7 +145,7 @@ function Footnotes({ name, source }: { name: string; source?: SourceView }) {
         <>
           <p>A later deploy from a computer replaces your edits, unless they are copied there first:</p>
           {source.compose_files.map((file) => (
-            <Command text={`swarmlet stack source ${name} --reveal --file ${quote(file)}`} />
+            <Command text={`swarmlet history ${name} ${source.number} --source --reveal --file ${quote(file)}`} />
           ))}
         </>
       )}

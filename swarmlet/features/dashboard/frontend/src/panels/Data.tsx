@@ -1,5 +1,5 @@
 /** How a stack's data is protected, and its backups. The timeline restores them. */
-import { BackUpButton } from "../actions/backups";
+import { BackUpButton, RestoreLink } from "../actions/backups";
 import type { BackupSetView, StackBackupsView, VolumeView } from "../api/schema";
 import { Card, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table } from "../components/Table";
@@ -7,7 +7,6 @@ import { Badge, Time } from "../components/values";
 import { judgeSet } from "../logic/backups";
 import { formatBytes, formatDate } from "../logic/format";
 import { describeReplicas, volumeHealth } from "../logic/health";
-import { pageUrl } from "../logic/urls";
 import { useApi } from "../state/resource";
 
 const belongsTo = (stack: string) => (volume: VolumeView) =>
@@ -96,9 +95,7 @@ function Backups({ stack }: { stack: string }) {
       actions={
         <>
           <BackUpButton view={view} />
-          <a class="button" href={pageUrl("stacks", stack, "deployments")}>
-            Restore…
-          </a>
+          <RestoreLink stack={stack} />
         </>
       }
     >

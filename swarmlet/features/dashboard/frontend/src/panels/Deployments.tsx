@@ -8,6 +8,7 @@ import { Badge, Elapsed, Time } from "../components/values";
 import { deploymentUrl, describeDeployment, describeRequester } from "../logic/deployments";
 import { toneOf } from "../logic/health";
 import { buildTimeline } from "../logic/timeline";
+import { can } from "../state/cluster";
 import { useApi, type Resource } from "../state/resource";
 import { route } from "../state/route";
 import { Deployment, DeploymentActions } from "./Deployment";
@@ -27,9 +28,12 @@ interface Props {
 
 export function Deployments({ name, stack, follow, deployments, children }: Props) {
   const ingress = useApi("/v1/ingress").data;
+  const source = useApi(!!stack && can("inspect", name) && "/v1/stacks/{stack}/source", { stack: name });
   const chosen = route.value.segments[3];
   // A preview is deployed by the pushes to its pull request, and a clone has no source.
-  const action = follow ? follow.source === name && redeployBranch(name) : stack && !stack.parent && redeploy(name);
+  const action = follow
+    ? follow.source === name && redeployBranch(name)
+    : stack && !stack.parent && redeploy(name, source);
   const redeployButton = action && <ActionButton action={action} />;
   if (chosen)
     return <Deployment key={`${name}/${chosen}`} stack={name} number={chosen} repository={follow?.repository} />;

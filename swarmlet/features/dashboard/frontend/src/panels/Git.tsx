@@ -1,16 +1,16 @@
 /** The repository that a stack follows, and the previews of its pull requests. */
 import { ActionButton } from "../actions/ActionDialog";
-import { approve, controlGit, follow as startFollowing } from "../actions/stacks";
-import type { FollowView } from "../api/schema";
+import { approveCommit, connectGit, controlGit } from "../actions/git";
+import type { FollowDetails, FollowView } from "../api/schema";
 import { Command } from "../components/Command";
 import { Card, Empty, Facts, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
 import { Badge, ExternalLink, Link, Time } from "../components/values";
 import { deploymentUrl } from "../logic/deployments";
-import { UNKNOWN } from "../logic/format";
+import { quote, UNKNOWN } from "../logic/format";
 import { repositoryUrl } from "../logic/urls";
 import { can } from "../state/cluster";
-import { useApi } from "../state/resource";
+import { useApi, type Resource } from "../state/resource";
 
 export const branchOf = ({ ref }: FollowView) => ref.replace(/^refs\/(heads\/)?/, "");
 
@@ -38,18 +38,26 @@ function DeploymentLink({ follow: { stack, deployment } }: { follow: FollowView 
 
 /** A commit that waits is named in a remark, with the command that approves it. */
 function Approval({ follow }: { follow: FollowView }) {
-  const [, commit] = /swarmlet stack approve \S+ ([0-9a-f]{40,64})/.exec(follow.remarks.join(" ")) ?? [];
-  return commit ? <ActionButton action={approve(follow.source, commit)} /> : null;
+  const [, commit] = /swarmlet git approve \S+ ([0-9a-f]{40,64})/.exec(follow.remarks.join(" ")) ?? [];
+  return commit ? <ActionButton action={approveCommit(follow.source, commit)} /> : null;
+}
+
+function ConnectButton({ stack, stored }: { stack: string; stored?: FollowDetails }) {
+  const ingress = useApi("/v1/ingress").data;
+  const stacks = useApi("/v1/stacks").data?.items.map(({ name }) => name);
+  if (!ingress || !stacks) return null;
+  return <ActionButton action={connectGit(stack, { stored, domain: ingress.domain, stacks })} primary={!stored} />;
 }
 
 export function Git({ stack, follows }: { stack: string; follows: FollowView[] }) {
   const follow = follows.find((view) => view.stack === stack);
+  const details = useApi(!!follow && can("inspect", follow.source) && "/v1/stacks/{stack}/git", { stack });
   if (!follow)
     return (
-      <Card title="Repository" actions={<ActionButton action={startFollowing(stack)} primary />}>
-        <Empty command={`swarmlet stack follow ${stack} URL`}>
-          This stack follows no repository. One that does is deployed after each push, and each pull request can get a
-          preview with its own database.
+      <Card title="Repository" actions={<ConnectButton stack={stack} />}>
+        <Empty command={`swarmlet git connect ${stack} URL`}>
+          This stack is not connected to a repository. A connected stack is deployed after each push, and each pull
+          request can get a preview with its own database.
         </Empty>
       </Card>
     );
@@ -57,8 +65,9 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
   const actions = (
     <>
       <Approval follow={follow} />
+      {!isPreview && details.data && <ConnectButton stack={stack} stored={details.data} />}
       {!isPreview && <ActionButton action={controlGit(stack, follow.state === "paused" ? "Resume" : "Pause")} />}
-      {!isPreview && <ActionButton action={controlGit(stack, "Unfollow")} />}
+      {!isPreview && <ActionButton action={controlGit(stack, "Disconnect")} />}
     </>
   );
   return (
@@ -76,7 +85,7 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
           }}
         />
         <Notice text={follow.remarks} />
-        {can("inspect", follow.source) && <Details stack={stack} />}
+        {can("inspect", follow.source) && <Details details={details} />}
       </Card>
       {!isPreview && (
         <Card title="Previews">
@@ -100,15 +109,19 @@ export function Git({ stack, follows }: { stack: string; follows: FollowView[] }
   );
 }
 
-const Details = ({ stack }: { stack: string }) => (
-  <Loaded from={useApi("/v1/stacks/{stack}/git", { stack })}>
-    {({ options, deploy_key }) => (
+const Details = ({ details }: { details: Resource<FollowDetails> }) => (
+  <Loaded from={details}>
+    {({ options, has_token, deploy_key }) => (
       <div class="entry column tight">
         <Facts
           facts={{
             Directory: options.path,
+            Files: options.files.join(", ") || false,
+            "Access token": has_token ? "stored" : "none",
             Rehearsals: options.rehearses ? "before each deploy" : "off",
+            Check: options.check.length > 0 && <code>{options.check.map(quote).join(" ")}</code>,
             Previews: options.previews ? `up to ${options.previews.count_max}` : "off",
+            "Data of previews": !!options.previews?.data_from && `a copy of ${options.previews.data_from}`,
             Builds: options.builds ? "allowed" : "not allowed",
           }}
         />

@@ -1,6 +1,6 @@
 /** A stack's stored variables, secrets and configs. The tables never have their values. */
 import { ActionButton } from "../actions/ActionDialog";
-import { addVariable, changeVariable, createSecret, rotateSecret } from "../actions/stacks";
+import { addVariable, changeVariable, createSecret, pasteVariables, rotateSecret } from "../actions/stacks";
 import type { SecretKind, SecretView, VariableView } from "../api/schema";
 import { Card, Loaded } from "../components/layout";
 import { Table, timeColumn } from "../components/Table";
@@ -14,10 +14,17 @@ import { useApi } from "../state/resource";
 export function Variables({ stack, followsGit }: { stack: string; followsGit: boolean }) {
   const source = useApi(can("inspect", stack) && "/v1/stacks/{stack}/source", { stack }).data;
   const sent = Object.keys(source?.variables ?? {});
+  const variables = useApi("/v1/stacks/{stack}/env", { stack });
+  const actions = (
+    <>
+      <ActionButton action={pasteVariables(stack, variables.data?.items.length !== 0)} />
+      <ActionButton action={addVariable(stack)} />
+    </>
+  );
   return (
     <>
-      <Card title="Variables" actions={<ActionButton action={addVariable(stack)} />}>
-        <Loaded from={useApi("/v1/stacks/{stack}/env", { stack })}>
+      <Card title="Variables" actions={actions}>
+        <Loaded from={variables}>
           {({ items }) => (
             <Table<VariableView>
               rows={items}

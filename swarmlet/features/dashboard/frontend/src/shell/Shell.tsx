@@ -1,5 +1,5 @@
 /** The navigation and the banners around the current page. */
-import { useEffect, useErrorBoundary, useLayoutEffect } from "preact/hooks";
+import { useEffect, useErrorBoundary, useLayoutEffect, useState } from "preact/hooks";
 import { ActionHost } from "../actions/ActionDialog";
 import { useSubmit } from "../actions/useSubmit";
 import { logout } from "../api/session";
@@ -56,8 +56,14 @@ function Sidebar({ user, current }: { user: string; current: string }) {
   const firing = useApi("/v1/alerts").data?.items.filter((incident) => incident.state === "firing").length;
   const { submit, error } = useSubmit(logout);
   const { live } = connection.value;
+  // On a phone the navigation is a menu, which closes when a page is chosen.
+  const [isOpen, setOpen] = useState(false);
+  useEffect(() => setOpen(false), [route.value]);
   return (
-    <aside class="sidebar column">
+    <aside
+      class={isOpen ? "sidebar column open" : "sidebar column"}
+      onKeyDown={({ key }) => key === "Escape" && setOpen(false)}
+    >
       <button class="skip" onClick={focusMain}>
         Skip to content
       </button>
@@ -68,7 +74,15 @@ function Sidebar({ user, current }: { user: string; current: string }) {
           <small>via {cluster?.node ?? "…"}</small>
         </span>
       </a>
-      <nav aria-label="Sections">
+      <span class={`connection badge ${live ? "good" : "warn"}`}>{live ? "Live" : "Connecting"}</span>
+      <button class="menu" aria-expanded={isOpen} aria-controls="sections" onClick={() => setOpen(!isOpen)}>
+        <svg viewBox="0 0 24 24" aria-hidden="true">
+          <path d={isOpen ? "m5 5 14 14M19 5 5 19" : "M3 6h18M3 12h18M3 18h18"} />
+        </svg>
+        Menu
+        {!isOpen && !!firing && <span class="badge bad">{firing}</span>}
+      </button>
+      <nav id="sections" aria-label="Sections" onClick={() => setOpen(false)}>
         {SECTIONS.map(
           ({ path, title, needs }) =>
             title &&
@@ -84,9 +98,6 @@ function Sidebar({ user, current }: { user: string; current: string }) {
         )}
       </nav>
       <footer class="column tight">
-        <p>
-          <span class={`badge ${live ? "good" : "warn"}`}>{live ? "Live" : "Connecting"}</span>
-        </p>
         <small>{user}</small>
         <div class="row">
           <button class="quiet" onClick={toggleTheme}>
