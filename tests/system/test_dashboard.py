@@ -120,6 +120,14 @@ def check_page(page: Page) -> None:
     check_commands(page)
 
 
+def check_disabled(control: Locator, reason: str) -> None:
+    """Check that a button is disabled, and that a tap on it only shows the reason."""
+    expect(control).to_be_disabled()
+    control.click(force=True)
+    expect(control.page.locator(".toast")).to_contain_text(reason)
+    expect(control.page.get_by_role("dialog")).to_have_count(0)
+
+
 def type_source(page: Page, text: str) -> None:
     page.get_by_label("Compose file").click()
     page.keyboard.press("Control+A")
@@ -289,6 +297,7 @@ def test_stack_viewer_is_offered_no_action_or_forbidden_page(lab: Cluster, brows
         page.get_by_role("link", name="shop.web", exact=True).click()
         expect(row(page, "shop.web.1")).to_be_visible()
 
+        button(page, "Menu").click()
         expect(page.get_by_text(re.compile("^(Scale|Restart|Roll back|Terminal|Shell|Nodes|Audit)$"))).to_have_count(0)
         assert page.evaluate("() => document.documentElement.scrollWidth") == 390
         check_page(page)

@@ -12,7 +12,7 @@ from lab import conda_tools
 from lab.cluster import Cluster, cluster
 from lab.dashboard import expose_dashboard, launch_browser, log_in, open_page
 from lab.forges import Checkout, Gitea
-from tests.system.test_dashboard import MARKUP, act, button, card, check_page, deploy, state, type_source, visit
+from tests.system.test_dashboard import MARKUP, act, button, card, check_disabled, check_page, deploy, state, type_source, visit
 
 pytestmark = pytest.mark.full
 
@@ -170,6 +170,22 @@ def test_stack_is_redeployed_with_a_changed_variable_and_rolled_back(page: Page,
 
     expect(card(page, "Deployment 3")).to_contain_text("Rollback to deployment 1")
     expect(status(card(page, "Deployment 3"))).to_have_text("healthy")
+
+
+def test_one_server_offers_no_backup_without_a_destination(page: Page, lab: Cluster) -> None:
+    deploy_healthy(page, lab, "files")
+    visit(page, "volumes/files_data")
+    button(page, "Back up").click()
+    expect(page.get_by_role("dialog", name="Set a backup destination")).to_be_visible()
+    expect(page.get_by_role("option", name="Other nodes (the cluster has only one)")).to_be_disabled()
+
+    issued = lab.agents[0].request("POST", "/v1/access/tokens", {"name": "ada", "role": "deployer"})
+    assert page.context.browser is not None
+    with open_page(page.context.browser) as (deployer, _errors):
+        log_in(deployer, expose_dashboard(lab.agents[0]), issued["credential"])
+        visit(deployer, "stacks/files/data")
+        check_disabled(button(deployer, "Back up"), "no place for backups")
+        check_disabled(button(deployer, "Restore…"), "no snapshot or backup")
 
 
 def follow_new_repository(lab: Cluster, stack: str, directory: Path, files: dict[str, str]) -> Checkout:

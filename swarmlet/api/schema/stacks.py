@@ -232,7 +232,7 @@ class VariablesChange(RequestModel):
     generate: list[str] = Field(default_factory=list, max_length=1_000)
     expected: dict[str, str | None] = Field(default_factory=dict, max_length=1_000, repr=False)
     """Change nothing unless these variables have these values. Null stands for a variable that is not stored."""
-    env_file: str = Field(default="", max_length=256 << 10, repr=False)
+    env_file: str = Field(default="", max_length=128 << 10, repr=False)
     """The text of an env file, whose variables are set too. `values` takes precedence."""
     env_file_replaces: bool = False
     """Whether that file may change a stored value. Otherwise such a request is refused."""

@@ -79,6 +79,33 @@ async def test_values_come_from_arguments_standard_input_and_a_file(cluster: Clu
     assert "is empty" in await cluster.run("stack env set shop A")
 
 
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("B=1\n\nnot a variable", "line 3: 'not a variable' is not a valid variable"),
+        ("B='1\n2'\nC=pa$word", "line 3: $word is not set above"),
+        ("B=1\nC=${D:?}", "line 2: C: "),
+        ("B=1\nCOMPOSE_PROJECT_NAME=shop", "line 2: cannot store 'COMPOSE_PROJECT_NAME'"),
+        ("B=1\nA=new", "another value is stored for A (line 2)"),
+    ],
+)
+async def test_env_file_with_a_bad_line_stores_nothing(cluster: Cluster, text: str, error: str) -> None:
+    await cluster.api.patch("/v1/stacks/shop/env", json={"values": {"A": "old"}})
+
+    response = await cluster.api.patch("/v1/stacks/shop/env", json={"env_file": text})
+
+    assert (await response.json())["detail"].startswith(error)
+    assert await cluster.reveal() == {"A": "old"}
+
+
+async def test_env_file_may_repeat_stored_values_and_never_reads_the_agents_environment(cluster: Cluster) -> None:
+    await cluster.api.patch("/v1/stacks/shop/env", json={"values": {"A": "old", "B": "kept"}})
+
+    await cluster.api.patch("/v1/stacks/shop/env", json={"env_file": "A=old\r\nPATH\r\nC=${PATH:-none}-$A"})
+
+    assert await cluster.reveal() == {"A": "old", "B": "kept", "C": "none-old"}
+
+
 async def test_generating_again_changes_nothing(cluster: Cluster) -> None:
     await cluster.run("stack env set shop --generate A --generate B")
     stored, values = cluster.stored, await cluster.reveal()

@@ -18,9 +18,10 @@ import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { judgeSet, listDestinationKinds } from "../src/logic/backups";
 import { advisesAgainst, appendLines, countDropped, hasChangedRisk, listStages } from "../src/logic/deployments";
 import { addRoute } from "../src/logic/compose";
+import { buildGitChange, fillGitForm, widensTokenScope } from "../src/logic/git";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
-import { encodeBase64, mergeLines, stripEscapes } from "../src/logic/text";
+import { encodeBase64, mergeLines, splitWords, stripEscapes } from "../src/logic/text";
 import { buildTimeline } from "../src/logic/timeline";
 import { describeFixes, describeVersions, isOffered, sortUpdates } from "../src/logic/updates";
 import { fillPath, pageUrl, parseHash, portUrl, repositoryUrl, routeUrl } from "../src/logic/urls";
@@ -198,6 +199,29 @@ test("a backup is called tested only if it is whole and the services have starte
   deepEqual(
     changes.map((change) => judgeSet({ ...tested, ...change } as never)),
     ["tested", "suspect", "missing", "not tested"],
+  );
+});
+
+test("words are split as a shell splits them", () => {
+  const words = ["web", "sh", "-c", `echo "it's" \\ $HOME`, ""];
+  deepEqual(splitWords(words.map(quote).join("  ")), words);
+  deepEqual(splitWords(String.raw`a\ b "c \"d\" \n"e`), ["a b", String.raw`c "d" \ne`]);
+  deepEqual(["web 'open", 'web "open', "web \\"].map(splitWords), [null, null, null]);
+});
+
+test("a change of Git options sends only what differs, and a new token names where it goes", () => {
+  const before = { ...fillGitForm(), url: "https://git.test/a/b", branch: "next", submodules: "a/c", ca: "PEM" };
+  deepEqual(buildGitChange({ ...before, branch: "" }, before), {
+    body: { token: null, forge_url: null, options: { branch: "" } },
+    argumentText: " --branch ''",
+  });
+  const named = { url: before.url, submodules: ["a/c"], ca: "PEM" };
+  deepEqual(buildGitChange({ ...before, token: "t" }, before).body, { token: "t", forge_url: null, options: named });
+  deepEqual(buildGitChange({ ...before, removesToken: "1" }, before).body, { token: "", forge_url: null, options: {} });
+  const changes = [{ url: "https://other.test/a/b" }, { submodules: "a/d" }, { ca: "X" }, { ca: "", submodules: "" }];
+  deepEqual(
+    changes.map((change) => widensTokenScope({ ...before, ...change }, before)),
+    [true, true, true, false],
   );
 });
 

@@ -117,18 +117,20 @@ function ActionDialog({ action }: { action: Action }) {
         <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>
       )}
       <Command text={call.command} />
-      <Notice text={objection} />
-      <Notice tone="bad" text={error || readOnlyReason.value} />
-      <div class="row end">
-        <button type="button" disabled={isBusy} onClick={close}>
-          {action.dismissLabel ?? "Cancel"}
-        </button>
-        <button
-          class={action.isDestructive ? "danger" : "primary"}
-          disabled={isBusy || !!readOnlyReason.value || !isReady}
-        >
-          {action.confirmLabel ?? action.label}
-        </button>
+      <div class={action.preview || action.details ? "column" : "column tight sticky"}>
+        <Notice text={objection} />
+        <Notice tone="bad" text={error || readOnlyReason.value} />
+        <div class="row end">
+          <button type="button" disabled={isBusy} onClick={close}>
+            {action.dismissLabel ?? "Cancel"}
+          </button>
+          <button
+            class={action.isDestructive ? "danger" : "primary"}
+            disabled={isBusy || !!readOnlyReason.value || !isReady}
+          >
+            {action.confirmLabel ?? action.label}
+          </button>
+        </div>
       </div>
     </>
   );

@@ -16,6 +16,11 @@ export const PLAN: Preview<PlanView> = {
 };
 
 export function Plan({ plan }: { plan: PlanView }) {
+  const unchanged = plan.services.filter(
+    (service) =>
+      plan.stack && service.action === "unchanged" && !service.problem && service.tasks_before === service.tasks_after,
+  );
+  const changed = plan.services.filter((service) => !unchanged.includes(service));
   return (
     <div class="column">
       {!plan.changes && <p>Nothing would change.</p>}
@@ -28,7 +33,7 @@ export function Plan({ plan }: { plan: PlanView }) {
       ) : (
         !plan.settled && <Notice text="The services would not reach their desired state." />
       )}
-      {plan.services.map((service) => (
+      {changed.map((service) => (
         <div class="column tight">
           <div class="row tight">
             {plan.stack && <Badge state={service.action} />}
@@ -41,6 +46,11 @@ export function Plan({ plan }: { plan: PlanView }) {
           <Notice text={service.problem} />
         </div>
       ))}
+      {unchanged.length > 0 && (
+        <p>
+          <Badge state="unchanged" /> {unchanged.map(({ name }) => name).join(", ")}
+        </p>
+      )}
       {plan.volumes.map(({ action, name, node, target, reason }) => (
         <p>
           <Badge state={action} /> volume <strong>{name}</strong> {node && `on ${node}`} {target && `→ ${target}`}{" "}

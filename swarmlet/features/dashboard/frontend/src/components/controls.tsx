@@ -7,7 +7,7 @@ export function Search({ label }: { label: string }) {
       type="search"
       aria-label={label}
       aria-keyshortcuts="/"
-      placeholder={`${label}  ( / )`}
+      placeholder={matchMedia("(width < 760px)").matches ? label : `${label}  ( / )`}
       value={getParameter("q")}
       onInput={(event) => setParameter("q", event.currentTarget.value)}
     />

@@ -1,6 +1,6 @@
 /** The building blocks of a page. */
 import { Fragment, type ComponentChildren as Children } from "preact";
-import { useEffect } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef } from "preact/hooks";
 import { UNKNOWN } from "../logic/format";
 import type { Tone } from "../logic/health";
 import { pageUrl } from "../logic/urls";
@@ -54,9 +54,15 @@ export function Tabs({ tabs }: { tabs: Record<string, Children> }) {
   const [section = "", id = "", chosen] = route.value.segments;
   const names = Object.keys(tabs).filter((name) => tabs[name]);
   const current = names.find((name) => name.toLowerCase() === chosen) ?? names[0]!;
+  const bar = useRef<HTMLElement>(null);
+  // On a phone the bar scrolls, and the current tab may be beyond its edge.
+  useLayoutEffect(() => {
+    const link = bar.current!.querySelector<HTMLElement>("[aria-current=page]")!;
+    bar.current!.scrollLeft = link.offsetLeft - (bar.current!.clientWidth - link.clientWidth) / 2;
+  }, [current]);
   return (
     <>
-      <nav class="tabs" aria-label="Views">
+      <nav class="tabs" aria-label="Views" ref={bar}>
         {names.map((name) => (
           <a href={pageUrl(section, id, name.toLowerCase())} aria-current={name === current && "page"}>
             {name}

@@ -13,7 +13,10 @@ interface Problem {
   url?: string;
 }
 
-/** List the findings, then dead nodes and status messages, except those about a service that a finding explains. */
+/**
+ * List the findings, dead nodes, deployments that need attention, and then the other status messages, except those
+ * about a service that a finding explains.
+ */
 export function listProblems(
   findings: FailureCauseView[],
   messages: string[],
@@ -36,12 +39,12 @@ export function listProblems(
   for (const { name, liveness } of nodes) {
     if (liveness === "dead" && !explained.has(name)) problems.push({ subject: name, verdict: "is down", tone: "bad" });
   }
+  for (const deployment of deployments.filter(({ problem }) => messages.includes(problem))) {
+    const { problem, status } = deployment;
+    problems.push({ subject: "", verdict: problem, tone: toneOf(status), url: deploymentUrl(deployment) });
+  }
   for (const message of messages) {
-    const deployment = deployments.find(({ problem }) => problem === message);
-    if (deployment) {
-      problems.push({ subject: "", verdict: message, tone: toneOf(deployment.status), url: deploymentUrl(deployment) });
-      continue;
-    }
+    if (deployments.some(({ problem }) => problem === message)) continue;
     const down = services.find(({ id, status }) => status === "down" && message.startsWith(`${id} `));
     const [, subject = "", verdict = message] = (down ? /^(\S+) (.*)/s : /^(\S+): (.*)/s).exec(message) ?? [];
     const isRepeated = explained.has(subject) && services.some(({ id }) => id === subject);

@@ -263,7 +263,7 @@ function Actions({ stack, clone, isEditable }: { stack: StackView; clone?: Clone
       <ActionButton action={createPreview(name, clone)} />
       <ActionButton action={removeStack(stack)} />
       {isEditable && can("deploy", name) && route.value.segments[2] !== "compose" && (
-        <a class="button primary" href={pageUrl("stacks", name, "compose")}>
+        <a class="button primary desktop-only" href={pageUrl("stacks", name, "compose")}>
           Edit and deploy
         </a>
       )}

@@ -74,6 +74,12 @@ function UpdateTable({ stack }: { stack?: string }) {
   function renderAction(update: UpdateView) {
     // A stack's tab has this button above its table.
     if (update.status === "unknown" && !stack) return <ActionButton action={checkUpdates(update.stack)} />;
+    if (update.status === "held")
+      return (
+        <a class="button" href={deploymentUrl({ stack: update.stack, number: update.deployment })}>
+          Review
+        </a>
+      );
     return isOffered(update) && <ActionButton action={applyUpdate(update)} />;
   }
   return (

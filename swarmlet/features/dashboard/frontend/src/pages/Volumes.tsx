@@ -168,9 +168,7 @@ function Backups({ volume }: { volume: string }) {
         )
       }
     >
-      <Notice
-        text={[view?.problem, view?.uncovered.length ? `Its backups do not include ${view.uncovered.join(", ")}.` : ""]}
-      />
+      <Notice text={view?.uncovered.length ? `Its backups do not include ${view.uncovered.join(", ")}.` : ""} />
       <Loaded from={resource}>
         {() => (
           <Table<BackupView>

@@ -21,6 +21,12 @@ function listGaps(view?: StackBackupsView): string[] {
   ];
 }
 
+/** List the problems of volumes. One that they all have, such as a failed backup of their stack, needs no name. */
+function listProblems(volumes: VolumeView[]): string[] {
+  const isShared = (text: string) => volumes.every(({ problems }) => problems.includes(text));
+  return volumes.flatMap(({ name, problems }) => problems.map((text) => (isShared(text) ? text : `${name}: ${text}`)));
+}
+
 export function Protection({ stack }: { stack: string }) {
   const backups = useApi("/v1/stack-backups");
   const views = backups.data?.items ?? [];
@@ -35,7 +41,6 @@ export function Protection({ stack }: { stack: string }) {
         {({ items }) => {
           const volumes = items.filter(belongsTo(stack));
           const view = views.find((view) => view.stack === stack);
-          const problems = volumes.flatMap(({ name, problems }) => problems.map((problem) => `${name}: ${problem}`));
           return (
             <>
               <Table<VolumeView>
@@ -70,7 +75,7 @@ export function Protection({ stack }: { stack: string }) {
                   },
                 ]}
               />
-              <Notice text={[...problems, ...listGaps(view)]} />
+              <Notice text={[...listProblems(volumes), ...listGaps(view)]} />
             </>
           );
         }}

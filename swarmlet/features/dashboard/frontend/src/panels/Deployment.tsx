@@ -53,6 +53,7 @@ export function DeploymentActions({ deployment }: { deployment: DeploymentView }
 
 function Summary({ deployment, repository }: { deployment: DeploymentView; repository?: string }) {
   const { stack, number, status, commit, reason, changed, snapshots, rolled_back_by } = deployment;
+  const isInReport = status === "failed" && deployment.rehearsal?.outcome === "failed";
   return (
     <section class="card" aria-label={`Deployment ${number}`}>
       <header class="row">
@@ -85,12 +86,12 @@ function Summary({ deployment, repository }: { deployment: DeploymentView; repos
               {stage.status}
               <small>
                 {formatClock(stage.at)}
-                {stage.durationS !== null && ` · ${formatDuration(stage.durationS)}`}
+                {!!stage.durationS && ` · ${formatDuration(stage.durationS)}`}
               </small>
             </li>
           ))}
         </ol>
-        {reason && <p class={`notice ${toneOf(status)}`}>{reason}</p>}
+        {reason && !isInReport && <p class={`notice ${toneOf(status)}`}>{reason}</p>}
         <Notice tone="busy" text={deployment.progress} />
         {status === "held" && <p>Nothing has changed yet. The deployment continues once its risks are approved.</p>}
         {deployment.rehearsal && <Report report={deployment.rehearsal} />}

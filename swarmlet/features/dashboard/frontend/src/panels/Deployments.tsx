@@ -65,6 +65,7 @@ interface TimelineProps {
 
 function Timeline({ name, exists, deployments, repository }: TimelineProps) {
   const saved = useApi(exists && "/v1/stacks/{stack}/timeline", { stack: name });
+  const backups = useApi("/v1/stack-backups").data?.items.find(({ stack }) => stack === name)?.sets ?? [];
   const entries = buildTimeline(deployments, saved.data?.items ?? []);
   const isRestored = deployments.some(({ is_current, data_at }) => is_current && data_at > 0);
   return (
@@ -76,7 +77,13 @@ function Timeline({ name, exists, deployments, repository }: TimelineProps) {
           <Row key={entry.deployment.number} deployment={entry.deployment} repository={repository} />
         ) : (
           // New points in time are added at the top, so the oldest identifies the row.
-          <SavedData key={entry.points.at(-1)!.id} stack={name} points={entry.points} isRestored={isRestored} />
+          <SavedData
+            key={entry.points.at(-1)!.id}
+            stack={name}
+            points={entry.points}
+            isRestored={isRestored}
+            backups={backups}
+          />
         ),
       )}
     </>

@@ -115,7 +115,7 @@ const Details = ({ details }: { details: Resource<FollowDetails> }) => (
       <div class="entry column tight">
         <Facts
           facts={{
-            Directory: options.path,
+            Directory: options.path !== "." && options.path,
             Files: options.files.join(", ") || false,
             "Access token": has_token ? "stored" : "none",
             Rehearsals: options.rehearses ? "before each deploy" : "off",

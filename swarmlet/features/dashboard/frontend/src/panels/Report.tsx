@@ -21,7 +21,8 @@ export function Report({ report }: { report: RehearsalReport }) {
           <Findings findings={notes} />
         </details>
       )}
-      {downtime_s !== null && (
+      {/* A release that fails has no meaningful downtime. */}
+      {downtime_s !== null && outcome !== "failed" && (
         <p>
           <strong>Downtime:</strong> {downtime_s ? `about ${formatDuration(downtime_s)}` : "none"}.
           {migrations.map(([name, seconds]) => ` ${name} took ${formatDuration(seconds)}.`)}

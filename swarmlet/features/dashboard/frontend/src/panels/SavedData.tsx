@@ -2,8 +2,9 @@
 import { useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
 import { restore, restoreBeside } from "../actions/undo";
-import type { RestorePointView } from "../api/schema";
+import type { BackupSetView, RestorePointView } from "../api/schema";
 import { Badge } from "../components/values";
+import { judgeSet } from "../logic/backups";
 import { formatCount, formatDate } from "../logic/format";
 
 interface Props {
@@ -12,11 +13,14 @@ interface Props {
   points: RestorePointView[];
   /** Whether the stack's current deployment is a restore. */
   isRestored: boolean;
+  /** The stack's backups, which have the results of their test restores. */
+  backups: BackupSetView[];
 }
 
-export function SavedData({ stack, points, isRestored }: Props) {
+export function SavedData({ stack, points, isRestored, backups }: Props) {
   const [chosenId, setChosenId] = useState("");
   const point = points.find(({ id }) => id === chosenId) ?? points[0]!;
+  const backup = backups.find(({ id }) => id === point.id);
   const title = {
     snapshot: `Data before deployment ${point.before_deployment}`,
     replaced: `Data that deployment ${point.before_deployment} replaced`,
@@ -39,6 +43,11 @@ export function SavedData({ stack, points, isRestored }: Props) {
             </select>
           ) : (
             <span class="muted">{formatDate(point.taken_at)}</span>
+          )}
+          {backup && (
+            <span class="muted">
+              · test restore <Badge state={judgeSet(backup)} />
+            </span>
           )}
         </div>
         <small>

@@ -1,0 +1,232 @@
+"""The dashboard's forms and its phone layout, in Chromium on one agent with the process runtime."""
+
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from playwright.sync_api import Browser, Page, expect
+
+from lab.cluster import Cluster, cluster, eventually
+from lab.dashboard import launch_browser, log_in, open_page
+from lab.forges import TOKEN, StandInForge
+from tests.system.test_dashboard import act, button, card, check_commands, check_disabled, check_page, row, state, visit
+
+pytestmark = pytest.mark.full
+
+COMPOSE = """
+x-common: &common {image: "swarmlet-demo:latest", stop_grace_period: 0s}
+services:
+  web: {<<: *common, command: [counter]}
+  report: {<<: *common, command: [echo, written], deploy: {mode: replicated-job}}
+"""
+PHONE = {"width": 390, "height": 800}
+FIND_CUT_OFF = """() => [...document.querySelectorAll("main :is(a, button, input, select, td, p, dd), dialog")]
+    .filter((element) => !element.closest(".tabs") && element.getBoundingClientRect().right > innerWidth)
+    .map((element) => element.outerHTML)"""
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Cluster]:
+    with cluster(1, "process") as lab:
+        lab.start(timeout_s=90)
+        lab.deploy("shop", COMPOSE)
+        lab.wait_converged("shop", 120)
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with launch_browser() as launched:
+        yield launched
+
+
+@contextmanager
+def open_dashboard(lab: Cluster, browser: Browser, token: str, **options: Any) -> Iterator[Page]:
+    """Yield a logged-in tab, and check that its only console errors are refused requests."""
+    with open_page(browser, **options) as (page, errors):
+        log_in(page, f"http://{lab.hosts[0].address}:8420/ui/", token)
+        yield page
+        print(page.url, page.locator("body").inner_text())  # noqa: T201 (pytest shows it after a failure)
+        assert [error for error in errors if not re.search("status of (400|409)", error)] == []
+
+
+@pytest.fixture
+def page(lab: Cluster, browser: Browser) -> Iterator[Page]:
+    with open_dashboard(lab, browser, lab.token) as page:
+        yield page
+
+
+def issue_token(lab: Cluster, role: str, *stacks: str) -> str:
+    issued = lab.agents[0].request("POST", "/v1/access/tokens", {"name": role, "role": role, "stacks": stacks})
+    return str(issued["credential"])
+
+
+def test_pasted_env_file_is_stored_whole_or_not_at_all(page: Page, lab: Cluster) -> None:
+    def read_variables() -> dict[str, str]:
+        return {item["name"]: item["value"] for item in lab.agents[0].get("/v1/stacks/shop/env/values")["items"]}
+
+    def paste(text: str) -> None:
+        dialog.get_by_label("Contents of the file").fill(text)
+        button(dialog, "Store").click()
+
+    visit(page, "stacks/shop/variables")
+    button(page, "Paste .env").click()
+    dialog = page.get_by_role("dialog")
+    check_page(page)
+    paste("USER=ada\n\nKEY='never closed\n")
+    expect(dialog.get_by_role("alert")).to_contain_text("line 3: KEY: the quote ' is never closed")
+    assert read_variables() == {}
+
+    paste("export USER=ada # the owner\nKEY='two\n$lines'\nURL=\"db://${USER}\"\n")
+    expect(dialog).to_contain_text("Stored KEY, URL, USER.")
+    assert read_variables() == {"USER": "ada", "KEY": "two\n$lines", "URL": "db://ada"}
+
+    button(dialog, "Close").click()
+    expect(row(page, "USER")).to_be_visible()
+    button(page, "Paste .env").click()
+    paste("USER=grace\n")
+    expect(dialog.get_by_role("alert")).to_contain_text("another value is stored for USER (line 1)")
+    dialog.get_by_label("Replace stored values").check()
+    paste("USER=grace\n")
+    expect(dialog).to_contain_text("Stored USER.")
+
+
+def test_git_options_are_edited_and_the_credentials_kept(page: Page, lab: Cluster, tmp_path: Path) -> None:
+    agent = lab.agents[0]
+    dialog = page.get_by_role("dialog")
+
+    def save(label: str = "Save") -> Any:
+        check_commands(page)
+        button(dialog, label).click()
+        button(dialog, "Close").click()
+        return agent.get("/v1/stacks/blog/git")
+
+    with closing(StandInForge(tmp_path)) as forge:
+        checkout = forge.check_out(tmp_path / "checkout")
+        checkout.push({"site/compose.yaml": COMPOSE})
+        visit(page, "stacks/blog/git")
+        button(page, "Connect a repository").click()
+        dialog.get_by_label(re.compile("^Repository")).fill(forge.url)
+        dialog.get_by_label(re.compile("^Directory")).fill("site")
+        dialog.get_by_label(re.compile("^Access token")).fill(TOKEN)
+        expect(dialog.get_by_label("Preview each")).to_be_disabled()
+        expect(dialog).to_contain_text("Previews need a domain")
+        first = save("Connect")
+
+        agent.cli("cluster", "settings", "set", "ingress.domain=example.test")
+        eventually("the domain is set", lambda: agent.get("/v1/ingress")["domain"])
+        commit = checkout.push({"site/more files.yaml": "services: {web: {environment: [A=1]}}"}, "next")
+        page.reload()
+        button(page, "Edit").click()
+        expect(dialog.get_by_label(re.compile("^Directory"))).to_have_value("site")
+        dialog.get_by_label(re.compile("^Branch")).fill("next")
+        dialog.get_by_label("Compose files").fill("compose.yaml 'more files.yaml'")
+        dialog.get_by_label("Preview each").check()
+        dialog.get_by_label("Most previews").fill("2")
+        dialog.get_by_label("Days to keep").fill("0.5")
+        dialog.get_by_label("Data of previews").select_option("shop")
+        dialog.get_by_label("Sanitizer").fill("web sh -c 'rm /data/*'")
+        check_page(page)
+        # Another admin's change, made while the form is open, must survive.
+        agent.request("PUT", "/v1/stacks/blog/git", {"options": {"builds": True}}, 120)
+        second = save()
+
+        previews = {"count_max": 2, "ttl_s": 43_200, "data_from": "shop", "sanitizer": ["web", "sh", "-c", "rm /data/*"]}
+        changes = {"branch": "next", "files": ["compose.yaml", "more files.yaml"], "builds": True, "previews": previews}
+        assert second["options"] == first["options"] | changes
+        assert second["deploy_key"] == first["deploy_key"]
+        expect(card(page, "Repository")).to_contain_text(commit[:8])  # only the token can read it
+
+        button(page, "Edit").click()
+        dialog.get_by_label("Private submodules").fill("team/theme")
+        expect(dialog).to_contain_text("Enter it again, or remove it")
+        expect(button(dialog, "Save")).to_be_disabled()
+        dialog.get_by_label(re.compile("^Access token")).fill(TOKEN)
+        dialog.get_by_label("Preview each").uncheck()
+        third = save()
+
+        assert third["options"] == second["options"] | {"submodules": ["team/theme"], "previews": None}
+        assert third["has_token"]
+        act(page, "Disconnect")
+
+
+@pytest.mark.parametrize(
+    ("path", "label", "reason"),
+    [
+        ("nodes/node1", "Drain", "No other node can take its tasks"),
+        ("stacks/shop/data", "Restore…", "no snapshot or backup"),
+        ("services/shop.web", "Roll back", "first revision"),
+    ],
+)
+def test_action_that_cannot_work_says_why(page: Page, path: str, label: str, reason: str) -> None:
+    visit(page, path)
+    check_disabled(button(page, label), reason)
+
+
+def test_deployer_is_offered_only_what_the_role_allows(lab: Cluster, browser: Browser) -> None:
+    with open_dashboard(lab, browser, issue_token(lab, "deployer", "shop*")) as page:
+        visit(page, "stacks/shop")
+        expect(button(page, "Stop")).to_be_enabled()
+        expect(button(page, "Preview")).to_have_count(0)
+
+        visit(page, "deploy")
+        for name, reason in (("blog", "does not allow a stack named blog"), ("shop", "shop exists already")):
+            page.get_by_label("Name").fill(name)
+            expect(page.locator("main")).to_contain_text(reason)
+            expect(button(page, "Write a Compose file")).to_be_disabled()
+        page.get_by_label("Name").fill("shop2")
+        expect(button(page, "Write a Compose file")).to_be_enabled()
+        expect(button(page, "Connect a repository")).to_have_count(0)
+
+
+def test_preview_needs_a_name_that_the_role_allows(lab: Cluster, browser: Browser) -> None:
+    with open_dashboard(lab, browser, issue_token(lab, "admin", "shop")) as page:
+        visit(page, "stacks/shop")
+        button(page, "Preview").click()
+        expect(page.get_by_role("dialog")).to_contain_text("does not allow a stack named shop-preview")
+        expect(button(page, "Create")).to_be_disabled()
+
+
+def test_phone_has_a_menu_and_no_page_is_cut_off(lab: Cluster, browser: Browser) -> None:
+    with open_dashboard(lab, browser, lab.token, viewport=PHONE) as page:
+        sections = page.get_by_role("navigation", name="Sections")
+        expect(sections).to_be_hidden()
+        button(page, "Menu").click()
+        check_page(page)
+        names = sections.get_by_role("link").all_inner_texts()
+        page.keyboard.press("Escape")
+
+        for name in names:
+            button(page, "Menu").click()
+            sections.get_by_role("link", name=name).click()
+            expect(page.locator("h1")).to_have_text(name)
+            expect(sections).to_be_hidden()
+            check_fits(page)
+        for path in ("stacks/shop", "services/shop.web", "nodes/node1"):
+            visit(page, path)
+            expect(page.locator("h1")).to_have_text(path.partition("/")[2])
+            check_fits(page)
+            for tab in page.get_by_role("navigation", name="Views").get_by_role("link").all():
+                tab.click()
+                expect(tab).to_have_attribute("aria-current", "page")
+                check_fits(page)
+
+
+def check_fits(page: Page) -> None:
+    expect(page.locator("[aria-busy]")).to_have_count(0)
+    assert page.evaluate(FIND_CUT_OFF) == [], page.url
+    assert page.evaluate("() => document.documentElement.scrollWidth") == PHONE["width"], page.url
+
+
+def test_stopped_stack_offers_no_run_or_restart(page: Page) -> None:
+    visit(page, "stacks/shop")
+    act(page, "Stop")
+    expect(state(page)).to_have_text("stopped")
+
+    visit(page, "services/shop.report")
+    check_disabled(button(page, "Run"), "Start its stack")
+    visit(page, "services/shop.web")
+    check_disabled(button(page, "Restart"), "Start its stack")
