@@ -213,6 +213,8 @@ def test_phone_has_a_menu_and_no_page_is_cut_off(lab: Cluster, browser: Browser)
                 tab.click()
                 expect(tab).to_have_attribute("aria-current", "page")
                 check_fits(page)
+        visit(page, "stacks/shop/diagnosis")
+        expect(page.get_by_role("link", name="Diagnosis")).to_be_in_viewport()
 
 
 def check_fits(page: Page) -> None:

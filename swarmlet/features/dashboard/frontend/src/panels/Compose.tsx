@@ -145,7 +145,7 @@ function Footnotes({ name, source }: { name: string; source?: SourceView }) {
         <>
           <p>A later deploy from a computer replaces your edits, unless they are copied there first:</p>
           {source.compose_files.map((file) => (
-            <Command text={`swarmlet history ${name} ${source.number} --source --reveal --file ${quote(file)}`} />
+            <Command text={`swarmlet history ${name} --source --reveal --file ${quote(file)}`} />
           ))}
         </>
       )}

@@ -24,7 +24,7 @@ function listGaps(view?: StackBackupsView): string[] {
 /** List the problems of volumes. One that they all have, such as a failed backup of their stack, needs no name. */
 function listProblems(volumes: VolumeView[]): string[] {
   const isShared = (text: string) => volumes.every(({ problems }) => problems.includes(text));
-  return volumes.flatMap(({ name, problems }) => problems.map((text) => (isShared(text) ? text : `${name}: ${text}`)));
+  return volumes.flatMap(({ name, problems }) => problems.map((text) => (isShared(text) || text.includes(name) ? text : `${name}: ${text}`)));
 }
 
 export function Protection({ stack }: { stack: string }) {
@@ -33,7 +33,8 @@ export function Protection({ stack }: { stack: string }) {
   const backupState = (volume: VolumeView) => {
     if (!backups.data || backups.error) return "unknown";
     const state = views.find((view) => view.volumes.includes(volume.name))?.state ?? "none";
-    return state === "none" ? "no backup" : state;
+    if (state !== "none") return state;
+    return volume.last_backup ? "not scheduled" : "no backup";
   };
   return (
     <Card title="Data protection">

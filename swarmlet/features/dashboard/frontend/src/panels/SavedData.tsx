@@ -46,7 +46,7 @@ export function SavedData({ stack, points, isRestored, backups }: Props) {
           )}
           {backup && (
             <span class="muted">
-              · test restore <Badge state={judgeSet(backup)} />
+              test restore: <Badge state={judgeSet(backup)} />
             </span>
           )}
         </div>
