@@ -115,7 +115,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     changed = list[str]()
 
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
-        raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet stack ls'")
+        raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet ls'")
 
     # Imported here, because an agent that never parses a Compose file need not load the parser.
     from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
