@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page, ViewportSize, expect
 
 from lab.cluster import Cluster, cluster, eventually
 from lab.dashboard import launch_browser, log_in, open_page
@@ -22,7 +22,7 @@ services:
   web: {<<: *common, command: [counter]}
   report: {<<: *common, command: [echo, written], deploy: {mode: replicated-job}}
 """
-PHONE = {"width": 390, "height": 800}
+PHONE: ViewportSize = {"width": 390, "height": 800}
 FIND_CUT_OFF = """() => [...document.querySelectorAll("main :is(a, button, input, select, td, p, dd), dialog")]
     .filter((element) => !element.closest(".tabs") && element.getBoundingClientRect().right > innerWidth)
     .map((element) => element.outerHTML)"""
@@ -229,6 +229,6 @@ def test_stopped_stack_offers_no_run_or_restart(page: Page) -> None:
     expect(state(page)).to_have_text("stopped")
 
     visit(page, "services/shop.report")
-    check_disabled(button(page, "Run"), "Start its stack")
+    check_disabled(button(page.locator("main > header"), "Run"), "Start its stack")
     visit(page, "services/shop.web")
     check_disabled(button(page, "Restart"), "Start its stack")

@@ -10,6 +10,8 @@ import type {
   NodeView,
   PlanView,
   ServiceView,
+  TemplateSettingView,
+  TemplateView,
   UpdateView,
 } from "../src/api/schema";
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
@@ -22,6 +24,7 @@ import { buildGitChange, fillGitForm, widensTokenScope } from "../src/logic/git"
 import { describeFiles, isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
 import { encodeBase64, mergeLines, splitWords, stripEscapes } from "../src/logic/text";
+import { formatInstall, searchTemplates } from "../src/logic/templates";
 import { buildTimeline } from "../src/logic/timeline";
 import { describeFixes, describeVersions, isOffered, sortUpdates } from "../src/logic/updates";
 import { fillPath, pageUrl, parseHash, portUrl, repositoryUrl, routeUrl } from "../src/logic/urls";
@@ -222,6 +225,25 @@ test("a change of Git options sends only what differs, and a new token names whe
   deepEqual(
     changes.map((change) => widensTokenScope({ ...before, ...change }, before)),
     [true, true, true, false],
+  );
+});
+
+test("templates whose names match come first, and their command shows no secret", () => {
+  const templates = ["blog", "wiki", "shop"].map(
+    (name) =>
+      ({ id: `coolify/${name}`, name, description: name === "blog" ? "No Wiki" : "", tags: ["web"] }) as TemplateView,
+  );
+  deepEqual(
+    searchTemplates(templates, "wiki").map(({ name }) => name),
+    ["wiki", "blog"],
+  );
+  const settings = [
+    { name: "KEY", is_secret: true },
+    { name: "TITLE", is_secret: false },
+  ] as TemplateSettingView[];
+  equal(
+    formatInstall("coolify/a;b", "", { stack: "a", domain: "", values: { KEY: "hush", TITLE: "$x" } }, settings),
+    "swarmlet template install 'coolify/a;b' a --set KEY=VALUE --set 'TITLE=$x'",
   );
 });
 

@@ -28,7 +28,7 @@ export const restart = ({ id, is_stopped }: api.ServiceView): Action => ({
   description: "Replace all tasks, following the service's update policy.",
   obstacle: is_stopped && STOPPED,
   isDestructive: true,
-  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet restart ${id}` }),
+  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet restart --rolling ${id}` }),
 });
 
 const ROLLOUT_CONTROLS = {

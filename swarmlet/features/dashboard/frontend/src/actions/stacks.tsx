@@ -26,7 +26,7 @@ export const checkMayDeploy = (name: string) =>
 const CONTROLS = {
   Stop: "Stop all services, in the order of their dependencies. Their data is kept.",
   Start: "Start the services that are stopped.",
-  Restart: "Replace the tasks of all services, following their update policies.",
+  Restart: "Stop all services, and start them again. They are down in between.",
 };
 
 export const controlStack = (stack: string, label: keyof typeof CONTROLS): Action => ({
@@ -116,7 +116,7 @@ export const addVariable = (stack: string): Action => ({
     changeVariables(
       stack,
       { expected: { [name]: null }, ...(isRandom ? { generate: [name] } : { values: { [name]: value } }) },
-      `set ${stack}${formatFlag("--generate", isRandom)} ${quote(name || "NAME")}`,
+      `set --stack ${stack}${formatFlag("--generate", isRandom)} ${quote(name || "NAME")}`,
     ),
 });
 
@@ -137,7 +137,7 @@ export const pasteVariables = (stack: string, hasVariables: boolean): Action => 
     },
   ],
   build: (text, replaces) =>
-    changeVariables(stack, { env_file: text, env_file_replaces: !!replaces }, `set ${stack} --file .env`),
+    changeVariables(stack, { env_file: text, env_file_replaces: !!replaces }, `set --stack ${stack} --file .env`),
   onDone: ({ changed }: api.VariablesReply) => (
     <p>{changed.length ? `Stored ${changed.join(", ")}.` : "Nothing has changed: the file has no new value."}</p>
   ),
@@ -164,7 +164,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
       changeVariables(
         stack,
         { expected: { [name]: before }, values: { [name]: isEdit ? value : null } },
-        isEdit ? `set ${stack} ${name}` : `unset ${name} --stack ${stack}`,
+        `${isEdit ? "set" : "unset"} --stack ${stack} ${name}`,
       ),
   };
 }

@@ -85,6 +85,17 @@ export function Welcome({ title = "Deploy an application" }: { title?: string })
             </div>
           </form>
         )}
+        {can("deploy", ANY_STACK) && (
+          <div class="entry column">
+            <h3>From a template</h3>
+            <p class="muted">Install a known application from the catalogues of Coolify and Dokploy.</p>
+            <div class="row">
+              <a class="button" href="#/templates">
+                Browse templates
+              </a>
+            </div>
+          </div>
+        )}
         <div class="entry column">
           <h3>From your computer</h3>
           <p class="muted">

@@ -24,7 +24,9 @@ function listGaps(view?: StackBackupsView): string[] {
 /** List the problems of volumes. One that they all have, such as a failed backup of their stack, needs no name. */
 function listProblems(volumes: VolumeView[]): string[] {
   const isShared = (text: string) => volumes.every(({ problems }) => problems.includes(text));
-  return volumes.flatMap(({ name, problems }) => problems.map((text) => (isShared(text) || text.includes(name) ? text : `${name}: ${text}`)));
+  return volumes.flatMap(({ name, problems }) =>
+    problems.map((text) => (isShared(text) || text.includes(name) ? text : `${name}: ${text}`)),
+  );
 }
 
 export function Protection({ stack }: { stack: string }) {

@@ -92,7 +92,7 @@ function Sidebar({ user, current }: { user: string; current: string }) {
         {SECTIONS.map(
           ({ path, title, needs }) =>
             title &&
-            (!needs || can(needs)) && (
+            (!needs || can(...needs)) && (
               <a href={`#/${path}`} aria-current={path === current && "page"}>
                 <svg viewBox="0 0 24 24" aria-hidden="true">
                   <path d={ICONS[title]} />
