@@ -134,7 +134,12 @@ def test_git_options_are_edited_and_the_credentials_kept(page: Page, lab: Cluste
         agent.request("PUT", "/v1/stacks/blog/git", {"options": {"builds": True}}, 120)
         second = save()
 
-        previews = {"count_max": 2, "ttl_s": 43_200, "data_from": "shop", "sanitizer": ["web", "sh", "-c", "rm /data/*"]}
+        previews = {
+            "count_max": 2,
+            "ttl_s": 43_200,
+            "data_from": "shop",
+            "sanitizer": ["web", "sh", "-c", "rm /data/*"],
+        }
         changes = {"branch": "next", "files": ["compose.yaml", "more files.yaml"], "builds": True, "previews": previews}
         assert second["options"] == first["options"] | changes
         assert second["deploy_key"] == first["deploy_key"]

@@ -104,7 +104,9 @@ def test_template_is_found_reviewed_and_installed(page: Page, lab: Cluster, forg
     assert {urlsplit(url).netloc for url in requested} == {urlsplit(page.url).netloc}
 
 
-@pytest.mark.parametrize(("name", "text"), [("monitor", "privileged.*swarmlet policy"), ("broken", "cannot run.*restrat")])
+@pytest.mark.parametrize(
+    ("name", "text"), [("monitor", "privileged.*swarmlet policy"), ("broken", "cannot run.*restrat")]
+)
 def test_template_that_cannot_be_installed_says_why(page: Page, forge: StandInForge, name: str, text: str) -> None:
     visit(page, f"templates/coolify%2F{name}")
     fetch_catalogue(page, forge)

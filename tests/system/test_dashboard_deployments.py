@@ -12,7 +12,18 @@ from lab import conda_tools
 from lab.cluster import Cluster, cluster
 from lab.dashboard import expose_dashboard, launch_browser, log_in, open_page
 from lab.forges import Checkout, Gitea
-from tests.system.test_dashboard import MARKUP, act, button, card, check_disabled, check_page, deploy, state, type_source, visit
+from tests.system.test_dashboard import (
+    MARKUP,
+    act,
+    button,
+    card,
+    check_disabled,
+    check_page,
+    deploy,
+    state,
+    type_source,
+    visit,
+)
 
 pytestmark = pytest.mark.full
 
