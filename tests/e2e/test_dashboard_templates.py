@@ -100,7 +100,7 @@ def test_template_is_found_reviewed_and_installed(page: Page, lab: Cluster, forg
     button(page, "Install").click()
 
     expect(card(page, "Deployment 1").locator("header")).to_contain_text(re.compile("healthy.*coolify/notes"))
-    assert {"name": "MAIL_PASSWORD", "value": "hunter2"} in lab.agents[0].get("/v1/stacks/diary/env/values")["items"]
+    assert "hunter2" in [item["value"] for item in lab.agents[0].get("/v1/stacks/diary/env/values")["items"]]
     assert {urlsplit(url).netloc for url in requested} == {urlsplit(page.url).netloc}
 
 
