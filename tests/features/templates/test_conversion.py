@@ -100,7 +100,7 @@ def test_dokploys_variables_are_shared_and_its_generators_are_not() -> None:
         password = "${password:20}"
         key = "${base64:32}"
         [config]
-        env = ["# a comment", "A=${password}", "B='${password}'", "C=${hash}:${hash}", "KEY=base64:${key}", "D=${A} # x"]
+        env = ["# note", "A=${password}", "B='${password}'", "C=${hash}:${hash}", "KEY=base64:${key}", "D=${A} # x"]
     """
     template = a_dokploy_template(a_service("env_file: .env"), manifest)
 
@@ -123,7 +123,9 @@ def test_tokens_are_signed_with_the_key_that_the_stack_has_stored() -> None:
     coolify = a_coolify_template(a_service("environment: [VALUE=$SERVICE_SUPABASESERVICE_KEY]"))
     stored = {"TEMPLATE_RANDOM_KEY": "stored", "TEMPLATE_RANDOM_PASSWORD_JWT": "stored"}
 
-    claims = verify_token(read_environment(convert(a_dokploy_template(VALUE, manifest), stored=stored))["VALUE"], "stored")
+    claims = verify_token(
+        read_environment(convert(a_dokploy_template(VALUE, manifest), stored=stored))["VALUE"], "stored"
+    )
 
     assert (claims["role"], claims["exp"]) == ("anon", 1_893_456_000)
     assert verify_token(read_environment(convert(coolify, stored=stored))["VALUE"], "stored")["role"] == "service_role"
@@ -236,7 +238,10 @@ def test_a_file_with_a_password_is_completed_only_when_it_is_deployed() -> None:
     project = convert(a_dokploy_template(a_service("volumes: ['../files/conf:/etc/app']"), manifest))
 
     key = project.variables["TEMPLATE_RANDOM_KEY"]
-    assert read_files(project) == {"/etc/app/secret.ini": f"key={key} $HOME ${{HOME}}", "/etc/app/start.sh": "#!/bin/sh $1"}
+    assert read_files(project) == {
+        "/etc/app/secret.ini": f"key={key} $HOME ${{HOME}}",
+        "/etc/app/start.sh": "#!/bin/sh $1",
+    }
     assert project.files["files/conf-start.sh"] == "#!/bin/sh $1" and key not in "".join(project.files.values())
 
 
@@ -250,6 +255,20 @@ def test_relative_directories_become_volumes_that_nest_as_before() -> None:
         "/data/db": "app_data-db",
     }
     assert [mount.source for mount in services["db"].template.mounts] == ["app_data-db"]
+
+
+def test_replicas_share_their_volumes_as_under_docker() -> None:
+    project = convert(a_dokploy_template(a_service("volumes: ['cache:/cache'], deploy: {replicas: 3}")))
+
+    assert "volume_mode: shared" in project.files["compose.yaml"]
+
+
+def test_a_password_that_dokploy_would_not_pass_on_is_used_anyway() -> None:
+    template = a_dokploy_template(
+        a_service("environment: [A=$DB_PASSWORD]"), '[variables]\ndb_password = "${password}"'
+    )
+
+    assert len(read_environment(convert(template))["A"]) == 16
 
 
 def test_only_ports_with_a_number_on_the_host_are_published() -> None:
