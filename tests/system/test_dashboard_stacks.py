@@ -263,7 +263,7 @@ def test_no_page_receives_a_secret_value(lab: Cluster, browser: Browser, role: s
         log_in(page, expose_dashboard(lab.agents[0]), issued["credential"])
         visit(page, "stacks/shop")
         tabs = page.get_by_role("navigation", name="Views").get_by_role("link")
-        expect(tabs).to_have_count(8 if role == "viewer" else 9)
+        expect(tabs).to_have_count(9 if role == "viewer" else 10)
         for name in tabs.all_inner_texts():
             open_tab(page, name)
             check_page(page)
