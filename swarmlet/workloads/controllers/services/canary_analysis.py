@@ -16,8 +16,8 @@ from swarmlet.model.revisions import Rollout, RolloutState
 from swarmlet.model.service.rollout import CanaryAnalysis
 from swarmlet.model.state import ClusterState
 
-PERCENT_DIGITS = 9
-"""Percentages are rounded before comparing: in floating point, 100 - 99.9 is less than 0.1."""
+SLOW_PERCENT_MAX = 1.0
+"""The latency limit applies at the 99th percentile, so this share of the requests may be slower."""
 
 
 class CanaryVerdict(Struct, frozen=True):
@@ -94,13 +94,11 @@ def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
     # Each check has the number of bad requests, the allowed percentage of them, and the words for the message.
     checks = (
         (total.errors, limits.error_percent_max, "failed"),
-        # A latency limit at the 99th percentile allows 1 % of the requests to be slower.
-        (total.slow, 100 - limits.percentile, f"took longer than {limits.latency_s_max:g} s"),
+        (total.slow, SLOW_PERCENT_MAX, f"took longer than {limits.latency_s_max:g} s"),
     )
     for bad_count, percent_max, symptom in checks:
         percent = 100 * bad_count / total.requests
-        excess_percent = round(percent - percent_max, PERCENT_DIGITS)  # rounding removes floating-point noise
-        if excess_percent > 0:
+        if percent > percent_max:
             figures = f"{percent:.3g} %, the limit is {percent_max:g} %"
             reason = f"{bad_count} of {total.requests} requests to the canary {symptom} ({figures})"
             return CanaryVerdict(reason, has_failed=True)
