@@ -1,5 +1,6 @@
 """The dashboard while the cluster changes under the user, on one agent. The last test stops that agent."""
 
+import re
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -83,11 +84,11 @@ def test_stack_that_follows_git_is_read_only_and_links_to_its_commit(page: Page,
             {"compose.yaml": f"services: {{web: {{{COUNTER}}}}}"}, "main"
         )
         visit(page, "stacks/wiki/git")
-        button(page, "Follow a repository").click()
-        page.get_by_role("dialog").get_by_label("Repository").fill(forge.url)
-        page.get_by_label("Access token").fill(TOKEN)
+        button(page, "Connect a repository").click()
+        page.get_by_role("dialog").get_by_label("Repository", exact=True).fill(forge.url)
+        page.get_by_label(re.compile("^Access token")).fill(TOKEN)
         check_page(page)
-        button(page, "Follow").click()
+        button(page, "Connect").click()
         expect(page.get_by_role("dialog")).to_contain_text("/v1/stacks/wiki/git/webhook")
         button(page, "Close").click()
         expect(state(page)).to_have_text("healthy")
@@ -103,8 +104,8 @@ def test_stack_that_follows_git_is_read_only_and_links_to_its_commit(page: Page,
         check_page(page)
         visit(page, "stacks/wiki/git")
         act(page, "Pause")
-        act(page, "Unfollow")
-        expect(card(page, "Repository")).to_contain_text("follows no repository")
+        act(page, "Disconnect")
+        expect(card(page, "Repository")).to_contain_text("not connected to a repository")
 
 
 def test_promotion_does_not_apply_to_a_later_rollout(page: Page, lab: Cluster) -> None:
