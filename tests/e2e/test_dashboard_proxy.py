@@ -87,7 +87,7 @@ def test_oidc_session_and_streams_survive_a_restart_without_repeats(pair: Cluste
         expect(page.get_by_text("oidc:ada@example.org")).to_be_visible()
         expect(page.get_by_role("log")).to_contain_text("count 1 ")
         (events := page.context.new_page()).goto(f"{url}/ui/#/events")
-        expect(events.get_by_text("deployed revision 1 of shop")).to_have_count(1)
+        expect(events.get_by_text("started deployment 1 of shop")).to_have_count(1)
 
         worker.stop()
         expect(page.get_by_text("Stale since")).to_be_visible()
@@ -101,7 +101,7 @@ def test_oidc_session_and_streams_survive_a_restart_without_repeats(pair: Cluste
         assert counts == list(range(1, len(counts) + 1))
         expect(page.get_by_role("log")).not_to_contain_text("missing")
         for stack in ("missed", "shop"):
-            expect(events.get_by_text(f"deployed revision 1 of {stack}")).to_have_count(1)
+            expect(events.get_by_text(f"started deployment 1 of {stack}")).to_have_count(1)
 
 
 @pytest.mark.full
