@@ -1,5 +1,5 @@
 /** How a stack's data is protected, and its backups. The timeline restores them. */
-import { BackUpButton } from "../actions/backups";
+import { BackUpButton, RestoreLink } from "../actions/backups";
 import type { BackupSetView, StackBackupsView, VolumeView } from "../api/schema";
 import { Card, Loaded, Notice } from "../components/layout";
 import { badgeColumn, linkColumn, Table } from "../components/Table";
@@ -7,7 +7,6 @@ import { Badge, Time } from "../components/values";
 import { judgeSet } from "../logic/backups";
 import { formatBytes, formatDate } from "../logic/format";
 import { describeReplicas, volumeHealth } from "../logic/health";
-import { pageUrl } from "../logic/urls";
 import { useApi } from "../state/resource";
 
 const belongsTo = (stack: string) => (volume: VolumeView) =>
@@ -22,13 +21,22 @@ function listGaps(view?: StackBackupsView): string[] {
   ];
 }
 
+/** List the problems of volumes. One that they all have, such as a failed backup of their stack, needs no name. */
+function listProblems(volumes: VolumeView[]): string[] {
+  const isShared = (text: string) => volumes.every(({ problems }) => problems.includes(text));
+  return volumes.flatMap(({ name, problems }) =>
+    problems.map((text) => (isShared(text) || text.includes(name) ? text : `${name}: ${text}`)),
+  );
+}
+
 export function Protection({ stack }: { stack: string }) {
   const backups = useApi("/v1/stack-backups");
   const views = backups.data?.items ?? [];
   const backupState = (volume: VolumeView) => {
     if (!backups.data || backups.error) return "unknown";
     const state = views.find((view) => view.volumes.includes(volume.name))?.state ?? "none";
-    return state === "none" ? "no backup" : state;
+    if (state !== "none") return state;
+    return volume.last_backup ? "not scheduled" : "no backup";
   };
   return (
     <Card title="Data protection">
@@ -36,7 +44,6 @@ export function Protection({ stack }: { stack: string }) {
         {({ items }) => {
           const volumes = items.filter(belongsTo(stack));
           const view = views.find((view) => view.stack === stack);
-          const problems = volumes.flatMap(({ name, problems }) => problems.map((problem) => `${name}: ${problem}`));
           return (
             <>
               <Table<VolumeView>
@@ -71,7 +78,7 @@ export function Protection({ stack }: { stack: string }) {
                   },
                 ]}
               />
-              <Notice text={[...problems, ...listGaps(view)]} />
+              <Notice text={[...listProblems(volumes), ...listGaps(view)]} />
             </>
           );
         }}
@@ -96,9 +103,7 @@ function Backups({ stack }: { stack: string }) {
       actions={
         <>
           <BackUpButton view={view} />
-          <a class="button" href={pageUrl("stacks", stack, "deployments")}>
-            Restore…
-          </a>
+          <RestoreLink stack={stack} />
         </>
       }
     >
