@@ -150,6 +150,7 @@ def test_git_options_are_edited_and_the_credentials_kept(page: Page, lab: Cluste
         expect(dialog).to_contain_text("Enter it again, or remove it")
         expect(button(dialog, "Save")).to_be_disabled()
         dialog.get_by_label(re.compile("^Access token")).fill(TOKEN)
+        expect(dialog).to_contain_text("DELETES the previews")
         dialog.get_by_label("Preview each").uncheck()
         third = save()
 

@@ -45,7 +45,10 @@ class FollowRequest(RequestModel):
 
     options: OptionChanges
     token: str | None = Field(default=None, pattern=r"^[!-~]{0,1000}$", repr=False)
-    """`TOKEN` or `USER:TOKEN`, for HTTPS and the forge's API. Null keeps the present one, if the URL is the same."""
+    """`TOKEN` or `USER:TOKEN`, for HTTPS and the forge's API. An empty one removes the stored token.
+
+    Null keeps it. A new URL, submodule or CA, and `forge_url`, are then refused.
+    """
     forge_url: str | None = Field(default=None, max_length=1000)
     """The repository's web address. Default: derived from its URL."""
     checks_access: bool = True

@@ -101,8 +101,7 @@ async def get_follow(call: Call) -> FollowDetails:
             lines = await call.agent.get(DeploymentLogs).read(deployment.value, after=0)
             output = "\n".join(line.text for line in lines[-OUTPUT_LINES_MAX:])
 
-    vault = call.agent.vault
-    has_token = not vault.is_data_key_missing(state, source.token) and vault.decrypt(state, source.token) != b""
+    has_token = _read_token(call.agent, state, source) != ""
     return FollowDetails.from_sources(view, keys, options=source.options, has_token=has_token, output=output)
 
 
@@ -130,6 +129,9 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
         # different options that another request has stored since.
         if before and (present is None or before.value.options not in (present.options, options)):
             raise web.HTTPConflict(text=f"the options of {stack} have just been changed: try again")
+        # Likewise, a kept token must not undo another request's replacement or removal of it.
+        if before and call.body.token is None and _read_token(call.agent, state, before.value) != server.token:
+            raise web.HTTPConflict(text=f"the token of {stack} has just been changed: try again")
 
         has_new_options = before is not None and before.value.options != options
         approved = before.value.approved if before else ()
@@ -323,18 +325,18 @@ async def _contact_server(
     outbound = call.agent.outbound
     if request.token:
         _check_named_scope(request.options, options)
+    elif request.token is None and present is not None and _read_token(call.agent, call.state, present):
+        _check_token_scope(present.options, options, request.forge_url)
 
     token = request.token or ""
     forge = None
     known_hosts = ""
-    # For the same URL, keep the trusted SSH keys. Keep the token and the forge too, unless the request names either.
+    # For the same URL, keep the trusted SSH keys. Keep the token and the forge too, unless the request has a token.
     if present is not None and present.options.url == options.url:
         known_hosts = present.known_hosts
-        if request.token is None and request.forge_url is None:
+        if request.token is None:
             token = call.agent.vault.decrypt(call.state, present.token).decode()
             forge = present.forge
-            if token:
-                _check_token_scope(present.options, options)
 
     if request.checks_access and remote.scheme != "ssh":  # a deploy key can be added only once it is known
         await check_access(call.agent.get(VolumesComponent).store, outbound, stack, options, token)
@@ -361,13 +363,27 @@ def _check_named_scope(changes: OptionChanges, options: FollowOptions) -> None:
         raise GitFailed("a token trusts only a CA that you name: pass --ca-file again, or --ca-file '' for none")
 
 
-def _check_token_scope(stored: FollowOptions, requested: FollowOptions) -> None:
+def _check_token_scope(stored: FollowOptions, requested: FollowOptions, forge_url: str | None) -> None:
     """Raise `GitFailed` if the stored token would go somewhere new: the caller may not be the one who gave it."""
-    has_new_submodule = not set(requested.submodules) <= set(stored.submodules)
-    has_new_ca = requested.ca not in ("", stored.ca)
-    if has_new_submodule or has_new_ca:
-        change = "submodule" if has_new_submodule else "CA"
-        raise GitFailed(f"the stored token was not given for the new {change}: pass it again with --token-stdin")
+    if requested.url != stored.url:
+        change = "URL"
+    elif forge_url is not None:
+        change = "web address"
+    elif not set(requested.submodules) <= set(stored.submodules):
+        change = "submodule"
+    elif requested.ca not in ("", stored.ca):
+        change = "CA"
+    else:
+        return
+    remedy = "pass it again with the repository's URL and --token-stdin, or remove it with --token-stdin </dev/null"
+    raise GitFailed(f"the stored token was not given for the new {change}: {remedy}")
+
+
+def _read_token(agent: AgentContext, state: ClusterState, source: GitSource) -> str:
+    """Return a source's token; empty if it has none, or if its key is missing."""
+    if agent.vault.is_data_key_missing(state, source.token):
+        return ""
+    return agent.vault.decrypt(state, source.token).decode()
 
 
 def _format_host_key(line: str) -> str:

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer, unused_port
 
 from swarmlet.model.git import GIT_SOURCES, PreviewOptions
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
@@ -13,6 +15,7 @@ from tests.api.api_builders import TOKEN
 from tests.dataplane.ingress.ingress_builders import AUTHORITY
 
 URL = "https://git.example/team/shop.git"
+OTHER_URL = "https://other.example/team/shop.git"
 APPROVAL = {"commit": "a" * 40}
 
 
@@ -25,6 +28,15 @@ async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
 async def follow(api: GuardedApi, token: str, url: str = URL, **options: object) -> tuple[int, str]:
     request = {"options": {"url": url, **options}, "checks_access": False}
     return await api.ask(token, "PUT /v1/stacks/shop/git", json=request)
+
+
+async def connect(api: GuardedApi, **request: object) -> tuple[int, str]:
+    return await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json={"options": {}, "checks_access": False, **request})
+
+
+def read_token(api: GuardedApi) -> str:
+    state = api.agent.consensus.replica.state
+    return api.agent.vault.decrypt(state, state.tables[GIT_SOURCES].objects["shop"].value.token).decode()
 
 
 async def approve(api: GuardedApi, token: str) -> tuple[int, str]:
@@ -88,6 +100,46 @@ async def test_a_token_gets_no_scope_that_another_admin_has_stored(api: GuardedA
     status, refusal = await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json=request)
 
     assert status == 422 and "that you name" in refusal
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"forge_url": "https://forge.example/team/shop"}, {"forge_url": ""}, {"options": {"url": OTHER_URL}}],
+    ids=["web address", "default web address", "URL"],
+)
+async def test_a_new_address_needs_the_stored_token_again(api: GuardedApi, change: dict[str, Any]) -> None:
+    await connect(api, options={"url": URL}, token="hunter2")
+
+    status, refusal = await connect(api, **change)
+
+    assert status == 422 and "the stored token was not given for the new" in refusal
+    assert read_token(api) == "hunter2"
+
+
+async def test_a_new_url_is_accepted_if_the_token_is_removed(api: GuardedApi) -> None:
+    await connect(api, options={"url": URL}, token="hunter2")
+    assert read_token(api) == "hunter2"
+
+    await connect(api, options={"url": OTHER_URL}, token="")
+
+    assert read_token(api) == ""
+
+
+async def test_a_slow_change_does_not_bring_back_a_removed_token(api: GuardedApi) -> None:
+    async def remove_token(_request: web.Request) -> web.Response:
+        await connect(api, token="")
+        return web.Response(status=404)
+
+    # A change that keeps a token looks for the forge again, if none was found before.
+    forge = web.Application()
+    forge.router.add_get("/api/v4/{project:.*}", remove_token)
+    server = TestServer(forge, port=unused_port())
+    await connect(api, options={"url": f"http://127.0.0.1:{server.port}/team/shop.git"}, token="hunter2")
+    async with server:
+        status, refusal = await connect(api, options={"branch": "next"})
+
+    assert status == 409 and "token" in refusal
+    assert read_token(api) == ""
 
 
 async def test_t4_29_previews_that_build_need_the_permission_for_their_own_stacks(api: GuardedApi) -> None:

@@ -28,6 +28,7 @@ from swarmlet.api.service_views import service_view
 from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.deploy.plan import plan_change
 from swarmlet.features.stacks.deploy.volume_changes import refresh_sizes
+from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
@@ -117,9 +118,6 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
         raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet ls'")
 
-    # Imported here, because an agent that never parses a Compose file need not load the parser.
-    from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
-
     pasted = await asyncio.to_thread(parse_pasted_variables, request.env_file)
     for name in (*request.values, *request.generate, *pasted.values):
         # COMPOSE_FILE and its relatives would choose the files that other users' machines read.
@@ -142,7 +140,8 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
         transaction, changed_names = build_variables_change(state, call.agent.vault, stack, changes, call.now())
 
         # For the same reason, a file replaces a value only on request.
-        replaced = [name for name in changed_names if name in existing and name in pasted.values]
+        names_from_file = pasted.values.keys() - request.values.keys()
+        replaced = [name for name in changed_names if name in existing and name in names_from_file]
         if replaced and not request.env_file_replaces:
             places = format_name_list([f"{name} (line {pasted.lines[name]})" for name in replaced])
             remedy = "remove each such line, or allow replacing stored values"

@@ -106,6 +106,14 @@ async def test_env_file_may_repeat_stored_values_and_never_reads_the_agents_envi
     assert await cluster.reveal() == {"A": "old", "B": "kept", "C": "none-old"}
 
 
+async def test_value_takes_precedence_over_the_env_file(cluster: Cluster) -> None:
+    await cluster.api.patch("/v1/stacks/shop/env", json={"values": {"A": "old"}})
+
+    await cluster.api.patch("/v1/stacks/shop/env", json={"env_file": "A=file\nB=file", "values": {"A": "new"}})
+
+    assert await cluster.reveal() == {"A": "new", "B": "file"}
+
+
 async def test_generating_again_changes_nothing(cluster: Cluster) -> None:
     await cluster.run("env set --stack shop --generate A --generate B")
     stored, values = cluster.stored, await cluster.reveal()

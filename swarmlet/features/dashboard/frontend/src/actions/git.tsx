@@ -17,6 +17,8 @@ export interface GitContext {
   stacks: string[];
 }
 
+const PREVIEW_EXPOSURE =
+  "Anybody who can push a branch can then read the variables and secrets. Preview URLs are public.";
 const KEYS = Object.keys(fillGitForm()) as (keyof GitForm)[];
 const toForm = (values: string[]) => Object.fromEntries(KEYS.map((key, index) => [key, values[index]])) as GitForm;
 const shownIf = (test: (form: GitForm) => unknown) => ({ isShown: (...values: string[]) => !!test(toForm(values)) });
@@ -88,7 +90,9 @@ function describeFields(stack: string, context: GitContext): Record<keyof GitFor
     previews: {
       label: "Preview each pull request",
       kind: "checkbox",
-      hint: "Anybody who can push a branch can then read the variables and secrets. Preview URLs are public.",
+      hint: context.stored?.options.previews
+        ? `${PREVIEW_EXPOSURE} Switching this off DELETES the previews with their data.`
+        : PREVIEW_EXPOSURE,
       findObstacle: (...values) => findPreviewObstacle(stack, toForm(values), context),
     },
     previewsMax: {
@@ -99,8 +103,18 @@ function describeFields(stack: string, context: GitContext): Record<keyof GitFor
       placeholder: "5",
       ...withPreviews,
     },
-    previewDays: { label: "Days to keep a preview", pattern: "\\d*\\.?\\d+", placeholder: "7", ...withPreviews },
-    previewData: { label: "Data of previews", options: [["", "Empty volumes"], ...copies], ...withPreviews },
+    previewDays: {
+      label: "Days to keep a preview",
+      pattern: "(?=.*[1-9])\\d*\\.?\\d+",
+      placeholder: "7",
+      ...withPreviews,
+    },
+    previewData: {
+      label: "Data of previews",
+      options: [["", "Empty volumes"], ...copies],
+      hint: "With a copy, previews get that stack's variables and secrets instead.",
+      ...withPreviews,
+    },
     sanitizer: {
       label: "Sanitizer",
       placeholder: "web ./remove-personal-data.sh",
@@ -125,10 +139,10 @@ function findPreviewObstacle(stack: string, form: GitForm, context: GitContext):
 }
 
 function validateForm(stack: string, form: GitForm, context: GitContext): string {
-  const lists = [form.files, form.submodules, form.check, form.sanitizer];
-  const unclosed = lists.find((text) => !splitWords(text));
-  if (unclosed) return `A quote is not closed in: ${unclosed}`;
+  // A hidden field is not sent, and could not be corrected.
   const commands = [form.rehearses && form.check, form.previews && form.previewData && form.sanitizer];
+  const unclosed = [form.files, form.submodules, ...commands].find((text) => !splitWords(text));
+  if (unclosed) return `A quote is not closed in: ${unclosed}`;
   const incomplete = commands.find((text) => splitWords(text)?.length === 1);
   if (incomplete) return `Write a service and then a command, instead of: ${incomplete}`;
   if (keepsToken(form, context) && widensTokenScope(form, fillGitForm(context.stored?.options)))
