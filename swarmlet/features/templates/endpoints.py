@@ -22,7 +22,10 @@ class SearchRequest(RequestModel):
     words: list[Annotated[str, Field(max_length=100)]] = Field(default_factory=list, max_length=20)
     """Each must occur in a template's id, description or tags. Empty means all templates."""
     source: Source = ""
-    """The HTTPS URL of a public Git repository. Default: the catalogues of Coolify and Dokploy."""
+    """The HTTPS URL of a public Git repository. Default: the catalogues of Coolify and Dokploy.
+
+    Any other needs the permission `administer` in some stack.
+    """
 
 
 class TemplateView(ApiModel):

@@ -16,6 +16,7 @@ from swarmlet.features.deployments.inputs import Inputs
 from swarmlet.features.deployments.planning import Planner
 from swarmlet.features.templates.core import review
 from swarmlet.features.templates.core.catalogue import Template, TemplateRefused
+from swarmlet.features.templates.core.review import Findings
 from swarmlet.features.templates.endpoints import (
     GeneratedView,
     InstallReply,
@@ -52,9 +53,7 @@ class Installer:
         self._project: Project
 
         cluster_domain = call.agent.config.current.ingress.domain
-        nodes = call.agent.membership.observed().nodes.values()
-        domain, note = review.choose_domain(self._stack, call.body.domain, self._stored, cluster_domain, nodes)
-        self._domain_note = note
+        domain = review.choose_domain(self._stack, call.body.domain, self._stored, cluster_domain)
         self.reply = InstallReply(revision=call.revision, template=TemplateView.from_sources(template), domain=domain)
 
     async def review(self) -> None:
@@ -114,8 +113,6 @@ class Installer:
         reply.files = project.files
         reply.urls = [escape_unprintable(url) for url in project.urls]
         reply.notes += project.notes
-        if project.urls and self._domain_note:
-            reply.notes.append(self._domain_note)
         for name, uses in project.uses.items():
             reply.generated.append(GeneratedView(name=name, uses=[escape_unprintable(use) for use in uses]))
         for setting in project.settings:
@@ -132,15 +129,19 @@ class Installer:
         update = planner.update
         services = update.parsed.services
         reply.images = {name: escape_unprintable(spec.template.image) for name, spec in services.items()}
-        reply.obstacles += review.find_intrusions(call.state, update.parsed.spec)
         reply.notes += review.describe_ports(update.parsed.spec)
+        # The project also has the services with a profile, which COMPOSE_PROFILES would enable at a later deploy.
+        self._report(review.check_hosts(call.state, self._stack, self._project.hosts, call.body.domain))
+        reply.obstacles += review.find_shared_names(call.state, self._stack, self._project.global_names)
         if reply.obstacles:
             return
 
+        if self._project.hosts and not call.body.domain and review.DOMAIN_VARIABLE not in self._stored:
+            self._report(review.check_default_domain(reply.domain, call.agent.membership.observed().nodes.values()))
         deployment = self._create_deployment(call.state)
         transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))
         reply.notes += await asyncio.to_thread(review.describe_privileges, update.parsed.spec)
-        if placeholders or not call.is_dry_run:
+        if placeholders or reply.obstacles or not call.is_dry_run:
             return
         reply.plan = await call.plan_change(transaction, update.parsed)
         reply.plan.warnings += [*update.effects.warnings, *update.images.warnings]
@@ -148,6 +149,10 @@ class Installer:
             if service.problem and not reply.plan.settled:
                 reasons = "; ".join([service.problem, *sorted(set(service.per_node.values()))])
                 reply.notes.append(f"{service.name} would not start on this cluster: {reasons}.")
+
+    def _report(self, findings: Findings) -> None:
+        self.reply.obstacles += findings.obstacles
+        self.reply.notes += findings.notes
 
     def _report_refusals(self, refusals: Sequence[AdmissionRefusal]) -> None:
         reasons_by_command: dict[str, list[str]] = {}

@@ -51,6 +51,8 @@ class AdmissionRefusal(Struct, frozen=True):
     """Replaces a `message` that names other objects, for callers who may not see all stacks."""
     allow_command: str = ""
     """The command with which an admin can grant an exception, if a policy refuses the change."""
+    violation: str = ""
+    """What the service does that this exception would allow, such as `it adds SYS_ADMIN`."""
 
     def with_position(self, file: str, line: int, column: int) -> "AdmissionRefusal":
         """Return a copy with its position in the source file."""

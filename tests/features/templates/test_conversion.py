@@ -303,3 +303,54 @@ def test_the_header_names_origin_commit_and_licence() -> None:
     header = convert(template).files["compose.yaml"].partition("\n\n")[0]
 
     assert f"# Origin: {template.source}\n# Commit: {'a' * 40}\n# Licence: MIT License\n" in header
+
+
+@pytest.mark.parametrize("generator", ["timestamp", "randomPort"])
+def test_a_time_or_a_port_as_a_password_is_stated(generator: str) -> None:
+    template = a_dokploy_template(a_service("env_file: .env"), f'[config.env]\nDB_PASSWORD = "${{{generator}}}"')
+
+    assert convert(template).notes[0].endswith("passwords in the template: DB_PASSWORD in web.")
+
+
+def test_dokploys_domain_generator_is_the_host_of_the_route_that_uses_it() -> None:
+    manifest = """
+        [variables]
+        url = "https://${domain}"
+        [config]
+        env = ["VALUE=${url}"]
+        domains = [{serviceName = "web", port = 80, host = "${domain}"}]
+    """
+
+    assert read_environment(convert(a_dokploy_template(VALUE, manifest)))["VALUE"] == f"https://{DOMAIN}"
+
+
+def test_an_address_without_a_route_is_stated() -> None:
+    keys = "environment: [SERVICE_FQDN_MY-WEB_3000, 'HOST=${SERVICE_FQDN_MY-WEB_3000}']"
+
+    assert convert(a_coolify_template(a_service(keys))).notes == [
+        f"The template uses these host names, but has no route for them: my.{DOMAIN}."
+    ]
+
+
+def test_files_that_may_not_work_are_stated() -> None:
+    keys = """
+      volumes: ['./a.yml:/a.yml', './conf.d:/conf.d', './data:/data', 'named:/b.c',
+        {type: bind, source: ./a.db, target: /a.db, content: ''}]
+    """
+
+    directories, empty_files, _ = convert(a_coolify_template(a_service(keys))).notes
+
+    assert directories.endswith("become empty directories: /a.yml.")
+    assert empty_files.endswith("cannot write them: /a.db.")
+
+
+def test_a_service_with_a_profile_is_stated() -> None:
+    template = a_coolify_template("services: {web: {image: a}, debug: {image: a, profiles: [dev]}}")
+
+    assert convert(template).notes[0].endswith("neither deployed nor checked against the policy: debug.")
+
+
+def test_coolifys_mode_after_a_target_is_no_part_of_the_path() -> None:
+    keys = "volumes: [{type: bind, source: ./users.yml, target: '/users.yml:ro', content: ada}]"
+
+    assert read_files(convert(a_coolify_template(a_service(keys)))) == {"/users.yml": "ada"}

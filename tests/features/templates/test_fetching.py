@@ -54,6 +54,12 @@ def test_a_folder_may_be_a_catalogue_a_part_of_one_or_a_single_template(tmp_path
     assert list_ids(read_folder(tmp_path / "blueprints/wiki")) == ["dokploy/wiki"]
 
 
+def test_a_catalogues_own_compose_file_is_no_template(tmp_path: Path) -> None:
+    write_files(tmp_path, {**FILES, "docker-compose.dev.yml": NOTES})
+
+    assert list_ids(read_folder(tmp_path)) == IDS
+
+
 def test_names_and_words_select_templates(tmp_path: Path) -> None:
     templates = read_folder(write_files(tmp_path, FILES)).templates
 

@@ -49,6 +49,8 @@ def in_both_formats(compose: str) -> list[Template]:
         ("volumes: ['../files/../../a:/a']", "", "leads out of"),
         ("volumes: ['${A:-..}/.ssh:/a']", "", "leads out of"),
         ("volumes: [{type: bind, source: ../../.bashrc, target: /a, content: evil}]", "", "leads out of"),
+        ("profiles: [a], volumes: [{type: volume, target: '../../.ssh:/a'}]", "", "no absolute path"),
+        ("volumes: [{type: volume, target: '/etc:/a'}]", "", "no absolute path"),
         ("volumes: ['a:/a']", "volumes: {a: {driver_opts: {o: bind, device: ./..}}}", "driver_opts"),
         ("command: !!python/object/apply:os.system [id]", "", "has no meaning here"),
         ("", ALIAS_BOMB, "once aliases are expanded"),
@@ -69,6 +71,7 @@ def test_a_way_out_is_refused(keys: str, rest: str, message: str) -> None:
         ('[config.env]\nA = "${secret:32}"', "unknown generator"),
         ('[[config.mounts]]\nfilePath = "a"\ncontent = "${pasword:32}"', "unknown generator"),
         ('[config.env]\nA = "${jwt:guessable}"', "no random value"),
+        ('[variables]\nkey = "${timestamp}"\n[config.env]\nA = "${jwt:key}"', "no random value"),
         ('[config.env]\nA = "${password:999999999}"', "the limit is 1024"),
         (
             '[config.env]\nA = "${v9}"\n[variables]\nv0 = "evil"\n'

@@ -13,8 +13,7 @@ from typer.testing import CliRunner, Result
 from swarmlet.features.templates.core.catalogue import Template
 from swarmlet.features.templates.core.review import choose_domain
 from swarmlet.main.cli import app
-from swarmlet.model.ids import Address, NodeId
-from swarmlet.model.observed import Liveness, ObservedNode
+from swarmlet.model.observed import ObservedNode
 from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
 from tests.features.templates.template_builders import NOTES, a_coolify_template, a_service, write_files
 
@@ -118,6 +117,82 @@ async def test_a_template_gets_no_stack_host_or_image_of_others(cluster: Cluster
         assert not review["is_ready"] and message in review["obstacles"][0]
 
 
+async def test_only_a_typed_name_is_taken_from_a_wildcard_route(cluster: Cluster) -> None:
+    routes = "[{host: '*.localhost', port: 80}, {host: '*.bank.example', port: 80}]"
+    await cluster.call("PUT /v1/stacks/bank", {"compose": a_service(f"x-swarmlet: {{ingress: {routes}}}")})
+    two_routes = a_coolify_template(a_service("environment: [SERVICE_URL_WEB_80, SERVICE_URL_LOGIN_81]"))
+
+    by_default = await cluster.install(a_coolify_template(), status=422)
+    below_typed = await cluster.install(two_routes, status=422, domain="bank.example")
+    typed = await cluster.install(a_coolify_template(), domain="notes.bank.example")
+
+    assert "serves notes.localhost through *.localhost" in by_default["detail"]
+    assert "serves login.bank.example through *.bank.example" in below_typed["detail"]
+    assert "It takes notes.bank.example from another stack's route for *.bank.example." in typed["notes"]
+    assert (await cluster.review(a_coolify_template()))["is_ready"], "the stack keeps its host"
+
+
+async def test_a_route_for_any_host_yields_only_to_a_typed_domain(cluster: Cluster) -> None:
+    await cluster.call("PUT /v1/stacks/bank", {"compose": a_service("x-swarmlet: {ingress: {port: 80}}")})
+    two_routes = a_coolify_template(a_service("environment: [SERVICE_URL_WEB_80, SERVICE_URL_API_81]"))
+
+    by_default = await cluster.review(two_routes)
+    typed = await cluster.review(two_routes, domain="a.example")
+
+    assert "serves notes.localhost through any host" in by_default["obstacles"][-1]
+    assert typed["is_ready"] and "It takes api.a.example from another stack's route for any host." in typed["notes"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "rest", "name"),
+    [
+        ("volumes: ['a:/a']", "volumes: {a: {name: notes_data}}", "notes_data"),
+        ("networks: [a]", "networks: {a: {name: notes_default}}", "notes_default"),
+    ],
+)
+async def test_a_template_gets_no_volume_or_network_of_others(
+    cluster: Cluster, keys: str, rest: str, name: str
+) -> None:
+    await cluster.call("PUT /v1/stacks/bank", {"compose": a_service(keys, rest)})
+
+    refusal = await cluster.install(a_coolify_template(a_service("volumes: ['data:/loot:ro']")), status=422)
+
+    assert f"another stack uses {name}" in refusal["detail"]
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ("image: a, environment: [SERVICE_URL_A_80]", "another stack serves notes.localhost"),
+        ("image: swarmlet.internal/bank/web", "the cluster's own registry"),
+    ],
+)
+async def test_a_profile_hides_no_host_or_image(cluster: Cluster, keys: str, message: str) -> None:
+    await cluster.call("PUT /v1/stacks/bank", {"compose": a_service("x-swarmlet: {ingress: notes.localhost}")})
+
+    review = await cluster.review(a_coolify_template(a_service("", f"  debug: {{profiles: [dev], {keys}}}")))
+
+    assert message in review["obstacles"][0]
+
+
+async def test_an_exception_says_what_it_would_grant(cluster: Cluster) -> None:
+    template = a_coolify_template(a_service(f"volumes: ['/{'./' * 40}etc:/cache'], cap_add: [SYS_ADMIN]"))
+
+    (exception,) = (await cluster.review(template))["exceptions"]
+
+    assert "it adds SYS_ADMIN" in exception["reasons"][0] and "the host path '/etc'" in exception["reasons"][1]
+
+
+async def test_only_an_admin_has_a_node_fetch_from_another_server(cluster: Cluster) -> None:
+    issued = await cluster.call("POST /v1/access/tokens", {"name": "ci", "role": "deployer", "stacks": ["notes"]})
+    headers = {"Authorization": f"Bearer {issued['credential']}"}
+
+    for path, body in (("templates/search", {}), ("dry-run/stacks/notes/template", {"template": "notes"})):
+        response = await cluster.api.post(f"/v1/{path}", json={"source": "http://10.0.0.1/a", **body}, headers=headers)
+
+        assert response.status == 403 and "--from" in await response.text()
+
+
 async def test_an_exception_is_named_and_never_granted(cluster: Cluster) -> None:
     template = a_coolify_template(a_service('privileged: true, environment: ["A=${KEY:?}"]'))
 
@@ -129,7 +204,7 @@ async def test_an_exception_is_named_and_never_granted(cluster: Cluster) -> None
     assert (await cluster.cli(exception["command"].removeprefix("swarmlet "))).exit_code == 0
     assert "a value for KEY" in (await cluster.install(template, status=422))["detail"]
     notes = (await cluster.install(template, values={"KEY": "a"}))["notes"]
-    assert "This cluster's policy allows that web breaks the rule privileged (privileged)." in notes
+    assert "This cluster's policy allows that web breaks the rule privileged (it is privileged)." in notes
 
 
 async def test_a_review_prints_no_control_characters(cluster: Cluster) -> None:
@@ -173,11 +248,17 @@ async def test_a_link_in_place_of_the_folder_is_not_followed(cluster: Cluster, t
     assert "./notes exists" in str(refused.exception) and not read_files(tmp_path / "elsewhere")
 
 
-def test_the_default_domain_is_the_clusters_or_follows_a_public_address() -> None:
-    def choose(cluster_domain: str, host: str) -> str:
-        node = ObservedNode(NodeId("a"), "a", Address(host, 8421), Liveness.ALIVE)
-        return choose_domain("my_notes", "", {}, cluster_domain, [node])[0]
+async def test_a_public_node_gets_a_third_partys_name_only_on_request(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ObservedNode, "public_addresses", ["9.9.9.9"])
 
-    assert choose("example.org", "9.9.9.9") == "my-notes.example.org"
-    assert choose("", "9.9.9.9") == "my-notes.9-9-9-9.sslip.io"
-    assert choose("", "10.0.0.1") == "my-notes.localhost"
+    refusal = await cluster.install(a_coolify_template(), status=422)
+
+    assert "--domain notes.9-9-9-9.sslip.io" in refusal["detail"] and "third party" in refusal["detail"]
+    assert (await cluster.review(a_coolify_template(a_service(""))))["is_ready"], "it has no route"
+    assert (await cluster.review(a_coolify_template(), domain="notes.9-9-9-9.sslip.io"))["is_ready"]
+
+
+def test_the_default_domain_is_below_the_clusters() -> None:
+    assert choose_domain("my_notes", "", {}, "example.org") == "my-notes.example.org"

@@ -100,6 +100,9 @@ def is_catalogue_file(path: str) -> bool:
 def build_catalogue(files: Mapping[str, str], source: str, commit: str) -> Catalogue:
     """Return the templates among the files of a source, given by relative path. Raises `TemplateRefused`."""
     origin = {"source": source, "commit": commit, "licence": _identify_licence(files)}
+    # Beside a catalogue's folders, a Compose file is the repository's own, such as the one that runs Coolify.
+    has_folders = any(path.startswith(("templates/compose/", "blueprints/")) for path in files)
+    coolify_folder = "templates/compose" if has_folders else ""
     templates = []
     for path, text in sorted(files.items()):
         folder, filename = posixpath.split(path)
@@ -107,7 +110,7 @@ def build_catalogue(files: Mapping[str, str], source: str, commit: str) -> Catal
         if is_in_dokploy_template and filename == "docker-compose.yml":
             name = posixpath.basename(folder or source.rstrip("/").removesuffix(".git"))
             fields = _describe_dokploy_template(files, folder)
-        elif not is_in_dokploy_template and _is_coolify_template(path, text):
+        elif not is_in_dokploy_template and folder == coolify_folder and _is_coolify_template(path, text):
             name = filename.rpartition(".")[0]
             fields = _describe_coolify_template(text)
         else:
@@ -157,8 +160,8 @@ _CATALOGUE_FILE = re.compile("|".join(re.escape(pattern).replace(r"\*", "[^/]+")
 
 
 def _is_coolify_template(path: str, text: str) -> bool:
-    is_in_place = posixpath.dirname(path) in ("", "templates/compose") and path.endswith((".yaml", ".yml"))
-    return is_in_place and bool(re.search(r"(?m)^services:", text)) and read_header(text).get("ignore") != "true"
+    is_yaml = path.endswith((".yaml", ".yml"))
+    return is_yaml and bool(re.search(r"(?m)^services:", text)) and read_header(text).get("ignore") != "true"
 
 
 def _describe_coolify_template(text: str) -> dict[str, object]:

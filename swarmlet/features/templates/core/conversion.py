@@ -37,6 +37,8 @@ from swarmlet.features.templates.core.variables import (
     list_references,
     substitute,
 )
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import is_pushed
 
 COMPOSE_FILE = "compose.yaml"
 SERVICES_MAX = 100
@@ -71,6 +73,10 @@ class Project:
     uses: dict[str, list[str]]
     """The environment variables that get each random value."""
     urls: list[str]
+    hosts: set[str]
+    """The host names of its routes."""
+    global_names: set[str]
+    """The names in the cluster of its volumes and networks."""
     notes: list[str]
 
     @property
@@ -129,9 +135,16 @@ class _Conversion:
         }
         compose = self._format_header() + dump_document({key: value for key, value in sections.items() if value})
         files = {COMPOSE_FILE: compose, **self._storage.files}
-        settings = list(self._variables.settings.values())
+        stack = self._variables.installation.stack
         return Project(
-            files, self._variables.values, settings, self._list_uses(services), urls, self._list_notes(services)
+            files=files,
+            variables=self._variables.values,
+            settings=list(self._variables.settings.values()),
+            uses=self._list_uses(services),
+            urls=urls,
+            hosts={route.host for route in self._dialect.routes},
+            global_names={f"{stack}_{name}" for name in (*self._storage.volumes, *self._networks, "default")},
+            notes=self._list_password_notes(services) + self._list_conversion_notes(services),
         )
 
     def _convert_service(self, name: str, service: Section) -> Section:
@@ -145,6 +158,12 @@ class _Conversion:
                 raise TemplateRefused(f"{name} builds its image, and templates may only run published images")
             elif key not in CONVERTED_KEYS and key != "exclude_from_hc" and not key.startswith("x-"):
                 raise TemplateRefused(f"{name} has the key {quote_for_message(key)}, which templates may not use")
+
+        # Admission lets a deployer of the whole cluster run any stack's images.
+        image_text = expect_text(converted.get("image"), f"{name}.image")
+        image = ImageReference.parse(substitute(image_text, self._variables.values))
+        if image is not None and is_pushed(image.repository):
+            raise TemplateRefused(f"{name} runs an image from the cluster's own registry, which templates may not use")
 
         volumes, configs = self._storage.convert_mounts(self._mounts[name])
         volumes += [self._interpolate(item) for item in wrap_in_list(service.get("volumes")) if _is_tmpfs(item)]
@@ -329,30 +348,47 @@ class _Conversion:
                     uses[reference].append(f"{key} in {name}")
         return uses
 
-    def _list_notes(self, services: dict[str, Section]) -> list[str]:
-        """Return the sentences about passwords that are not random, and about the keys that were left out."""
+    def _list_password_notes(self, services: dict[str, Section]) -> list[str]:
+        """Return the sentences about passwords that are not random."""
+        guessable_values = self._variables.guessable_values
         fixed_places = []
         empty_places = []
         for name, service in services.items():
             for key, text in expect_mapping(service.get("environment"), name).items():
-                if passwords.is_fixed_password(key, substitute(str(text), {})):
+                if passwords.is_fixed_password(key, substitute(str(text), guessable_values)):
                     fixed_places.append(f"{key} in {name}")
                 elif not text and passwords.is_own_password(key):
                     empty_places.append(f"{key} in {name}")
             command = " ".join(list_texts([service.get("entrypoint"), service.get("command")]))
-            if passwords.has_fixed_password(substitute(command, {})):
+            if passwords.has_fixed_password(substitute(command, guessable_values)):
                 fixed_places.append(f"the command of {name}")
         for name, content in self._storage.contents.items():
-            if passwords.has_fixed_password(substitute(content, {})):
+            if passwords.has_fixed_password(substitute(content, guessable_values)):
                 fixed_places.append(f"the file {name}")
 
         notes = []
         if fixed_places:
-            notes.append(f"Anyone can read these fixed passwords in the template: {', '.join(fixed_places)}.")
+            notes.append(f"Anyone can read or guess these fixed passwords in the template: {', '.join(fixed_places)}.")
         if empty_places:
             notes.append(f"These passwords are empty: {', '.join(empty_places)}.")
-        if self._omitted_keys:
-            notes.append(f"These keys of the template are left out: {', '.join(sorted(self._omitted_keys))}.")
+        return notes
+
+    def _list_conversion_notes(self, services: dict[str, Section]) -> list[str]:
+        """Return the sentences about the parts of the template that are left out, or may not work."""
+        routed_hosts = {route.host for route in self._dialect.routes}
+        texts = list_texts([*services.values(), *self._storage.contents.values()])
+        used_hosts = set(re.findall(r"[a-z0-9.-]+", " ".join(texts))).intersection(self._variables.hosts.values())
+        optional_services = {name for name, service in services.items() if service.get("profiles")}
+        storage = self._storage
+
+        names_by_sentence = {
+            "These keys of the template are left out": self._omitted_keys,
+            "These services have a profile, so are neither deployed nor checked against the policy": optional_services,
+            "The template uses these host names, but has no route for them": used_hosts - routed_hosts,
+            "The template supplies no file for these mounts, which become empty directories": storage.unsupplied_files,
+            "These files are empty, and the application cannot write them": storage.empty_files,
+        }
+        notes = [f"{sentence}: {', '.join(sorted(names))}." for sentence, names in names_by_sentence.items() if names]
         if not self._dialect.routes:
             notes.append("The template has no route.")
         return notes

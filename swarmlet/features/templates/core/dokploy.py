@@ -1,8 +1,9 @@
 """Dokploy's format: `template.toml` defines variables, the lines of `.env`, routes and files.
 
-Source: `packages/server/src/templates/processors.ts` in https://github.com/Dokploy/dokploy. It differs in two ways.
+Source: `packages/server/src/templates/processors.ts` in https://github.com/Dokploy/dokploy. It differs in three ways.
 `${email}` is an address at the user's domain, not a stranger's to whom a password reset would go. A variable that has
-a generator's name, such as `password`, keeps one value.
+a generator's name, such as `password`, keeps one value. If a route's host is `${domain}` itself, so is every
+other `${domain}`, which in Dokploy would be a name that nothing serves.
 """
 
 import json
@@ -23,6 +24,7 @@ from swarmlet.features.templates.core.passwords import is_own_password
 from swarmlet.features.templates.core.variables import Variables, escape, list_references, substitute
 
 TOKEN_LIFETIME_S = 10 * 365 * 86_400
+GUESSABLE_GENERATORS = ("randomPort", "timestamp", "timestamps", "timestampms")
 _PLACEHOLDER = re.compile(r"\$\{([^}]{1,500})\}")
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?([\w.-]+)\s*=(.*)", re.DOTALL)
 
@@ -70,7 +72,10 @@ class Dokploy(Dialect):
         text = expect_text(domain.get("host"), f"the host of {service}")
         variable = _PLACEHOLDER.fullmatch(text)
         if not text or (variable and variable[1] not in self._definitions):
-            return self._variables.assign_host(f"route:{len(self._variables.hosts)}", service)
+            host = self._variables.assign_host(f"route:{len(self._variables.hosts)}", service)
+            if text == "${domain}":
+                self._hosts.setdefault(text, host)
+            return host
         self._hosts[text] = self._variables.assign_host(text, _derive_label(variable[1]) if variable else service)
         return self._hosts[text]
 
@@ -135,7 +140,7 @@ class Dokploy(Dialect):
             return value
         kind, _, argument = expression.partition(":")
         if expression == "domain":
-            return self._variables.assign_host(f"${{{label}}}", _derive_label(label))
+            return self._hosts.get("${domain}") or self._variables.assign_host(f"${{{label}}}", _derive_label(label))
         if expression == "email":
             return f"admin@{self._variables.installation.domain}"
         if kind in ("timestamps", "timestampms") and argument:
@@ -143,7 +148,7 @@ class Dokploy(Dialect):
         generator = self._select_generator(kind, argument)
         if generator is None and re.fullmatch(r"[a-z]\w*:[1-9]\d+", expression):
             raise TemplateRefused(f"it uses the unknown generator {quote_for_message(expression)}")
-        return generator and self._variables.generate(label, generator)
+        return generator and self._variables.generate(label, generator, is_guessable=kind in GUESSABLE_GENERATORS)
 
     def _select_generator(self, kind: str, argument: str) -> Callable[[bytes], str] | None:
         length = int(argument) if re.fullmatch("[0-9]{1,9}", argument) else 0
@@ -171,7 +176,8 @@ class Dokploy(Dialect):
         """Return the generator for `${jwt:KEY:CLAIMS}`, whose optional arguments name variables."""
         key_text = self._find_variable(key_name) or ""
         is_own_name = key_name in self._definitions and not key_text  # as in `secret = "${jwt:secret}"`
-        if key_name and not is_own_name and not list_references(key_text):
+        secret_names = set(list_references(key_text)) - self._variables.guessable_values.keys()
+        if key_name and not is_own_name and not secret_names:
             raise TemplateRefused(f"it signs a token with {quote_for_message(key_name)}, which is no random value")
         key = substitute(key_text, self._variables.values)
         now = int(self._variables.installation.now)

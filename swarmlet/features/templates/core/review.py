@@ -2,13 +2,12 @@
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from swarmlet.errors import escape_unprintable, quote_for_message
 from swarmlet.features.templates.core.catalogue import Template, TemplateRefused
 from swarmlet.model.host_names import format_stack_label
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
-from swarmlet.model.image_reference import ImageReference
-from swarmlet.model.images import is_pushed
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.observed import Liveness, ObservedNode
 from swarmlet.model.spec import StackSpec
@@ -19,6 +18,14 @@ from swarmlet.workloads.admission.offline import check_offline
 ORIGIN_VARIABLE = "TEMPLATE_ORIGIN"
 """The stored variable that names a stack's template. Unlike the history, it lasts as long as the stack's volumes."""
 DOMAIN_VARIABLE = "TEMPLATE_DOMAIN"
+LOCAL_DOMAIN = "localhost"
+
+
+class Findings(NamedTuple):
+    """The result of a check: why a template cannot be installed, and what its user should know."""
+
+    obstacles: list[str]
+    notes: list[str]
 
 
 def require_stack_name(stack: str) -> None:
@@ -58,36 +65,79 @@ def require_earlier_passwords(
         raise TemplateRefused(f"{stack} was installed before, but lacks the variables {', '.join(new_names)}: {remedy}")
 
 
-def choose_domain(
-    stack: str, requested: str, stored: Mapping[str, str], cluster_domain: str, nodes: Iterable[ObservedNode]
-) -> tuple[str, str]:
-    """Return the host name of a template's first route, and a note if that is only a makeshift."""
-    label = format_stack_label(stack)
+def choose_domain(stack: str, requested: str, stored: Mapping[str, str], cluster_domain: str) -> str:
+    """Return the host name of a template's first route. It is a third party's only if the user has asked for that."""
     earlier = stored.get(DOMAIN_VARIABLE, "")
     if requested or re.fullmatch(r"[a-z0-9.-]{1,180}", earlier):
-        return requested or earlier, ""
-    if cluster_domain:
-        return f"{label}.{cluster_domain}", ""
+        return requested or earlier
+    return f"{format_stack_label(stack)}.{cluster_domain or LOCAL_DOMAIN}"
+
+
+def check_default_domain(domain: str, nodes: Iterable[ObservedNode]) -> Findings:
+    """Refuse a default domain that only nodes resolve if the cluster is on the Internet, and otherwise note it."""
+    label, _, parent = domain.partition(".")
+    if parent != LOCAL_DOMAIN:
+        return Findings([], [])
     for node in sorted(nodes, key=lambda node: node.name):
         addresses = [address for address in node.public_addresses if ":" not in address]
         if addresses and node.serves_ingress and node.liveness is Liveness.ALIVE:
-            note = "No domain was given, so it gets a name from the public DNS service sslip.io."
-            return f"{label}.{addresses[0].replace('.', '-')}.sslip.io", note
-    return f"{label}.localhost", "No domain was given, so it gets a name that only a browser on a node resolves."
+            makeshift = f"{label}.{addresses[0].replace('.', '-')}.sslip.io"
+            obstacle = (
+                f"it needs a domain: pass --domain with a name that points to {addresses[0]}. If you have none, "
+                f"--domain {makeshift} works, but the third party that runs sslip.io could then redirect its visitors"
+            )
+            return Findings([obstacle], [])
+    return Findings([], ["No domain was given, so it gets a name that only a browser on a node resolves."])
 
 
-def find_intrusions(state: ClusterState, spec: StackSpec) -> Iterator[str]:
-    """Yield the uses of other stacks' hosts and images. Admission allows them to a deployer of the whole cluster."""
+def check_hosts(state: ClusterState, stack: StackName, hosts: Iterable[str], typed_domain: str) -> Findings:
+    """Refuse the hosts that other stacks serve. Admission lets a deployer of the whole cluster take their requests.
+
+    A wildcard gives up only the name that the user has typed, since the template chooses all others. A route for any
+    host also gives up the names below that one, or no template with two routes could run beside it.
+    """
+    own_hosts = set[str]()
     foreign_hosts = set[str]()
     for stored in state.services.values():
-        if stored.value.stack != spec.name:
-            foreign_hosts.update(route.host for route, _ in stored.value.spec.served_routes)
-    for name, service in spec.services.items():
-        for host in sorted(foreign_hosts.intersection(route.host for route in service.ingress)):
-            yield f"another stack serves {host}: choose another domain"
-        image = ImageReference.parse(service.template.image)
-        if image is not None and is_pushed(image.repository):
-            yield f"{name} runs an image from the cluster's own registry, which templates may not use"
+        served_hosts = own_hosts if stored.value.stack == stack else foreign_hosts
+        served_hosts.update(route.host for route, _ in stored.value.spec.served_routes)
+
+    findings = Findings([], [])
+    for host in sorted(hosts):
+        wildcard = f"*.{host.partition('.')[2]}"
+        if host in foreign_hosts:
+            findings.obstacles.append(f"another stack serves {host}: choose another domain")
+            continue
+        if host in own_hosts:
+            continue
+        if wildcard in foreign_hosts:
+            pattern = wildcard
+            is_requested = host == typed_domain
+        elif "" in foreign_hosts:
+            pattern = "any host"
+            is_requested = bool(typed_domain)
+        else:
+            continue
+        if is_requested:
+            findings.notes.append(f"It takes {host} from another stack's route for {pattern}.")
+        else:
+            remedy = "choose another domain" if typed_domain else "choose a domain with --domain"
+            findings.obstacles.append(f"another stack serves {host} through {pattern}: {remedy}")
+    return findings
+
+
+def find_shared_names(state: ClusterState, stack: StackName, names: Iterable[str]) -> Iterator[str]:
+    """Yield an obstacle for each volume or network of a template that another stack has chosen with `name`."""
+    foreign_names = {name for name, stored in state.volumes.items() if stored.value.stack != stack}
+    own_names = {volume.name for volume in state.volumes_of_stack(stack)}
+    for stored in state.services.values():
+        service = stored.value
+        used_names = own_names if service.stack == stack else foreign_names
+        used_names.update(service.networks)
+        used_names.update(mount.source for mount in service.spec.template.mounts)
+    # A stack keeps the names that it has, which its user may since have shared on purpose.
+    for name in sorted(foreign_names.intersection(names) - own_names):
+        yield f"another stack uses {name}, which would be a volume or network of this one: choose another stack name"
 
 
 def describe_ports(spec: StackSpec) -> Iterator[str]:
@@ -105,9 +155,10 @@ def describe_privileges(spec: StackSpec) -> list[str]:
 
 
 def describe_violation(refusal: AdmissionRefusal) -> str:
-    """Return the service, the rule and the Compose key of a refusal by a policy."""
+    """Return the service, the rule and the violation of a refusal by a policy."""
     service = refusal.object.removeprefix(SERVICES).partition(".")[2]
-    return escape_unprintable(f"{service} breaks the rule {refusal.rule.removeprefix('policy:')} ({refusal.key})")
+    rule = refusal.rule.removeprefix("policy:")
+    return escape_unprintable(f"{service} breaks the rule {rule} ({refusal.violation})")
 
 
 def _identify(template: Template) -> str:

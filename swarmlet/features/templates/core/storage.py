@@ -47,7 +47,10 @@ def parse_mount(item: Value, place: str) -> Mount:
     if isinstance(item, dict):
         source = expect_text(item.get("source"), place)
         is_path = item.get("type") == "bind" or item.get("content") is not None
-        return Mount(source, expect_text(item.get("target"), place), item.get("read_only") == "true", is_path)
+        # Coolify joins source and target to the short syntax, so some templates write `:ro` after the target.
+        target = expect_text(item.get("target"), place)
+        is_read_only = item.get("read_only") == "true" or target.endswith(":ro")
+        return Mount(source, target.removesuffix(":ro"), is_read_only, is_path)
     source, colon, rest = expect_text(item, place).partition(":")
     if not colon:
         return Mount("", source, is_read_only=False, is_path=False)
@@ -65,6 +68,10 @@ class Storage:
         """The literal files to write, by their path in the project."""
         self.contents: dict[str, str] = {}
         """The Compose text of each config."""
+        self.unsupplied_files: set[str] = set()
+        """The targets that are named like files, but get an empty directory."""
+        self.empty_files: set[str] = set()
+        """The targets of empty files that the template mounts for writing. A config is read-only."""
         self._supplied = {normalize_path(path): content for path, content in files.items()}
         self._volume_names = Names()
         self._config_names = Names()
@@ -85,6 +92,9 @@ class Storage:
         configs: dict[str, Value] = {}
         # An inner mount replaces whatever an outer directory has at its target.
         for mount in sorted(mounts, key=lambda mount: mount.target.rstrip("/").count("/")):
+            # In the short syntax, a target such as `../../.ssh:/a` would become a source and a target.
+            if not mount.target.startswith("/") or ":" in mount.target:
+                raise TemplateRefused(f"it mounts at {quote_for_message(mount.target)}, which is no absolute path")
             target = posixpath.normpath(mount.target)
             configs.pop(target, None)
             if not self._is_relative(mount):
@@ -95,6 +105,8 @@ class Storage:
                 volumes[inner_target] = self._mount_directory(directory, inner_target, mount.is_read_only)
             for file, inner_target in _list_below(self._supplied, path, target):
                 configs[inner_target] = self.mount_config(f"file:{file}", file, self._supplied[file], inner_target)
+                if not self._supplied[file] and not mount.is_read_only:
+                    self.empty_files.add(inner_target)
         return list(volumes.values()), list(configs.values())
 
     def mount_config(self, key: str, label: str, content: str, target: str) -> Section:
@@ -120,14 +132,18 @@ class Storage:
     def _mount_volume_or_host_path(self, mount: Mount) -> Value:
         if not mount.source:
             return escape(mount.target)
-        # The cluster's policy decides about a host path.
-        is_host_path = mount.source.startswith("/")
-        source = mount.source if is_host_path else self._declare_volume(f"volume:{mount.source}", mount.source)
+        if mount.source.startswith("/"):
+            # The cluster's policy decides about a host path. Padding must not hide it in the shortened refusal.
+            source = posixpath.normpath(mount.source)
+        else:
+            source = self._declare_volume(f"volume:{mount.source}", mount.source)
         return _format_mount(source, mount.target, mount.is_read_only)
 
     def _mount_directory(self, path: str, target: str, is_read_only: bool) -> Value:
         name = self._declare_volume(f"path:{path}", path)
         if not _list_below(self._supplied, path, target):
+            if posixpath.splitext(target)[1] not in ("", ".d"):
+                self.unsupplied_files.add(target)
             return _format_mount(name, target, is_read_only)
         # The template's files replace those of the image. The engine must be able to create their mount points.
         return {"type": "volume", "source": name, "target": escape(target), "volume": {"nocopy": Unquoted("true")}}

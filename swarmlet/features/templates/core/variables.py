@@ -78,6 +78,8 @@ class Variables:
         self.installation = installation
         self.values: dict[str, str] = {}
         """The stored variables that the project needs, with their present or new values."""
+        self.guessable_values: dict[str, str] = {}
+        """The generated ones among them that are no secrets, such as times and ports."""
         self.settings: dict[str, Setting] = {}
         self.hosts: dict[str, str] = {}
         """The host names, by the template's key for each."""
@@ -98,10 +100,12 @@ class Variables:
             self._open_definitions.pop()
         return self._definitions[key]
 
-    def generate(self, label: str, generator: Callable[[bytes], str]) -> str:
+    def generate(self, label: str, generator: Callable[[bytes], str], *, is_guessable: bool = False) -> str:
         """Return the reference to another random value. If the stack has stored it before, that value stays."""
         name = make_unique(RANDOM_PREFIX + normalize_name(label), self.values, "_")
         self.values[name] = self.installation.stored.get(name) or generator(self.installation.entropy + name.encode())
+        if is_guessable:
+            self.guessable_values[name] = self.values[name]
         return f"${{{name}:?}}"
 
     def offer(self, label: str, default: str | None) -> str | None:

@@ -80,8 +80,14 @@ class PolicyFinding(Struct, frozen=True):
         expiry_note = f" The exception of {self.exception.owner} has ended." if self.exception else ""
         explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{expiry_note}"
         explanation += f" An admin can allow it: {command}"
+        violation = self.message.rsplit("; ", 1)[0]  # without the remedy
         return AdmissionRefusal(
-            f"policy:{self.rule}", SERVICES + self.service, explanation, key=self.key, allow_command=command
+            f"policy:{self.rule}",
+            SERVICES + self.service,
+            explanation,
+            key=self.key,
+            allow_command=command,
+            violation=violation,
         )
 
 
