@@ -354,3 +354,15 @@ def test_coolifys_mode_after_a_target_is_no_part_of_the_path() -> None:
     keys = "volumes: [{type: bind, source: ./users.yml, target: '/users.yml:ro', content: ada}]"
 
     assert read_files(convert(a_coolify_template(a_service(keys)))) == {"/users.yml": "ada"}
+
+
+def test_an_address_gets_its_port_from_a_later_declaration() -> None:
+    keys = "environment: [SERVICE_FQDN_WEB, SERVICE_FQDN_WEB_3000, SERVICE_URL_WEB]"
+
+    assert list_routes(convert(a_coolify_template(a_service(keys)))) == {("web", DOMAIN, "/", 3000)}
+
+
+def test_a_guessed_port_is_stated() -> None:
+    (note,) = convert(a_coolify_template(a_service("environment: [SERVICE_URL_WEB]"))).notes
+
+    assert note.endswith("go to port 80: web.")

@@ -379,12 +379,17 @@ class _Conversion:
         texts = list_texts([*services.values(), *self._storage.contents.values()])
         used_hosts = set(re.findall(r"[a-z0-9.-]+", " ".join(texts))).intersection(self._variables.hosts.values())
         optional_services = {name for name, service in services.items() if service.get("profiles")}
+        portless_services = set[str]()
+        for route in self._dialect.routes:
+            if not route.port and services[route.service].keys().isdisjoint(("expose", "ports")):
+                portless_services.add(route.service)
         storage = self._storage
 
         names_by_sentence = {
             "These keys of the template are left out": self._omitted_keys,
             "These services have a profile, so are neither deployed nor checked against the policy": optional_services,
             "The template uses these host names, but has no route for them": used_hosts - routed_hosts,
+            "The template names no port for these services, so their routes go to port 80": portless_services,
             "The template supplies no file for these mounts, which become empty directories": storage.unsupplied_files,
             "These files are empty, and the application cannot write them": storage.empty_files,
         }

@@ -127,6 +127,11 @@ class Coolify(Dialect):
     def _read_routes(self, main_port: str) -> None:
         """Add a route for each variable like `SERVICE_URL_APP_3000` that a service declares."""
         declarations = self._list_declarations()
+        # An address without a port comes last if it is also declared with one, and so becomes its other name.
+        names_with_port = {address["name"] for _, address, _ in declarations if address["port"]}
+        declarations.sort(
+            key=lambda declaration: declaration[1]["name"] in names_with_port and not declaration[1]["port"]
+        )
         # The user's domain goes to the route with the port in the header.
         declarations.sort(key=lambda declaration: declaration[1]["port"] != main_port)
         is_single = len({service for service, _, _ in declarations}) == 1
