@@ -41,6 +41,7 @@ TIME_ARGUMENT_POSITIONS = {
 STRICT_PATH_PACKAGES = (
     "agent",
     "cluster",
+    "features/adoption",
     "features/backups",
     "features/images",
     "features/logs",

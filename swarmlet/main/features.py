@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.features.access.feature import ACCESS
 from swarmlet.features.activity.feature import ACTIVITY
+from swarmlet.features.adoption.feature import ADOPTION
 from swarmlet.features.alerts.feature import ALERTS
 from swarmlet.features.backups.feature import BACKUPS
 from swarmlet.features.clones.feature import CLONES
@@ -60,6 +61,7 @@ FEATURES = (
     CLONES,
     REHEARSALS,
     DEPLOYMENTS,
+    ADOPTION,
     GIT,
     UPDATES,
     METRICS,

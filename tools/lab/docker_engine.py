@@ -15,7 +15,7 @@ from pathlib import Path
 from lab import conda_tools, distribution
 from lab.cluster import eventually
 from lab.debian_programs import unpack_programs
-from lab.hosts import LinkedHost
+from lab.hosts import LinkedHost, NamespaceHost
 from lab.network import Network
 from lab.workspace import CGROUPS, Workspace, run, start_time
 
@@ -54,18 +54,17 @@ def install_build_programs() -> Path:
 class DockerEngine:
     """A Docker daemon in its own network and mount namespaces."""
 
-    def __init__(self, workspace: Workspace, mirror: str, store: str = "") -> None:
+    def __init__(self, workspace: Workspace, mirror: str, store: str = "", host: NamespaceHost | None = None) -> None:
         """Start the daemon. `mirror` is the address of a registry without TLS that stands in for Docker Hub.
 
-        With one of the `STORES`, it is an engine for builds, with buildx and without Compose.
+        With one of the `STORES`, it is an engine for builds, with buildx and without Compose. With a `host`, it runs
+        beside that host's agent, and otherwise on a host of its own.
         """
         root, self._compose = (install_build_programs(), Path()) if store else install_programs()
-        network = Network(workspace)
-        self.host = LinkedHost(workspace, 99 - ("", *STORES).index(store), network)
-        # With a route only to the lab, attempts to reach Docker Hub fail at once.
-        run(*self.host.enter(), "ip", "route", "del", "default")
-        run(*self.host.enter(), "ip", "route", "add", "10.77.0.0/16", "via", network.gateway)
-        directory = self.host.directory
+        self.host = host or _create_host(workspace, 99 - ("", *STORES).index(store))
+        directory = self.host.directory / "docker" if host else self.host.directory
+        directory.mkdir(exist_ok=True)
+        self._settings_file = directory / "daemon.json"
         self._docker = root / "usr/bin/docker"
         self.environment = {
             "PATH": f"{root}/usr/sbin:{root}/usr/bin:{os.environ['PATH']}",
@@ -87,19 +86,29 @@ class DockerEngine:
             settings["features"] = {"containerd-snapshotter": store == "containerd"}
             (directory / ".docker").mkdir()
             (directory / ".docker/cli-plugins").symlink_to(root / "usr/libexec/docker/cli-plugins")
-        (directory / "daemon.json").write_text(json.dumps(settings))
+        self._settings_file.write_text(json.dumps(settings))
         for hierarchy in (CGROUPS, *CGROUPS.glob("*/")):  # cgroups v2, and v1
             workspace.record("cgroup", path=str(hierarchy / workspace.path.name))
-        script = f"{MOUNT_PRIVATE} && exec dockerd --config-file {directory}/daemon.json"
+        self._daemon = self._start_daemon()
+
+    def restart(self) -> None:
+        """Stop the daemon with its containers and start it again, which applies their restart policies."""
+        self._daemon.terminate()
+        self._daemon.wait(START_DEADLINE_S)
+        self._daemon = self._start_daemon()
+
+    def _start_daemon(self) -> subprocess.Popen[bytes]:
+        script = f"{MOUNT_PRIVATE} && exec dockerd --config-file {self._settings_file}"
         daemon = self.host.start(["unshare", "-m", "sh", "-c", script], "docker.log", self.environment, engine=True)
-        workspace.record("mount-namespace", pid=daemon.pid, start=start_time(daemon.pid))
+        self.host.workspace.record("mount-namespace", pid=daemon.pid, start=start_time(daemon.pid))
 
         def answers() -> bool:
             if daemon.poll() is not None:
-                raise RuntimeError(f"dockerd did not start: {(directory / 'docker.log').read_text()}")
+                raise RuntimeError(f"dockerd did not start: {(self.host.directory / 'docker.log').read_text()}")
             return bool(self.docker("version", "--format", "{{.Server.Version}}", check=False).strip())
 
         eventually("Docker Engine answers", answers, START_DEADLINE_S, 0.2)
+        return daemon
 
     def docker(self, *argv: str, check: bool = True) -> str:
         """Run the `docker` command and return its output."""
@@ -126,10 +135,21 @@ class DockerEngine:
             self.docker("rm", "--force", *containers, check=False)
 
 
+def _create_host(workspace: Workspace, index: int) -> LinkedHost:
+    network = Network(workspace)
+    host = LinkedHost(workspace, index, network)
+    # With a route only to the lab, attempts to reach Docker Hub fail at once.
+    run(*host.enter(), "ip", "route", "del", "default")
+    run(*host.enter(), "ip", "route", "add", "10.77.0.0/16", "via", network.gateway)
+    return host
+
+
 @contextmanager
-def docker_engine(workspace: Workspace, mirror: str, store: str = "") -> Iterator[DockerEngine]:
+def docker_engine(
+    workspace: Workspace, mirror: str, store: str = "", host: NamespaceHost | None = None
+) -> Iterator[DockerEngine]:
     """Yield an engine. Its containers are removed after the block, and the rest with the workspace."""
-    engine = DockerEngine(workspace, mirror, store)
+    engine = DockerEngine(workspace, mirror, store, host)
     try:
         yield engine
     finally:

@@ -110,6 +110,8 @@ class DeployRequest(DeploymentIntent):
     """Look up upstream tags again, except with `pull_policy: never`. By default each keeps its digest."""
     digests: dict[str, Digest] = Field(default_factory=dict, max_length=1_000)
     """By service: the digest to use for its image, whatever its tag points to now."""
+    vacated_ports: list[int] = Field(default_factory=list, max_length=65_535)
+    """Ports that another program on a node is giving up for this stack. Needs the permission `administer`."""
     based_on: int | None = None
     """Deploy only if this is the number of the stack's current deployment. 0 means that there is no such stack."""
     reveals: bool = False

@@ -1,10 +1,11 @@
 """The inputs of admission control: the requested change, its initiator and facts about the nodes."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, ServiceId, StackName, service_id
 from swarmlet.model.objects import Node
@@ -121,6 +122,11 @@ class AdmissionContext(Struct, frozen=True):
             outdated_nodes=outdated_nodes,
             addresses=frozenset(addresses),
         )
+
+    def without_foreign_ports(self, ports: Collection[int]) -> "AdmissionContext":
+        """Return the context as it will be once other programs have given up some ports."""
+        remaining = {port: nodes for port, nodes in self.foreign_ports.items() if port not in ports}
+        return replace(self, foreign_ports=remaining)
 
 
 EMPTY_ADMISSION_CONTEXT = AdmissionContext()

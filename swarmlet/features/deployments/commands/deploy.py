@@ -35,6 +35,7 @@ from swarmlet.features.clones.commands.clone import split_service_command
 from swarmlet.features.deployments.commands.arguments import MCP_VARIABLE, AcceptRiskOption
 from swarmlet.features.deployments.commands.build_log import BuildLog, summarize_error
 from swarmlet.features.deployments.commands.deploy_output import format_rehearsal, summarize_changes
+from swarmlet.features.deployments.commands.docker_volumes import check_docker_volumes
 from swarmlet.features.deployments.commands.sent_paths import (
     deploy_with_uploads,
     report_conflicts_on_failure,
@@ -125,6 +126,7 @@ def deploy(
     check_command = split_service_command(check)
     stack, project = read_project(files, profile, stack)
     client = connect()
+    check_docker_volumes(client, stack, project, accept_risk or [])
     progress = ProgressPrinter()
     HEARTBEAT.restart_clock()
 

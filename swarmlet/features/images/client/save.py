@@ -106,6 +106,22 @@ def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_prog
     return results
 
 
+def store_docker_image(client: ApiClient, path: Path, repository: str, tag: str, progress: Progress) -> str:
+    """Store the one image of `docker save`, and return its digest.
+
+    `tag` applies only to a repository of the cluster. An upstream tag is shared by all stacks, so none is moved.
+    """
+    is_cluster_image = is_pushed(repository)
+    with open_archive(path) as archive:
+        pusher = ArchivePusher(
+            Repository(client, repository if is_cluster_image else LOAD_REPOSITORY), archive, progress
+        )
+        manifest = pusher.push_docker_image(archive.read_json(DOCKER_LISTING)[0], tag if is_cluster_image else "")
+    if not is_cluster_image:
+        _record_loaded(client, _parse_archived_name(f"{repository}@{manifest.digest}"), [manifest])
+    return manifest.digest
+
+
 def _list_index_entries(image: ImageDetails) -> Iterator[tuple[str, Descriptor]]:
     """Yield the name and descriptor of an image and of each attached artifact, for the archive's index."""
     # The children of an index need no entry, because they are reached through that index.

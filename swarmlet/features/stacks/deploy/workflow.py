@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
-from swarmlet.api.authorization import catch_up_with_leader
+from swarmlet.api.authorization import catch_up_with_leader, check_permission
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
 from swarmlet.api.schema.volume_plans import VolumePlanView
@@ -57,7 +57,7 @@ from swarmlet.features.stacks.deploy.risks import (
 )
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes, refresh_sizes
 from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
-from swarmlet.model.access import Principal
+from swarmlet.model.access import Permission, Principal
 from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import Deployment, Risk
 from swarmlet.model.deployments import Origin as DeploymentOrigin
@@ -159,6 +159,8 @@ class StackUpdate:
             principal: The caller, who is already authorized to deploy this stack.
             secrets: The values that the client sent encrypted, by secret id.
         """
+        if request.vacated_ports:
+            check_permission(principal, Permission.ADMINISTER)
         await catch_up_with_leader(agent)  # a variable may just have been set through another node
 
         # An edit has only the Compose files. It keeps the values of the secrets and configs that the stack has now.
@@ -177,7 +179,8 @@ class StackUpdate:
         unstored_variables = request.variables.items() - stored.items()
         request = request.model_copy(update={"variables": dict(sorted(unstored_variables))})
 
-        proxy = find_http_port_owner(agent.consensus.replica.state, agent.admission_context(), ignored_stack=stack)
+        context = agent.admission_context().without_foreign_ports(request.vacated_ports)
+        proxy = find_http_port_owner(agent.consensus.replica.state, context, ignored_stack=stack)
         files = await collect_files(principal.name, stack, request_with_variables, {**kept, **secrets}, proxy)
         parsed, certificates = await parse_files(files)
         # A secret that the edit takes from another file or variable must not keep its old value, so parse again.
@@ -233,7 +236,8 @@ class StackUpdate:
             digests = self._request.digests
             spec = await images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run, digests=digests)
             self._earlier_listings = await load_earlier_listings(agent, self.parsed)
-            context = replace(agent.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
+            context = agent.admission_context().without_foreign_ports(self._request.vacated_ports)
+            context = replace(context, unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
             build = partial(self._build_deploy, deployment, spec, context)
             self._snapshot_risk = None

@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Self
 
 from swarmlet.features.volumes.storage.helper import Refused
 from swarmlet.features.volumes.storage.helper.digest import BLOCK_BYTES, CACHED_FILES_MAX, read_attributes
@@ -70,6 +71,14 @@ class Mirror:
         """The live status of each directory."""
         self._stale_directories: set[str] = set()
         """The directories whose metadata must be set, once their entries no longer change."""
+
+    @classmethod
+    def between(cls, source: Path, target: Path | None, index_directory: Path | None) -> Self:
+        """Prepare a pass between two directories that are not trees. The index must not outlive this boot."""
+        mirror = cls(source, index_directory, base=None, boot_id="")
+        mirror._live_root = str(source)
+        mirror._snapshot_root = str(target)
+        return mirror
 
     def estimate(self) -> Cost:
         """Measure the next pass without reading any file."""

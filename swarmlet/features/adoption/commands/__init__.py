@@ -1,0 +1,1 @@
+"""`swarmlet adopt`, which runs as root on the Docker host."""

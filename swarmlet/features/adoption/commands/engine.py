@@ -1,0 +1,79 @@
+"""Query and control Docker through its own command, which honours the user's `DOCKER_HOST` and context."""
+
+import os
+import subprocess  # nosec B404 # runs docker, without a shell
+from collections.abc import Collection, Sequence
+from typing import TypeVar
+
+from msgspec import json
+
+from swarmlet.errors import ActionFailed
+from swarmlet.features.adoption.core import docker
+from swarmlet.features.adoption.core.planning import Survey
+
+COMMAND_TIMEOUT_S = 120.0
+T = TypeVar("T")
+
+
+def run_docker(*arguments: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+    """Run `docker`, and return its output. Raises `ActionFailed`."""
+    name = f"docker {arguments[0]}"
+    try:
+        process = subprocess.run(  # nosec B603 B607
+            ["docker", *arguments], stdin=subprocess.DEVNULL, capture_output=True, timeout=timeout_s, check=False
+        )
+    except FileNotFoundError:
+        raise ActionFailed("DockerFailed", "docker is not installed: run this on the project's server") from None
+    except subprocess.TimeoutExpired:
+        raise ActionFailed("DockerFailed", f"'{name}' did not finish in {timeout_s:g} s: see 'docker ps'") from None
+    if process.returncode:
+        cause = " ".join(process.stderr.decode(errors="replace").split())
+        raise ActionFailed("DockerFailed", f"'{name}' has failed: {cause}")
+    return process.stdout.decode(errors="replace")
+
+
+def describe_daemon() -> docker.Daemon:
+    """Return the daemon's settings."""
+    return json.decode(run_docker("info", "--format", "{{json .}}"), type=docker.Daemon)
+
+
+def list_containers(project: str = "") -> list[docker.Container]:
+    """Return the containers of a Compose project, or all of the host."""
+    selection = [f"--filter=label={docker.LABEL_PREFIX}project={project}"] if project else []
+    ids = run_docker("ps", "--all", "--quiet", "--no-trunc", *selection).split()
+    return _inspect("container", ids, list[docker.Container])
+
+
+def survey_project(project: str, containers: Sequence[docker.Container]) -> Survey:
+    """Collect what planning needs to know about a project, given all containers of the host."""
+    own = [container for container in containers if container.project == project]
+    image_ids = {container.image_id for container in own}
+    volume_names: set[str] = set()
+    written_paths = {}
+    for container in own:
+        volume_names.update(mount.name for mount in container.mounts if mount.type == "volume")
+        changes = run_docker("diff", container.id).splitlines()  # such as `A /tmp/file`
+        written_paths[container.id] = [change[2:] for change in changes if not change.startswith("D")]
+    real_paths = {}
+    for container in containers:
+        real_paths |= {mount.source: os.path.realpath(mount.source) for mount in container.mounts if mount.source}
+
+    images = _inspect("image", image_ids, list[docker.Image])
+    volumes = _inspect("volume", volume_names, list[docker.Volume])
+    return Survey(
+        containers,
+        images=dict(zip(image_ids, images, strict=True)),
+        volumes={volume.name: volume for volume in volumes},
+        written_paths=written_paths,
+        real_paths=real_paths,
+    )
+
+
+def stop_containers(containers: Sequence[docker.Container]) -> None:
+    """Stop containers at the same time, each with its own signal and grace period."""
+    grace_s = max(container.config.stop_timeout or 0 for container in containers)
+    run_docker("stop", *(container.id for container in containers), timeout_s=COMMAND_TIMEOUT_S + grace_s)
+
+
+def _inspect(kind: str, names: Collection[str], result: type[list[T]]) -> list[T]:
+    return json.decode(run_docker(kind, "inspect", "--", *names), type=result) if names else []

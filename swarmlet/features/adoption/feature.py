@@ -1,0 +1,18 @@
+"""The declaration of the adoption feature."""
+
+from typing import TYPE_CHECKING
+
+from swarmlet.features import Feature
+
+if TYPE_CHECKING:
+    from swarmlet.agent.component import AgentParts
+
+
+def _load() -> "AgentParts":
+    from swarmlet.agent.component import AgentParts
+    from swarmlet.features.adoption.routes import routes
+
+    return AgentParts(routes=[routes])
+
+
+ADOPTION = Feature(_load, commands={"adopt": "swarmlet.features.adoption.commands.adopt"})
