@@ -112,7 +112,6 @@ def start_until_serving(node: DockerNode) -> subprocess.Popen[str]:
 
 def finish(process: subprocess.Popen[str]) -> str:
     output, _ = process.communicate(timeout=2 * WITHIN_S)
-    print(output)
     assert process.returncode != 0, output
     return output
 

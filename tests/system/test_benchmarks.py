@@ -12,6 +12,7 @@ from lab.cluster import ROOT
 pytestmark = [pytest.mark.full, pytest.mark.root, pytest.mark.alone]
 
 TINY_OPTIONS = {
+    "adopt": "--upload-megabytes 5 --database-megabytes 5",
     "deploy": "--rounds 1 --tasks-at-rest 1 --no-peer",
     "diagnose": "three-replicas",
     "edit": "--rounds 1",

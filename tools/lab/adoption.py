@@ -33,6 +33,7 @@ services:
     restart: always
     environment:
       POSTGRES_PASSWORD: ${{DB_PASSWORD}}
+    stop_signal: SIGINT
     volumes: ["pgdata:/pgdata"]
     healthcheck: {{test: [CMD, pg_isready, -h, 127.0.0.1], interval: 1s, retries: 60}}
   web:
@@ -69,7 +70,6 @@ WEB_FILES = {
     "Dockerfile": f"""\
 FROM {DATABASE_IMAGE}
 USER root
-STOPSIGNAL SIGTERM
 ENV PGHOST=db PGUSER=postgres
 COPY serve worker /bin/
 COPY index.cgi /www/cgi-bin/
@@ -86,7 +86,7 @@ wait
 """,
     "index.cgi": """\
 #!/bin/sh -e
-# GET /?NUMBER stores a number. GET / lists the stored ones. A complete response ends with the system that has served it.
+# GET /?NUMBER stores a number. GET / lists the stored ones. A complete response ends with the serving system.
 printf 'Content-Type: text/plain\\r\\n\\r\\n'
 if [ -n "$QUERY_STRING" ]; then
   psql -qc "INSERT INTO ledger VALUES ($QUERY_STRING)"
@@ -261,5 +261,5 @@ def _import_database_image(engine: DockerEngine, root: Path) -> None:
 
     archive = root.with_suffix(".tar")
     run("tar", "--create", "--file", str(archive), "--directory", str(root), ".")
-    changes = (f"ENV PATH={prefix}/bin:/bin", "USER postgres", "STOPSIGNAL SIGINT", 'CMD ["database"]')
+    changes = (f"ENV PATH={prefix}/bin:/bin", "USER postgres", 'CMD ["database"]')
     engine.docker("import", *(f"--change={change}" for change in changes), str(archive), DATABASE_IMAGE)

@@ -32,6 +32,7 @@ from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.model.spec import MountKind
 
+LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
 IMAGE_COPIES = 3
 """An image is on the disk as Docker's archive, in the cluster's registry, and in the node's engine."""
 
@@ -151,6 +152,8 @@ def _find_shortage(host: HostView, needed_bytes: int) -> str:
 def _list_cluster_notes(client: ApiClient, project: Project) -> Iterator[str]:
     status = client.call(GET_STATUS)
     yield from (f"The cluster has a problem: {problem}" for problem in status.problems)
+    if any(port.address not in LOOPBACK_ADDRESSES for port in project.plan.ports):
+        yield "Docker's ports bypass a host firewall such as ufw, and swarmlet's do not. If there is one, allow them."
     if status.nodes_total == 1:
         return
     for name, spec in project.parsed.services.items():

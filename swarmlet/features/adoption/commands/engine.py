@@ -3,6 +3,7 @@
 import os
 import subprocess  # nosec B404 # runs docker, without a shell
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from msgspec import json
@@ -12,6 +13,7 @@ from swarmlet.features.adoption.core import docker
 from swarmlet.features.adoption.core.planning import Survey
 
 COMMAND_TIMEOUT_S = 120.0
+LISTING_RETRIES_MAX = 2
 T = TypeVar("T")
 
 
@@ -27,7 +29,7 @@ def run_docker(*arguments: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
     except subprocess.TimeoutExpired:
         raise ActionFailed("DockerFailed", f"'{name}' did not finish in {timeout_s:g} s: see 'docker ps'") from None
     if process.returncode:
-        cause = " ".join(process.stderr.decode(errors="replace").split())
+        cause = " ".join(process.stderr.decode(errors="replace").split()) or f"status {process.returncode}"
         raise ActionFailed("DockerFailed", f"'{name}' has failed: {cause}")
     return process.stdout.decode(errors="replace")
 
@@ -40,8 +42,15 @@ def describe_daemon() -> docker.Daemon:
 def list_containers(project: str = "") -> list[docker.Container]:
     """Return the containers of a Compose project, or all of the host."""
     selection = [f"--filter=label={docker.LABEL_PREFIX}project={project}"] if project else []
-    ids = run_docker("ps", "--all", "--quiet", "--no-trunc", *selection).split()
-    return _inspect("container", ids, list[docker.Container])
+
+    def list_and_inspect() -> list[docker.Container]:
+        ids = run_docker("ps", "--all", "--quiet", "--no-trunc", *selection).split()
+        return _inspect("container", ids, list[docker.Container])
+
+    for _ in range(LISTING_RETRIES_MAX):
+        with suppress(ActionFailed):  # a short-lived container can vanish between the two commands
+            return list_and_inspect()
+    return list_and_inspect()
 
 
 def survey_project(project: str, containers: Sequence[docker.Container]) -> Survey:

@@ -56,9 +56,14 @@ def examine_project(client: ApiClient) -> Project:
 
 def _list_default_files() -> list[Path]:
     try:
-        return [path.resolve() for path in find_default_compose_files()]
+        return list(map(_resolve_directory, find_default_compose_files()))
     except typer.BadParameter:
         return []
+
+
+def _resolve_directory(file: Path) -> Path:
+    """Resolve the links that lead to a Compose file. If it is a link itself, its project is still beside the link."""
+    return file.parent.resolve() / file.name
 
 
 def _find_newest_container(containers: Sequence[docker.Container], files: Sequence[Path]) -> docker.Container:
@@ -96,7 +101,7 @@ def _require_local_daemon(container: docker.Container) -> Path:
 def _require_same_options(client: ApiClient, container: docker.Container, files: Sequence[Path]) -> None:
     """Raise `ActionFailed` unless a plain deploy has the name, files and variables that created a container."""
     stack = container.project
-    docker_files = [Path(path).resolve() for path in container.list_paths("project.config_files")]
+    docker_files = [_resolve_directory(Path(path)) for path in container.list_paths("project.config_files")]
     settings = []
     if docker_files != list(files):
         settings.append(f"COMPOSE_FILE={os.pathsep.join(map(os.path.relpath, docker_files))}")
@@ -107,6 +112,10 @@ def _require_same_options(client: ApiClient, container: docker.Container, files:
         raise ActionFailed("OtherOptions", f"{cause}: add {' and '.join(settings)} to .env")
 
     folder = files[0].parent
+    if Path(container.get_label("project.working_dir")).resolve() != folder:
+        cause = f"Docker runs {stack} with --project-directory, so its relative paths would change"
+        raise ActionFailed("OtherOptions", f"{cause}: move {files[0].name} there, and run 'docker compose up -d'")
+
     variables = load_variables(folder, {**fetch_stored_variables(client, stack), **os.environ})
     values: dict[str, str] = {}
     origins: dict[str, str] = {}

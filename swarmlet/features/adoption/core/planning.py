@@ -17,7 +17,7 @@ from swarmlet.features.adoption.core import docker
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import is_pushed
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec, VolumeMode
-from swarmlet.model.volume_claims import path_label
+from swarmlet.model.volume_claims import host_path_of, path_label
 
 NAMES_SHOWN_MAX = 5
 TEMPORARY_DIRECTORIES = ("/tmp", "/run", "/var/run", "/var/tmp", "/var/cache", "/var/log")  # nosec B108
@@ -38,6 +38,10 @@ class Survey(Struct, frozen=True):
     """The paths that `docker diff` shows as added or changed, by the id of each of the project's containers."""
     real_paths: Mapping[str, str]
     """The source of each mount of a container, without symbolic links."""
+
+    def resolve(self, path: str) -> PurePosixPath:
+        """Return a mounted path of the host without symbolic links."""
+        return PurePosixPath(self.real_paths.get(path, path))
 
 
 class Copy(Struct, frozen=True, order=True):
@@ -96,7 +100,7 @@ def plan_adoption(parsed: ParsedStack, folder: str, survey: Survey) -> Plan:
     for name, spec in parsed.services.items():
         replicas = [container for container in own if container.service == name]
         _ServicePlanner(plan, parsed, folder, survey, spec).run(replicas)
-    _check_sources(plan)
+    _check_sources(plan, parsed, survey)
     _check_neighbours(plan, parsed.name, survey)
     plan.notes = list(dict.fromkeys(plan.notes))
     plan.problems = list(dict.fromkeys(plan.problems))
@@ -286,13 +290,19 @@ def _report_orphan(plan: Plan, parsed: ParsedStack, container: docker.Container)
         plan.problems.append(f"{service} runs, but the files lack it. Run 'docker stop {container.name}'.")
 
 
-def _check_sources(plan: Plan) -> None:
-    """Refuse a plan that would divide a directory, which an anonymous mount can share with other containers."""
+def _check_sources(plan: Plan, parsed: ParsedStack, survey: Survey) -> None:
+    """Refuse a plan that would give two mounts of one directory different copies of it."""
+    host_paths = set()
+    for spec in parsed.services.values():
+        host_paths.update(host_path_of(mount, slot=1) for mount in spec.template.mounts)
     volume_by_source: dict[str, str] = {}
     for copy in sorted(plan.copies):
         other = volume_by_source.setdefault(copy.source, copy.volume)
         if other != copy.volume:
             plan.problems.append(f"{other} and {copy.volume} are one volume under Docker. Give it a name in the files.")
+        for path in sorted(host_paths - {""}):
+            if survey.resolve(path).is_relative_to(survey.resolve(copy.source)):
+                plan.problems.append(f"{path} would not follow the volume {copy.volume}. Mount both in the same way.")
 
 
 def _check_neighbours(plan: Plan, stack: str, survey: Survey) -> None:
@@ -311,9 +321,9 @@ def _check_neighbours(plan: Plan, stack: str, survey: Survey) -> None:
         for network in sorted(own_networks.intersection(other.network_settings.networks or ())):
             plan.notes.append(f"{other.name} and the services will NOT reach each other on Docker's network {network}.")
         for copy in sorted(plan.copies):
-            source = PurePosixPath(survey.real_paths.get(copy.source, copy.source))
+            source = survey.resolve(copy.source)
             for mount in other.mounts:
-                path = PurePosixPath(survey.real_paths.get(mount.source, mount.source))
+                path = survey.resolve(mount.source)
                 if path.is_relative_to(source):
                     plan.problems.append(f"{other.name} also uses {copy.source}. Run 'docker stop {other.name}'.")
                 elif mount.source and source.is_relative_to(path):

@@ -41,7 +41,7 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
         return
 
     cause = f"{stack} would start without the data that Docker has here in {', '.join(open_names)}"
-    if not client.addresses[0].startswith("unix:"):
+    if client.addresses[0].socket_path is None:
         print(f"warning: {cause}. On a project's server, 'swarmlet adopt' takes it over.", file=sys.stderr)
         return
     options = " ".join(f"--accept-risk {RiskKind.DETACHES_DATA}:{name}" for name in open_names)
