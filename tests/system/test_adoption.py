@@ -40,7 +40,7 @@ def node(shared_node: DockerNode) -> Iterator[DockerNode]:
     with shared_node.writing():
         yield shared_node
     if shared_node.agent.get("/v1/stacks")["items"]:
-        shared_node.cli("rm", "shop")
+        shared_node.cluster.remove_stacks()
         for volume in shared_node.agent.get("/v1/volumes")["items"]:
             shared_node.cli("volume", "rm", "--yes", volume["name"])
         for container, policy in zip(CONTAINERS, POLICIES, strict=True):
@@ -168,7 +168,7 @@ def test_docker_serves_again_if_the_last_pass_cannot_write(node: DockerNode) -> 
     process, marker = pause_at(node, "stop")
     (volume,) = (volume for volume in node.agent.get("/v1/volumes")["items"] if "uploads" in volume["name"])
     (node.directory / "uploads/late").touch()
-    (volumes_directory(node.agent) / volume["id"] / "data").resolve().rename(node.directory.with_name("lost"))
+    (volumes_directory(node.agent) / volume["id"] / "data").resolve().parent.rename(node.directory.with_name("lost"))
     marker.unlink()
     assert "was not copied" in finish(process)
     check_is_undone(node)

@@ -17,7 +17,7 @@ class HostView(ApiModel):
     is_worker: bool
     is_rootless: bool
     boot_id: str
-    """The kernel's id of this boot, by which a client can tell whether it runs on the same host."""
+    """Identifies the host's present boot, by which a client can tell whether it runs on the same host."""
     volumes_directory: str
 
 

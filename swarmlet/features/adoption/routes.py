@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-from pathlib import Path
 
 from aiohttp import web
 
@@ -11,6 +10,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.features.adoption.endpoints import GET_HOST, PULL_TIMEOUT_S, PULL_TO_HOST, HostPullRequest, HostView
 from swarmlet.model.service.container import PullPolicy
+from swarmlet.node.host_reboot import read_boot_id
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import ContainerRuntimeError
 
@@ -21,12 +21,11 @@ routes = Routes()
 async def get_host(call: Call) -> HostView:
     """Describe the responding node's host."""
     config = call.agent.config.current
-    boot_id = await asyncio.to_thread(Path("/proc/sys/kernel/random/boot_id").read_text)
     return HostView(
         node=config.name,
         is_worker=call.agent.is_worker(),
         is_rootless=os.geteuid() != 0,
-        boot_id=boot_id.strip(),
+        boot_id=await asyncio.to_thread(read_boot_id),
         volumes_directory=str(config.volumes.dir),
     )
 

@@ -31,6 +31,7 @@ from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.model.spec import MountKind
+from swarmlet.node.host_reboot import read_boot_id
 
 LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
 IMAGE_COPIES = 3
@@ -84,7 +85,7 @@ def _require_local_node(client: ApiClient) -> HostView:
     if sys.platform != "linux" or os.geteuid() != 0:
         raise ActionFailed("NotLocal", "adopting needs root on the project's server: run 'sudo swarmlet adopt' there")
     host = client.call(GET_HOST)
-    if host.boot_id != Path("/proc/sys/kernel/random/boot_id").read_text().strip():
+    if host.boot_id != read_boot_id():
         remedy = "make the project's server a node, and run 'swarmlet --context local adopt' there"
         raise ActionFailed("NotLocal", f"the node {host.node} is another machine: {remedy}")
     if host.is_rootless:

@@ -63,7 +63,7 @@ def survey_project(project: str, containers: Sequence[docker.Container]) -> Surv
         volume_names.update(mount.name for mount in container.mounts if mount.type == "volume")
         changes = run_docker("diff", container.id).splitlines()  # such as `A /tmp/file`
         written_paths[container.id] = [change[2:] for change in changes if not change.startswith("D")]
-    real_paths = {}
+    real_paths: dict[str, str] = {}
     for container in containers:
         real_paths |= {mount.source: os.path.realpath(mount.source) for mount in container.mounts if mount.source}
 

@@ -202,10 +202,8 @@ class _ServicePlanner:
         """Decide what becomes of each mount of a container, and refuse those that only one side has."""
         declared = {normpath(mount.target): mount for mount in self._template.mounts}
         actual = {normpath(mount.destination): mount for mount in container.mounts if mount.type != "tmpfs"}
-        relative = {}
-        for mount in self._parsed.relative_mounts:
-            if mount.service == self._spec.name:
-                relative[normpath(mount.target)] = mount
+        name = self._spec.name
+        relative = {normpath(mount.target): mount for mount in self._parsed.relative_mounts if mount.service == name}
         file_targets = {normpath(file.target) for file in self._template.files}
 
         for target in sorted(declared.keys() | actual.keys() | relative.keys()):
@@ -292,7 +290,7 @@ def _report_orphan(plan: Plan, parsed: ParsedStack, container: docker.Container)
 
 def _check_sources(plan: Plan, parsed: ParsedStack, survey: Survey) -> None:
     """Refuse a plan that would give two mounts of one directory different copies of it."""
-    host_paths = set()
+    host_paths: set[str] = set()
     for spec in parsed.services.values():
         host_paths.update(host_path_of(mount, slot=1) for mount in spec.template.mounts)
     volume_by_source: dict[str, str] = {}
