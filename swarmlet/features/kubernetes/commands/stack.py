@@ -1,4 +1,4 @@
-"""`swarmlet stack export`, `migrate` and `unlock`: take a stack to Kubernetes."""
+"""`swarmlet kubernetes export`, `migrate` and `unlock`: take a stack to Kubernetes."""
 
 import sys
 from itertools import takewhile
@@ -32,7 +32,7 @@ from swarmlet.features.projects.commands.compose_files import (
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.kubernetes import ExportOptions
 
-app = typer.Typer()
+app = typer.Typer(name="kubernetes", no_args_is_help=True, help="Export or move a stack to Kubernetes.")
 
 
 @app.command()
