@@ -122,6 +122,10 @@ VARIANTS = [
 ]
 """Arguments with which a command makes another kind of change."""
 EXEMPTIONS = {
+    "adopt": (
+        "it needs root and Docker",
+        "tests/system/test_adoption.py::test_obstacles_are_found_before_the_stop",
+    ),
     "machine restore": (
         "it logs in to hosts, and then ends where `machine init` does",
         "tests/system/test_provisioning.py::test_dry_run_shows_the_plan_and_changes_nothing",

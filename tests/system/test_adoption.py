@@ -3,7 +3,6 @@
 Failures come from outside: from a `docker` command that runs a hook first, from signals, and from the project itself.
 """
 
-import json
 import os
 import signal
 import subprocess
@@ -22,6 +21,7 @@ from lab.volumes import volumes_directory
 from lab.workspace import run
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
+LAYERS = "--format={{.RootFS.Layers}}"
 POLICIES = ["always", "unless-stopped", "always"]
 CONTAINERS = ("shop-db-1", "shop-web-1", "shop-worker-1")
 
@@ -40,7 +40,7 @@ def node(shared_node: DockerNode) -> Iterator[DockerNode]:
     with shared_node.writing():
         yield shared_node
     if shared_node.agent.get("/v1/stacks")["items"]:
-        shared_node.cluster.remove_stacks()
+        shared_node.cli("rm", "shop")
         for volume in shared_node.agent.get("/v1/volumes")["items"]:
             shared_node.cli("volume", "rm", "--yes", volume["name"])
         for container, policy in zip(CONTAINERS, POLICIES, strict=True):
@@ -227,9 +227,19 @@ def test_next_run_ends_an_adoption_that_has_died_with_its_guard(node: DockerNode
     node.check_only_server("swarmlet")
 
 
+def test_deploy_does_not_bring_back_an_upload_that_was_deleted_after_the_adoption(node: DockerNode) -> None:
+    (node.directory / "uploads/withdrawn").touch()
+    node.cli("adopt", "--yes")
+    node.cli("exec", "web", "rm", "/uploads/withdrawn")
+    (node.directory / "uploads/added").touch()
+    node.cli("deploy", "--no-build")
+    node.check_only_server("swarmlet")
+    assert {"withdrawn", "added"}.intersection(node.fetch().split()) == {"added"}
+
+
 def test_project_is_adopted_under_writes_and_deployed_again(node: DockerNode) -> None:
     # The running containers' tags have moved on, and the sources differ from the running build.
-    image_ids = node.engine.docker("inspect", "--format={{.Image}}", *CONTAINERS).split()
+    layers = node.engine.docker("inspect", LAYERS, DATABASE_IMAGE, "shop-web").splitlines()
     source = node.directory / "web/index.cgi"
     source.write_text(source.read_text().replace("v1", "v2"))
     node.engine.docker("build", "--tag=shop-web", f"--tag={DATABASE_IMAGE}", str(source.parent))
@@ -248,8 +258,9 @@ def test_project_is_adopted_under_writes_and_deployed_again(node: DockerNode) ->
     node.check_only_server("swarmlet")
     assert node.fetch().endswith("swarmlet v1\n")
     assert isinstance(node.agent.host, NamespaceHost)
-    tasks = json.loads(run(*node.agent.host.podman(), "ps", "--format=json"))
-    assert sorted(f"sha256:{task['ImageID']}" for task in tasks) == sorted(image_ids)
+    podman = node.agent.host.podman()
+    image_ids = run(*podman, "ps", "--format={{.ImageID}}").split()
+    assert set(run(*podman, "image", "inspect", LAYERS, *image_ids).splitlines()) == set(layers)
 
     (volume,) = (volume for volume in node.agent.get("/v1/volumes")["items"] if "uploads" in volume["name"])
     uploads = volumes_directory(node.agent) / volume["id"] / "data"
@@ -263,5 +274,6 @@ def test_project_is_adopted_under_writes_and_deployed_again(node: DockerNode) ->
     node.check_only_server("swarmlet")
 
     assert "risk" not in node.cli("deploy")
+    assert node.agent.get("/v1/stacks/shop/deployments/2")["risks"] == []
     node.check_only_server("swarmlet")
     assert node.fetch().endswith("swarmlet v2\n")

@@ -22,6 +22,7 @@ MAIN_BENCHMARKS = (
     "syncs",
     "volumes",
     "undo",
+    "adopt",
     "rehearsal",
     "images",
     "registry",

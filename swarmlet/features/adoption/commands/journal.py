@@ -48,7 +48,7 @@ class Journal(Struct):
     waves: list[list[OriginalContainer]]
     """Docker's containers, in the order in which they start."""
     ports: list[Port]
-    step: Step = Step.COPYING
+    step: Step
     volume_ids: dict[str, str] = {}
     """The volumes that the adoption has created, by name."""
     deployment: int = 0

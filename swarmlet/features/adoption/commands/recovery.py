@@ -9,6 +9,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
@@ -79,7 +80,7 @@ def find_stack(client: ApiClient, stack: str) -> StackView | None:
 def wait_for_free_ports(ports: Iterable[Port]) -> None:
     """Wait until nothing listens on some ports of this host. Raises `ActionFailed`."""
     for port in ports:
-        if not _wait_until(lambda port=port: _is_free(port), PORTS_TIMEOUT_S):  # type: ignore[misc]
+        if not _wait_until(partial(_is_free, port), PORTS_TIMEOUT_S):
             remedy = f"find the program with 'ss -lntup sport = {port.number}'"
             raise ActionFailed("PortInUse", f"port {port.number}/{port.protocol} is still in use: {remedy}")
 
@@ -193,7 +194,7 @@ def _remove_copies(client: ApiClient, journal: Journal) -> None:
             wait_for_operation(client, volume.operation, ProgressPrinter())
         if journal.step is Step.RETURNED:
             archive = archives / f"{volume.name}.tar"
-            print(f"{volume.name} may have writes that Docker lacks. It is kept, and moved to {archive}.")
+            print(f"{volume.name} may have writes that Docker lacks, so it is kept until it is saved as a file.")
             check_space(archives, volume.used_bytes or 0)
             archives.mkdir(exist_ok=True)
             export_volume(volume.name, str(archive))

@@ -41,16 +41,14 @@ def plan_deploy(client: ApiClient, project: Project, digests: Mapping[str, str])
     """Ask the cluster what it would make of the project. Raises `ApiError` if it would refuse it."""
     request = _build_request(client, project, project.inputs, digests)
     # Data directories are still changing, and their volumes are filled by the copy, whatever their size.
-    for path in project.parsed.relative_paths.values():
-        if path.request.is_seed:
-            request.bundles[path.request.key] = Bundle()
+    request.bundles |= dict.fromkeys(_list_seed_keys(project), Bundle())
     return client.plan(DEPLOY_STACK, project.stack, body=request)
 
 
 def begin_journal(directory: Path, project: Project) -> Journal:
     """Record the state to which a failed adoption returns."""
     waves = [list(map(_describe_original, wave)) for wave in project.plan.waves]
-    journal = Journal(str(directory), project.stack, waves, sorted(project.plan.ports))
+    journal = Journal(str(directory), project.stack, waves, sorted(project.plan.ports), Step.COPYING)
     journal.record(Step.COPYING)
     shutil.rmtree(journal.scratch_directory, ignore_errors=True)  # an index of an earlier boot would prove nothing
     journal.scratch_directory.mkdir()
@@ -185,6 +183,9 @@ class Takeover:
         # The relative directories are read again, now that they are final. Later deploys send only what differs.
         _, inputs = read_project(None, None, stack)
         request = _build_request(client, self._project, inputs, self._digests)
+        for key, bundle in request.bundles.items():
+            if bundle.problem and key in _list_seed_keys(self._project):
+                request.bundles[key] = Bundle()  # its volume is complete, so nothing is undelivered
         opened = client.call(OPEN_DEPLOYMENT, stack, body=DeploymentIntent(message="adopted from Docker"))
         request.deployment = opened.number
         request.opened_at = opened.opened_at
@@ -213,6 +214,11 @@ def _build_request(
     request.based_on = 0
     request.snapshot = False  # Docker's data is the state to return to
     return request
+
+
+def _list_seed_keys(project: Project) -> list[str]:
+    """Return the keys in `DeployRequest.bundles` of the relative directories that become volumes."""
+    return [path.request.key for path in project.parsed.relative_paths.values() if path.request.is_seed]
 
 
 def _describe_original(container: docker.Container) -> OriginalContainer:

@@ -100,6 +100,11 @@ def plan_adoption(parsed: ParsedStack, folder: str, survey: Survey) -> Plan:
     for name, spec in parsed.services.items():
         replicas = [container for container in own if container.service == name]
         _ServicePlanner(plan, parsed, folder, survey, spec).run(replicas)
+    for path in parsed.relative_paths.values():
+        if path.bundle.problem:
+            plan.notes.append(
+                f"{path.request.path} {path.bundle.problem}, so later deploys will not send changes in it."
+            )
     _check_sources(plan, parsed, survey)
     _check_neighbours(plan, parsed.name, survey)
     plan.notes = list(dict.fromkeys(plan.notes))

@@ -1,0 +1,15 @@
+"""Only an admin may deploy onto a port that another program still holds."""
+
+from pathlib import Path
+
+from tests.api.access.access_builders import a_guarded_api
+from tests.api.api_builders import TOKEN
+
+
+async def test_vacated_ports_need_an_admin(tmp_path: Path) -> None:
+    request = {"compose": "services: {web: {image: 'web:1', ports: ['22:22']}}", "vacated_ports": [22]}
+    async with a_guarded_api(tmp_path) as api:
+        deployer = await api.issue("deployer", "shop")
+
+        assert (await api.ask(deployer, "PUT /v1/stacks/shop", json=request))[0] == 403
+        assert (await api.ask(TOKEN, "PUT /v1/stacks/shop", json=request))[0] == 200
