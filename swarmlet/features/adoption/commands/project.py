@@ -126,4 +126,4 @@ def _require_same_options(client: ApiClient, container: docker.Container, files:
     for name, value in values.items():
         if variables.get(name) != value and name not in os.environ:
             cause = f"Docker runs {stack} with {name} from {origins[name]}, which 'swarmlet deploy' would not use"
-            raise ActionFailed("OtherOptions", f"{cause}: run 'swarmlet env set {stack} --file {origins[name]}'")
+            raise ActionFailed("OtherOptions", f"{cause}: run 'swarmlet env set --file {origins[name]}'")
