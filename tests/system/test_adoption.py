@@ -128,15 +128,17 @@ def test_obstacles_are_found_before_the_stop(node: DockerNode) -> None:
     compose_file = node.directory / "compose.yaml"
     original = compose_file.read_text()
     compose_file.write_text(original.replace("    command: [worker]", "    command: [worker]\n    privileged: true"))
-    (node.directory / ".env").write_text("DB_PASSWORD=edited\n")
+    env_file = node.directory / ".env"
+    variables = env_file.read_text()
+    env_file.write_text(variables.replace("quill", "edited"))
     reader = node.engine.docker("run", "-d", "--name=reader", "-v=shop_pgdata:/data:ro", DATABASE_IMAGE, "sleep", "999")
     try:
         refusal = node.cli("adopt", "--yes", succeeds=False)
-        (node.directory / ".env").write_text("DB_PASSWORD=quill\nCOMPOSE_PROJECT_NAME=other\n")
+        env_file.write_text(f"{variables}COMPOSE_PROJECT_NAME=other\n")
         assert "add COMPOSE_PROJECT_NAME=shop to .env" in node.cli("adopt", "--yes", succeeds=False)
     finally:
         node.engine.docker("rm", "--force", reader.strip())
-        (node.directory / ".env").write_text("DB_PASSWORD=quill\n")
+        env_file.write_text(variables)
         compose_file.write_text(original)
     assert "db differs from the files in the variable POSTGRES_PASSWORD" in refusal
     assert "reader also uses" in refusal

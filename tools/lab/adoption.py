@@ -43,7 +43,7 @@ services:
     environment:
       PGPASSWORD: ${{DB_PASSWORD}}
     ports: ["{PORT}:8080"]
-    volumes: ["./uploads:/uploads"]
+    volumes: ["./uploads:/uploads", "${{HOST_PATH}}:/host"]
     depends_on: {{db: {{condition: service_healthy}}}}
   worker:
     image: shop-web
@@ -138,7 +138,10 @@ class DockerNode:
             _write_script(self.directory / "web" / name, content)
         (self.directory / "uploads").mkdir()
         (self.directory / "compose.yaml").write_text(COMPOSE)
-        (self.directory / ".env").write_text("DB_PASSWORD=quill\n")
+        host_path = self.directory.with_name("host-path")
+        host_path.mkdir()
+        self.cli("policy", "allow", "shop", str(host_path))
+        (self.directory / ".env").write_text(f"DB_PASSWORD=quill\nHOST_PATH={host_path}\n")
         self.engine.docker("build", "--tag=shop-web", str(self.directory / "web"))
         self.compose("up", "--detach", "--no-build")
         eventually("Docker serves", lambda: self.write() == "docker", WITHIN_S, 0.2)

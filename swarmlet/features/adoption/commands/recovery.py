@@ -26,7 +26,7 @@ from swarmlet.features.adoption.core.planning import Port
 from swarmlet.features.deployments.commands.watching import Watcher
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, REMOVE_STACK
-from swarmlet.features.volumes.commands.operations import remove_volumes, wait_for_operation
+from swarmlet.features.volumes.commands.operations import MANAGED_CLASSES, remove_volumes, wait_for_operation
 from swarmlet.features.volumes.commands.transfers import export_volume
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
@@ -189,6 +189,9 @@ def _remove_copies(client: ApiClient, journal: Journal) -> None:
     archives = Path(journal.directory, time.strftime("failed-%Y%m%dT%H%M%SZ", time.gmtime()))
     for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=journal.stack)):
         if journal.volume_ids.get(volume.name) != volume.id:
+            # The failed stack has also registered its host paths and shares. Their files are not deleted with that.
+            if journal.step is Step.RETURNED and volume.volume_class not in MANAGED_CLASSES and not volume.used_by:
+                remove_volumes(client, [volume])
             continue
         if volume.operation is not None and not volume.operation.is_finished:
             wait_for_operation(client, volume.operation, ProgressPrinter())

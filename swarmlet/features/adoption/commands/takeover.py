@@ -32,6 +32,7 @@ from swarmlet.features.stacks.commands.variables import read_project
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S
 from swarmlet.model.bundles import Bundle
+from swarmlet.model.deployments import RiskKind
 from swarmlet.model.image_reference import ImageReference, qualify_as_docker
 
 SAVE_TIMEOUT_S = 3600.0
@@ -122,8 +123,9 @@ class Takeover:
         client = self._client
         project = self._project
         plan = retry_after_remedies(client, project.stack, lambda: plan_deploy(client, project, self._digests))
-        if plan.risks:
-            raise ActionFailed("Held", f"the deploy would be held: {plan.risks[0].text}")
+        for risk in plan.risks:
+            if not risk.approved_by:
+                raise ActionFailed("Held", f"the deploy would be held: {risk.text}")
         for service in plan.services:
             if not service.image.endswith(self._digests.get(service.name, "")):
                 remedy = "give its image a name that a registry could have, such as team/web:1"
@@ -211,6 +213,9 @@ def _build_request(
     request = build_encrypted_deploy_request(client, project.stack, replace(inputs, built=built))
     request.digests = dict(digests)
     request.vacated_ports = sorted({port.number for port in project.plan.ports})
+    # The cluster learns of an image's VOLUME only from its first task. Until then, the copy looks like abandoned data.
+    anonymous_names = sorted(copy.volume for copy in project.plan.copies if "~" in copy.volume)
+    request.accepted_risks = [f"{RiskKind.DETACHES_DATA}:{name}" for name in anonymous_names]
     request.based_on = 0
     request.snapshot = False  # Docker's data is the state to return to
     return request

@@ -22,6 +22,7 @@ from swarmlet.model.volume_claims import host_path_of, path_label
 NAMES_SHOWN_MAX = 5
 TEMPORARY_DIRECTORIES = ("/tmp", "/run", "/var/run", "/var/tmp", "/var/cache", "/var/log")  # nosec B108
 """Files in these directories are named last. They are counted like any other."""
+DOCKER_INIT_PATHS = ("/sbin/docker-init", "/usr/sbin/docker-init")
 APPLY_OR_UNDO = "Undo the edit, or apply it with 'docker compose up -d'."
 
 
@@ -273,6 +274,7 @@ class _ServicePlanner:
         """Name the files that a container has written outside its mounts."""
         paths = set(self._survey.written_paths.get(container.id, ()))
         mount_points = {normpath(mount.destination) for mount in container.mounts}
+        mount_points.update(DOCKER_INIT_PATHS, (normpath(mount.target) for mount in self._template.mounts))
         # Docker also lists the directories that lead to a changed file or to a mount point.
         directories: set[str] = set()
         for path in paths | mount_points:
