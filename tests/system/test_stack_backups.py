@@ -93,3 +93,20 @@ def test_one_server_goes_from_no_backups_to_a_default_backup(tmp_path: Path) -> 
         assert download(shop, "data", view["latest"]) == {"days": b"monday\n"}
         assert view["latest"] in shop.cli("backup", "ls", "shop").stdout
         assert "Nothing is backed up" not in shop.cli("status").stdout
+
+
+def test_a_test_restore_does_not_repeat_a_migration(tmp_path: Path) -> None:
+    with cluster(1, "podman") as lab:
+        lab.start()
+        shop, (agent,) = Stack(lab, "shop", tmp_path), lab.agents
+        # Like ADD COLUMN, it fails the second time.
+        migrate = IDLE | {"command": ["sh", "-c", "busybox mkdir /data/v2"], "restart": "no", "volumes": ["data:/data"]}
+        after_migration = {"migrate": {"condition": "service_completed_successfully"}}
+        app = IDLE | {"volumes": ["data:/data"], "depends_on": after_migration}
+        shop.deploy({"app": app, "migrate": migrate}, data={})
+
+        (host_of(agent).srv / "backups").mkdir()
+        shop.cli("backup", "repository", "set", "default", "/srv/backups")
+
+        result = wait_for_backup(agent)["last_test"]
+        assert (result["error"], result["has_started_services"]) == ("", True)

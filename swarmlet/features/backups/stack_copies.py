@@ -14,6 +14,7 @@ from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backups.core.methods import BackupFailed, find_writers, policy_of
 from swarmlet.features.backups.core.requests import refuse, require_readable_copy
+from swarmlet.features.backups.core.restore_tests import list_completed_services
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.core.cluster import find_refusals, is_available, may_hold_data
 from swarmlet.features.volumes.core.operations import start_operation
@@ -136,20 +137,31 @@ class StackCopier:
             if name in state.volumes:
                 for writer in find_writers(state, state.volumes[name].value):
                     writers[writer.service.id] = writer.service
+        completed_names = list_completed_services(state, test.stack, tested_backups, self._inputs.now)
         servers = []
         for service in writers.values():
             if service.stack == test.stack and service.spec.job is None:
                 servers.append(service)
         services_to_start = []
         if test.mode is RestoreTestMode.START:
-            services_to_start = [service for service in servers if service.spec.replicas and not service.is_stopped]
+            for service in servers:
+                if service.spec.replicas and not service.is_stopped and service.spec.name not in completed_names:
+                    services_to_start.append(service)
         # A dump needs its service to load it, even if the test starts none.
         dump_loaders = servers if any(backup.method.is_dump for backup in tested_backups.values()) else []
         needed_services = services_to_start or dump_loaders
         services = select_services(state, test.stack, [service.id for service in needed_services])
 
         replicas = VolumeUsage(state).group_of(volumes=tested_backups).replicas
-        request = CopyRequest(test.stack, test.name, tested_backups, services, replicas, starts=bool(services_to_start))
+        request = CopyRequest(
+            test.stack,
+            test.name,
+            tested_backups,
+            services,
+            replicas,
+            starts=bool(services_to_start),
+            release=Release(skipped=completed_names),
+        )
         deploy_and_restore = self.build_copy(SourceCluster(state, self._vault), request, required=tested_backups)
         started_service_ids = tuple(service_id(test.name, service.spec.name) for service in services_to_start)
         return deploy_and_restore.merge(

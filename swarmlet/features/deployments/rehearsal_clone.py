@@ -269,7 +269,9 @@ class RehearsalClone:
         lines = []
         with suppress(SwarmletError):
             if verdict := await diagnose_stack(self._agent, self._principal, self.name):
-                lines.append(f"diagnosis: {verdict}")
+                # The clone's generated name would only obscure the services' names.
+                short_verdict = verdict.replace(f"{self.name}.", "")
+                lines.append(f"diagnosis: {short_verdict}")
 
         snapshot = self._agent.take_snapshot()
         failed_tasks = []

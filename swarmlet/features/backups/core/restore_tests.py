@@ -5,7 +5,7 @@ manifest. The test passes once the services that write to those volumes are heal
 """
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.backups.core.methods import policy_of
@@ -15,6 +15,7 @@ from swarmlet.features.volumes.protection.records import build_state_outdated, f
 from swarmlet.features.volumes.protection.schedules import policy_of_set
 from swarmlet.model.backups import (
     ERROR_CHARACTERS_MAX,
+    Backup,
     BackupMethod,
     BackupRequest,
     RestoreTest,
@@ -28,10 +29,12 @@ from swarmlet.model.observed import LimitKind, Phase, TaskStatus
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
-from swarmlet.model.volume_claims import find_initializing_volumes
+from swarmlet.model.volume_claims import find_initializing_volumes, list_written_volumes
 from swarmlet.model.volumes import OperationKind, OperationStep, Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal, services_of_stack
+from swarmlet.workloads.controllers.stacks.deployments import list_skippable_services
+from swarmlet.workloads.controllers.stacks.rollback import require_activated
 
 TESTS_MAX = 2
 """The number of slots for concurrent tests. Each stack runs at most one test at a time."""
@@ -62,6 +65,29 @@ def build_test_start(
         if other.step is RestoreTestStep.PENDING and volume_names & find_set(state, other.stack, other.set_id).keys():
             steps.append(stored.build_delete())
     return merge_all(steps, f"test a backup in {name}")
+
+
+def list_completed_services(
+    state: ClusterState, stack: StackName, backups: Mapping[str, Backup], now: float
+) -> list[str]:
+    """Return the names of the services, such as migrations, whose effects a set of backups already has.
+
+    A test does not run them again, since many migrations fail the second time.
+    """
+    taken_at = min(backup.created_at for backup in backups.values())
+    earlier = [entry for entry in state.list_activated_deployments(stack) if entry.activated_at <= taken_at]
+    if not earlier or stack not in state.stacks:
+        return []
+    deployment = require_activated(state, stack, earlier[-1].number, now)
+
+    names = []
+    for service in list_skippable_services(state, stack):
+        name = service.spec.name
+        has_completed = name in deployment.completed and deployment.services.get(name) == service.spec
+        # A volume that is not in the backup starts empty, and the service may have to fill it.
+        if has_completed and list_written_volumes(state, service) <= backups.keys():
+            names.append(name)
+    return names
 
 
 def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None:
@@ -184,7 +210,7 @@ def _advance_starting_step(inputs: ReconcileInput, stored: Versioned[RestoreTest
     unhealthy = []
     for service in services_of_stack(state, test.name):
         statuses[service] = _find_status(inputs, service)
-        if not _is_healthy(statuses[service]):
+        if not (_is_healthy(statuses[service]) or state.services[service].value.is_skipped):
             unhealthy.append(service)
 
     # A tested service is pending while it is unhealthy, or while one of its volumes is still being initialized.

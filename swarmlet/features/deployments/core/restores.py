@@ -205,16 +205,9 @@ def apply_restore(
 def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Collection[str]) -> tuple[str, ...]:
     """Return the init services and jobs that do not run again, because the restored data has their effects."""
     target = require_deployment_of(point)
-    services = deployments.list_services(after, point.stack)
-    dependency_names: set[str] = set()
-    for service in services:
-        dependency_names.update(service.spec.depends_on)
     names = []
-    for service in services:
+    for service in deployments.list_skippable_services(after, point.stack):
         spec = service.spec
-        # Others need this service to run. If it has exited with status 0, it was shut down, like a database.
-        if spec.name in dependency_names and spec.job is None and not is_init_service(spec):
-            continue
         # The record is from the end of the deployment's time. It may lack a task that went with its node.
         is_required_to_complete = is_init_service(spec) and spec.replicas > 0
         was_healthy = point.status is DeploymentStatus.HEALTHY

@@ -91,6 +91,23 @@ def has_completed(state: ClusterState, service: Service) -> bool:
     return set(_list_exit_codes(state, service)) == {0}  # it has tasks, and all have succeeded
 
 
+def list_skippable_services(state: ClusterState, stack: StackName) -> list[Service]:
+    """Return the services that need not run again on data on which they have completed."""
+    services = list_services(state, stack)
+    dependency_names: set[str] = set()
+    for service in services:
+        dependency_names.update(service.spec.depends_on)
+
+    skippable = []
+    for service in services:
+        spec = service.spec
+        # Others need this service to run. If it has exited with status 0, it was shut down, like a database.
+        must_keep_running = spec.name in dependency_names and spec.job is None and not is_init_service(spec)
+        if not must_keep_running:
+            skippable.append(service)
+    return skippable
+
+
 def refresh_deployment(state: ClusterState, deployment: Deployment, now: float) -> Deployment:
     """Return a stack's current deployment with the outcome that its rollouts prove, and its services' present specs.
 
