@@ -105,13 +105,23 @@ def test_a_viewer_cannot_stop_a_stack(agent: Agent) -> None:
 
 
 def test_a_short_name_with_two_meanings_is_refused(agent: Agent) -> None:
-    agent.cli("deploy", "db", "--no-start")
+    assert "'db' is a service" in error_of(agent, "deploy", "db")
+    agent.cli("deploy", "db.", "--no-start")
+    assert "'db' is a service" in error_of(agent, "rm", "db")
 
     assert "'shop.db' for this project's service, or 'db.'" in error_of(agent, "stop", "db")
     assert "one stack" in error_of(agent, "stop", "shop", "web")
     assert statuses(agent) == {"db": "healthy", "web": "healthy"}
     assert agent.cli("ps", "db.", "-o", "name").stdout == ""
     assert "shop.db:" in agent.cli("explain", "db").stdout, "it takes no stack"
+
+
+def test_the_project_s_name_means_its_stack_although_a_service_has_it_too(agent: Agent, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(COMPOSE.replace("shop", "wiki").replace("web:", "wiki:"))
+    agent.cli("deploy")
+
+    assert "\nwiki: stopped" in agent.cli("stop", "wiki").stdout
+    agent.cli("rm", "wiki")
 
 
 def test_commands_default_to_the_directory_s_stack(agent: Agent) -> None:

@@ -295,7 +295,7 @@ def test_pool_adds_a_node_for_a_task_that_fits_nowhere(reader: Reader) -> None:
     output = reader.sign("Barbara")
 
     (worker,) = reader.cloud.created
-    assert re.search(rf"(?m)^{worker} .* workers .* alive ", output)
+    assert re.search(rf"(?m)^{worker} .* alive .* workers ", output)
     assert worker in {
         task.node
         for task in reader.connect().call(LIST_TASKS, query=TasksQuery(service="guestbook.proxy"))

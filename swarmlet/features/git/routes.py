@@ -40,6 +40,7 @@ from swarmlet.features.git.repository import check_access, generate_keys, scan_h
 from swarmlet.features.git.views import build_follow_views
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.model.access import Permission
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.git import (
     GIT_ATTEMPTS,
@@ -232,6 +233,7 @@ async def approve_commit(call: Call[ForkApprovalRequest]) -> WriteReply:
 
     def build(state: ClusterState) -> Transaction:
         stored = _require_source(state, stack)
+        _check_is_not_held(state, stack, commit)
         # The commit may be the caller's own, in a fork, so approving it needs the same right as building it.
         if stored.value.options.previews:
             _check_may_build(call, stack, stored.value.options)
@@ -239,6 +241,15 @@ async def approve_commit(call: Call[ForkApprovalRequest]) -> WriteReply:
         return stored.build_update(f"git {stack}: {commit} is approved", approved=approved)
 
     return await call.commit(build)
+
+
+def _check_is_not_held(state: ClusterState, stack: str, commit: str) -> None:
+    """Raise `HTTPConflict` for a commit that is held for its risks, which the approval of a fork does not release."""
+    for stored in state.deployments.get(StackName(stack), {}).values():
+        deployment = stored.value
+        if deployment.status is DeploymentStatus.HELD and deployment.commit == commit:
+            command = f"swarmlet approve {stack} {deployment.number}"
+            raise web.HTTPConflict(text=f"this commit is held for its risks: see '{command}'")
 
 
 @routes.handle(endpoints.WEBHOOK)

@@ -9,7 +9,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer, unused_port
 
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.git import GIT_SOURCES, PreviewOptions
+from swarmlet.model.ids import StackName
+from swarmlet.model.transaction import build_write
+from swarmlet.workloads.controllers.stacks.deployments import create_deployment
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import TOKEN
 from tests.dataplane.ingress.ingress_builders import AUTHORITY
@@ -177,3 +181,14 @@ async def test_t4_29_an_approval_does_not_extend_to_builds_that_are_allowed_late
     await follow(api, TOKEN, branch="release", builds=True)
 
     assert not list_approved()
+
+
+async def test_approving_a_held_commit_names_the_command_that_releases_it(api: GuardedApi) -> None:
+    await follow(api, TOKEN)
+    state = api.agent.consensus.replica.state
+    held = create_deployment(state, StackName("shop"), "ada", now=1.0).with_status(DeploymentStatus.HELD, 1.0)
+    await api.agent.consensus.submit(build_write(held.model_copy(update=APPROVAL), None))
+
+    status, refusal = await approve(api, TOKEN)
+
+    assert status == 409 and f"swarmlet approve shop {held.number}" in refusal

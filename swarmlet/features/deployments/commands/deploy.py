@@ -55,6 +55,7 @@ from swarmlet.features.projects.commands.compose_files import (
     ProjectArgument,
     build_encrypted_deploy_request,
 )
+from swarmlet.features.projects.commands.names import resolve_stack
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.commands.images.build_step import (
     NoBuildOption,
@@ -124,7 +125,7 @@ def deploy(
         raise typer.BadParameter("--rehearse starts a clone, so omit --no-start and --dry-run")
 
     check_command = split_service_command(check)
-    stack, project = read_project(files, profile, stack)
+    stack, project = read_project(files, profile, resolve_stack(stack))
     client = connect()
     check_docker_volumes(client, stack, project, accept_risk or [])
     progress = ProgressPrinter()

@@ -23,9 +23,7 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
 
     For a cluster elsewhere it only warns, because the Docker of a laptop usually has development data.
     """
-    if shutil.which("docker") is None or any(
-        view.name == stack and view.deployment for view in client.call(LIST_STACKS)
-    ):
+    if shutil.which("docker") is None:
         return
     names: set[str] = set()
     for spec in check_stack(stack, project).services.values():
@@ -34,8 +32,9 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
                 names.add(mount.source)
     if names:
         names &= _list_docker_volumes()
-    if names:
-        names -= {volume.name for volume in client.call(LIST_VOLUMES) if volume.lock != ADOPTION_LOCK}
+    if not names or any(view.name == stack and view.deployment for view in client.call(LIST_STACKS)):
+        return
+    names -= {volume.name for volume in client.call(LIST_VOLUMES) if volume.lock != ADOPTION_LOCK}
     open_names = sorted(name for name in names if f"{RiskKind.DETACHES_DATA}:{name}" not in accepted)
     if not open_names:
         return

@@ -14,6 +14,7 @@ from swarmlet.features.projects.commands.compose_files import (
     ProjectArgument,
     build_encrypted_deploy_request,
 )
+from swarmlet.features.projects.commands.names import resolve_stack
 from swarmlet.features.stacks.commands.images.build_step import NoBuildOption, PullOption, with_built_images
 from swarmlet.features.stacks.commands.variables import read_project
 
@@ -38,7 +39,7 @@ def plan(
     Shows the affected services, tasks, nodes, images and risks. Exits with 1 if the deployment would be rejected or
     would not converge.
     """
-    stack, project = read_project(files, profile, stack)
+    stack, project = read_project(files, profile, resolve_stack(stack))
     client = connect()
     if not no_build:
         project = with_built_images(client, stack, project, ProgressPrinter(), None, is_dry_run=True)

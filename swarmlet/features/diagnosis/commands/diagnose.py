@@ -18,7 +18,7 @@ from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, GET_DIAGNOSIS_BUNDLE, TIMEOUT_S, TargetQuery
 from swarmlet.features.diagnosis.schema.diagnose import DiagnosisView, FailureCauseView
 from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
-from swarmlet.features.projects.commands.names import resolve_observed_target
+from swarmlet.features.projects.commands.names import resolve_target
 
 NO_CAUSE = "not named, since no measurement supports one"
 app = typer.Typer()
@@ -26,7 +26,7 @@ TargetArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="[STACK[.SERVICE]|TASK|NODE]",
-        callback=resolve_observed_target,
+        callback=resolve_target,
         help="The stack, service, task or node to examine. Default: this directory's project, or else all.",
         autocompletion=complete_names(LIST_STACKS, LIST_SERVICES, LIST_TASKS, LIST_NODES),
     ),

@@ -186,7 +186,7 @@ def approve(
     """
     stack = choose_leading_stack(stacks)
     reply = connect().call(endpoints.APPROVE, stack, body=build_validated_request(ForkApprovalRequest, commit=commit))
-    print_result(reply, f"{stack}: {commit} is approved; see 'swarmlet git status -A'")
+    print_result(reply, f"{stack}: a fork's pull request with {commit} may get a preview; see 'swarmlet git status -A'")
 
 
 @app.command()

@@ -1,8 +1,8 @@
 """Resolve the names of stacks and services that commands take. In a project's directory, `web` means `PROJECT.web`.
 
 A name is expanded only if the project's deployed stack has such a service, and never if it has another meaning too.
-A trailing dot selects that other meaning. Elsewhere names are passed on unchanged, and the cluster is asked about
-them only after a command has failed.
+A trailing dot selects that other meaning. The project's own name means its stack wherever a stack is allowed.
+Elsewhere names are passed on unchanged, and the cluster is asked about them only after a command has failed.
 """
 
 import os
@@ -19,6 +19,7 @@ from swarmlet.cli.options import CONTEXT
 from swarmlet.errors import ActionFailed, SwarmletError
 
 _UNRESOLVED: ContextVar[tuple[str, ...]] = ContextVar("names without a stack", default=())
+_LITERAL_NAME = re.compile(r"(\w.*)\.")
 _SLOT_SUFFIX = re.compile(r"\.[0-9]+$")
 SUGGESTIONS_MAX = 3
 
@@ -48,10 +49,12 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
         ActionFailed: If the name could mean a service of the project as well as something else.
     """
     # A trailing dot means that the name must not be expanded with the project's stack.
-    if literal := re.fullmatch(r"(\w.*)\.", name):
+    if literal := _LITERAL_NAME.fullmatch(name):
         return literal[1]
 
     project = find_project()
+    if takes_stack and name == project:
+        return name  # also if a service has this name, as is common: printed commands name the stack this way
     if project is not None:
         services = _list_services()
         full_name = f"{project}.{name}"
@@ -60,10 +63,27 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
             has_other_meaning = name in stacks or _is_listed(name, services)
             if has_other_meaning:
                 remedy = f"write '{full_name}' for this project's service, or '{name}.' for the other"
-                raise ActionFailed("AmbiguousName", f"'{name}' is also the name of, or in, a stack: {remedy}")
+                raise ActionFailed("AmbiguousName", f"'{name}' has two meanings here: {remedy}")
             return full_name
     # Remember the name, so that `suggest_full_names` can offer alternatives if the command does not find it.
     _UNRESOLVED.set((*_UNRESOLVED.get(), name))
+    return name
+
+
+def resolve_stack(name: str | None) -> str | None:
+    """Return the name for a command that takes only a stack, where Compose's takes services.
+
+    Raises:
+        ActionFailed: If it names a service of the deployed project. `deploy web` would start a second stack.
+    """
+    if name is None:
+        return None
+    if literal := _LITERAL_NAME.fullmatch(name):
+        return literal[1]
+    project = find_project()
+    if project not in (None, name) and f"{project}.{name}" in _list_services():
+        remedy = f"leave it out for the stack {project}, or write '{name}.' for another stack with this name"
+        raise ActionFailed("AmbiguousName", f"'{name}' is a service, but this command takes a whole stack: {remedy}")
     return name
 
 
@@ -79,17 +99,6 @@ def resolve_target(context: typer.Context, name: str | None) -> str | None:
     if is_shell_completion or name is None:
         return name
     return resolve_name(name, takes_stack=True)
-
-
-def resolve_observed_target(context: typer.Context, name: str | None) -> str | None:
-    """Resolve the argument of a command that only reads. The project's own name then means its whole stack.
-
-    A service often has the name of its project, and the stack's output includes that service's.
-    """
-    is_shell_completion = context.resilient_parsing
-    if not is_shell_completion and name is not None and name == find_project():
-        return name
-    return resolve_target(context, name)
 
 
 def require_project(remedy: str = "name a stack") -> str:

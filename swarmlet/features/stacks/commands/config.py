@@ -19,7 +19,9 @@ from swarmlet.cli.output import (
     print_if_machine_readable,
 )
 from swarmlet.compose import (
+    CachingLookup,
     ComposeError,
+    ComposeInputs,
     ComposeSource,
     ComposeWarning,
     ParsedStack,
@@ -107,6 +109,7 @@ def _print_resolved_file(stack: str | None, paths: Sequence[Path], profiles: Seq
     stack, inputs = read_compose_files(paths, profiles, stack=stack)
     parsed = check_stack(stack, inputs)
     if parsed.errors:
+        _note_stored_variables(inputs)
         parsed.errors[0].others = parsed.errors[1:]
         raise parsed.errors[0]
 
@@ -136,10 +139,22 @@ def _check_files(
     first, *others = inputs.sources
     renamed_first = ComposeSource(names[0], first.text)
     checked = check_stack(stack, replace(inputs, sources=(renamed_first, *others)))
+    if checked.errors:
+        _note_stored_variables(inputs)
     errors = checked.errors or _check_admission(checked, applies_policy)
     findings = [_make_finding(Severity.ERROR, error) for error in errors]
     findings += [_make_finding(Severity.WARNING, warning) for warning in checked.warnings]
     return ComposeCheckView(files=names, accepted=not errors, findings=findings)
+
+
+def _note_stored_variables(inputs: ComposeInputs) -> None:
+    """Say that a variable which is missing here may be stored, so that nobody overwrites it on an error's advice."""
+    assert isinstance(inputs.variables, CachingLookup)
+    has_missing_variable = not inputs.variables.requested.issubset(inputs.variables)
+    if has_missing_variable and not is_machine_readable():
+        print(
+            "note: 'config' does not read the variables that the cluster stores: use 'swarmlet plan'", file=sys.stderr
+        )
 
 
 def _check_admission(checked: ParsedStack, applies_policy: bool) -> list[ComposeError]:

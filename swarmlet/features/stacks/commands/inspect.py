@@ -11,7 +11,7 @@ from swarmlet.cli.output import print_document
 from swarmlet.cli.targets import is_task_name, require_single_task
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.diagnosis.endpoints import GET_TASK_SNAPSHOT
-from swarmlet.features.projects.commands.names import require_project, resolve_observed_target
+from swarmlet.features.projects.commands.names import require_project, resolve_target
 from swarmlet.features.stacks.commands.deployed_settings import (
     DeployedSettingsOption,
     fetch_deployed_settings,
@@ -28,7 +28,7 @@ def inspect(
         str | None,
         typer.Argument(
             metavar="STACK|STACK.SERVICE|TASK",
-            callback=resolve_observed_target,
+            callback=resolve_target,
             help="What to inspect. Default: this directory's stack.",
             autocompletion=complete_names(LIST_STACKS, LIST_SERVICES, LIST_TASKS),
         ),

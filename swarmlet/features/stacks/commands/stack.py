@@ -20,7 +20,7 @@ from swarmlet.cli.output import (
 from swarmlet.cli.waiting import DetachOption
 from swarmlet.errors import ActionFailed
 from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
-from swarmlet.features.projects.commands.names import require_project
+from swarmlet.features.projects.commands.names import require_project, resolve_stack
 from swarmlet.features.stacks.endpoints import REMOVE_STACK
 from swarmlet.features.volumes.commands.operations import (
     MANAGED_CLASSES,
@@ -68,7 +68,7 @@ def remove(
     # In a script, `swarmlet rm $PREVIEW` with an unset variable must not remove the project's own stack.
     if stack is None and not (yes or DRY_RUN.get() or is_interactive()):
         raise typer.BadParameter("name the stack or pass --yes, because there is no terminal to ask on")
-    stack = stack or require_project()
+    stack = resolve_stack(stack) or require_project()
     client = connect()
     # Whether it is a clone matters only for --volumes and for the confirmation question. Otherwise skip the request.
     is_clone = False

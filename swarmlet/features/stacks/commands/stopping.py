@@ -137,7 +137,8 @@ def _control(
 def _resolve_targets(targets: list[str] | None) -> list[str]:
     if not targets:
         return [require_project()]
-    return [resolve_name(target, takes_stack=True) for target in targets]
+    # Among several names, each is a service.
+    return [resolve_name(target, takes_stack=len(targets) == 1) for target in targets]
 
 
 def _split_names(full_names: list[str]) -> tuple[str, list[str]]:

@@ -179,3 +179,15 @@ def test_deploy_reports_all_missing_secrets_before_it_builds(
     print_error(done.exception)
     errors = capsys.readouterr().err
     assert "'UNSET_PASSWORD' is not set" in errors and "absent.txt is missing" in errors
+
+
+@pytest.mark.parametrize("command", ["config", "config --quiet"])
+def test_config_says_that_a_missing_variable_may_be_stored(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: 'web:${STORED_TAG:?}'}}")
+    monkeypatch.chdir(tmp_path)
+
+    done = CliRunner().invoke(app, command)
+
+    assert done.exit_code == 1 and "use 'swarmlet plan'" in done.stderr
