@@ -228,7 +228,25 @@ FOLLOW = {
     },
     "checks_access": False,
 }
+TEMPLATE_SERVICE = {"image": image.NAME, "environment": ["SETTING=${SETTING:?}"], "deploy": {"replicas": 0}}
+INSTALLATION = {
+    "template": {
+        "format": "coolify",
+        "name": private("templatename"),
+        "compose": json.dumps({"services": {"app": TEMPLATE_SERVICE}}) + f"\n# {private('templatecomment')}",
+        "manifest": private("templatemanifest"),
+        "description": private("templatedescription"),
+        "tags": [private("templatetag")],
+        "documentation": f"https://{private('templatepage')}.test",
+        "source": f"https://git.invalid/{private('templatesource')}",
+        "licence": private("templatelicence"),
+    },
+    "domain": f"{private('templatedomain')}.test",
+    "values": {"SETTING": private("templatesetting")},
+}
 REQUESTS = [
+    Request("PATCH /v1/stacks/{stack}/env", (STACK,), {"env_file": f"PASTED={private('pasted')}"}),
+    Request("POST /v1/stacks/{stack}/template", (public("installed"),), INSTALLATION),
     Request("PATCH /v1/stacks/{stack}/env", (STACK,), {"values": {"STORED": private("stored"), public("name"): "a"}}),
     Request("PATCH /v1/stacks/{stack}/env", (STACK,), {"generate": [public("generated")]}),
     Request(

@@ -68,6 +68,7 @@ def test_every_listing_prints_in_every_format(address: str) -> None:
         if any("--watch" in param.opts for param in command.params)
     }
     del listings["auth oidc inspect"]  # this cluster has no provider
+    del listings["template search"]  # it reads a catalogue, and not the cluster
 
     listings |= {"job inspect": "shop.once", "history": "shop", "env ls": "--stack shop"}
 

@@ -51,6 +51,7 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "git status": "later",
     "env ls": "--stack shop",
     "kubernetes export": "shop",
+    "template search": f"--from {Path(__file__).parents[1]}/system/applications/templates",
     "explain": "shop.web",
     "task output": "{report}",
     "job inspect": "shop.report",

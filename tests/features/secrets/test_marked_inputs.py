@@ -36,7 +36,7 @@ UNMARKED_IN_REQUESTS = {
         "ApprovalRequest ForkApprovalRequest "
         "BackupDownloadRequest BackupRestoreRequest.backup BackupRestoreRequest.node BackupRunRequest "
         "BackupTestRequest DatabaseImportRequest DeployRequest.built DeployRequest.commit DeployRequest.digests "
-        "DeploymentIntent.commit StackRollbackRequest "
+        "DeploymentIntent.commit StackRollbackRequest InstallRequest.commit InstallRequest.template Template.commit "
         "DeployRequest.edits ImagePullRequest ReleaseRequest ScanRequest ServiceSelection TaintRemoval UpgradeRequest "
         "RebootRequest CheckRequest UpdateRequest.services UpdateRequest.to "
         "RestoreRequest.repository RestoreRequest.id VariablesChange.expected VolumeCreateRequest.node "
@@ -58,7 +58,8 @@ UNMARKED_IN_REQUESTS = {
         "ClaimMappingRequest OidcClient OidcProviderRequest FollowRequest.forge_url FollowRequest.token"
     ),
     "it goes to one node, and not into the store": (
-        "BuildRequest DebugRequest DownloadRequest ExecRequest ForwardRequest PortProbe UploadRequest"
+        "BuildRequest DebugRequest DownloadRequest ExecRequest ForwardRequest PortProbe UploadRequest HostPullRequest "
+        "InstallRequest.source SearchRequest"
     ),
 }
 

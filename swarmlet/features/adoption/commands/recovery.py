@@ -63,7 +63,7 @@ def settle(client: ApiClient, journal: Journal, *, may_finish: bool) -> None:
 def describe_success(journal: Journal) -> list[str]:
     """Return the lines that end an adoption, with the commands that go back to Docker."""
     lines = [
-        f"swarmlet serves {journal.stack}. Docker's containers are stopped, and no longer start at boot.",
+        f"{journal.stack} is now served by swarmlet. Docker's containers are stopped, and no longer start at boot.",
         "Docker's data is untouched. To go back to it, WITHOUT the writes from now on, run:",
         f"  swarmlet rm {journal.stack}",
     ]
