@@ -1,6 +1,7 @@
 """The leader's decisions about backups, on the simulated cluster. Its volume `data0` starts on node `a`."""
 
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
@@ -9,7 +10,7 @@ from swarmlet.features.backups.core.access import STATE_PATH, derive_password, m
 from swarmlet.features.backups.core.listings import Location, merge_listings
 from swarmlet.features.backups.core.methods import choose_method
 from swarmlet.features.backups.core.recovery import COPIED_DISK, plan_cluster_restore
-from swarmlet.features.backups.core.requests import build_backup_restore, build_repository_removal
+from swarmlet.features.backups.core.requests import build_backup_request, build_backup_restore, build_repository_removal
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.retention import select_expired, select_expired_sets
 from swarmlet.features.backups.core.scheduler import RETRIES, RETRY_DELAY_S
@@ -18,6 +19,7 @@ from swarmlet.features.volumes.protection.records import list_sets, records_of
 from swarmlet.model.backups import (
     BackupMethod,
     BackupPolicy,
+    BackupRequest,
     Retention,
     VolumeBackups,
 )
@@ -130,7 +132,7 @@ def test_a_failed_test_restore_is_a_problem_until_one_passes() -> None:
     assert problem_kinds(sim) == []
 
 
-def test_a_run_ends_when_its_volume_changes_and_its_late_result_is_ignored() -> None:
+def test_a_run_starts_again_when_its_volume_changes_and_its_late_result_is_ignored() -> None:
     sim = cluster_with(HOOK)
     run = start_run(sim)
     assert build_result(sim.state, B, RunResult(run=run.id), sim.now) is None
@@ -138,8 +140,36 @@ def test_a_run_ends_when_its_volume_changes_and_its_late_result_is_ignored() -> 
     sim.request(lambda inputs: build_move(inputs, DATA, C))
     sim.settle()
 
-    assert "moved, restored or removed" in lead(sim).error
+    retry = lead(sim).run
+    assert retry is not None and (retry.node, retry.is_requested) == (C, False)
+    assert problem_kinds(sim) == []
     assert build_result(sim.state, A, RunResult(run=run.id), sim.now) is None
+
+
+def test_a_requested_run_that_fails_during_a_move_is_requested_again() -> None:
+    sim = cluster_with(HOOK)
+    sim.commit(build_backup_request(sim.state, sim.volume().stack, BackupRequest(), sim.now))
+    run = start_run(sim)
+
+    sim.request(lambda inputs: build_move(inputs, DATA, C))
+    report(sim, run, error="the container has stopped")
+    assert (lead(sim).run, problem_kinds(sim)) == (None, [])
+    sim.settle()
+
+    retry = lead(sim).run
+    assert retry is not None and (retry.node, retry.is_requested) == (C, True)
+
+
+def test_a_backup_that_moves_keep_interrupting_becomes_overdue() -> None:
+    sim = cluster_with(HOOK)
+    start_run(sim)
+
+    for node in (C, A):
+        sim.request(partial(build_move, name=DATA, node=node))
+        sim.settle()
+        lead(sim, DAY_S / 2)
+
+    assert problem_kinds(sim) == ["overdue"]
 
 
 def test_a_worker_opens_only_the_repository_of_its_present_run_or_restore() -> None:
@@ -191,14 +221,14 @@ def test_a_pending_restore_does_not_replace_data_that_has_arrived_since() -> Non
     assert problem_kinds(sim) == ["failed"]
 
 
-def test_a_run_that_a_restore_interrupts_has_failed() -> None:
+def test_a_run_that_a_restore_interrupts_has_not_failed() -> None:
     sim = cluster_with(HOOK)
     report(sim, start_run(sim))
     start_run(sim)
 
     sim.commit(build_backup_restore(sim.inputs, DATA, "latest").transaction)
 
-    assert (lead(sim).run, lead(sim).error) == (None, "it was interrupted by a restore")
+    assert (lead(sim).run, lead(sim).error) == (None, "")
 
 
 def test_a_volume_owns_the_backups_of_the_volumes_that_it_was_restored_from() -> None:

@@ -208,7 +208,7 @@ def test_a_new_volume_starts_a_backup_of_the_whole_stack() -> None:
     assert run is not None and run.set_size == 2
 
 
-def test_a_restore_of_one_volume_fails_the_whole_run() -> None:
+def test_a_restore_of_one_volume_ends_the_whole_run() -> None:
     sim = two_node_stack()
     report(sim, start_run(sim))
     start_run(sim)
@@ -219,7 +219,7 @@ def test_a_restore_of_one_volume_fails_the_whole_run() -> None:
     lead(sim)
 
     assert [ref.name for ref in restore.operation.volumes] == [DATA]
-    assert (record(sim, UPLOADS).run, record(sim, UPLOADS).error) == (None, "it was interrupted by a restore")
+    assert (record(sim, UPLOADS).run, record(sim, UPLOADS).error) == (None, "")
 
 
 def test_a_mounted_volume_is_not_backed_up_alone() -> None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from swarmlet.features.backups.core.methods import list_restored_together, policy_of
 from swarmlet.features.backups.core.restore_tests import build_test_start
+from swarmlet.features.backups.core.results import interrupt_run
 from swarmlet.features.volumes.core.cluster import is_available, may_hold_data, node_name
 from swarmlet.features.volumes.core.operations import NewOperation
 from swarmlet.features.volumes.core.requests import build_restore, choose_node, new_volume
@@ -217,7 +218,8 @@ def build_restore_marks(state: ClusterState, operation: VolumeOperation) -> Tran
     for stored in records_of(state).values():
         record = stored.value
         if record.stack == operation.stack and record.volume_name in restored_names:
-            record_writes.append(build_record_write(state, record.model_copy(update=interrupt_run(record) | fields)))
+            updates = interrupt_run(state, record) | fields
+            record_writes.append(build_record_write(state, record.model_copy(update=updates)))
     return merge_all(record_writes)
 
 
@@ -339,14 +341,6 @@ def build_backup_removal(state: ClusterState, stack: StackName, set_id: str, now
         }
         steps.append(stored.build_update(**fields))
     return merge_all(steps, f"remove backup {backup_set.id} of {stack}")
-
-
-def interrupt_run(record: VolumeBackups) -> dict[str, object]:
-    """Return the field updates that abort a volume's running backup, which would supersede the restored backup."""
-    if record.run is None:
-        return {}
-    stored_parts = (record.run.backup,) if record.run.backup else ()
-    return {"run": None, "error": "it was interrupted by a restore", "discarded": (*record.discarded, *stored_parts)}
 
 
 def build_repository_removal(state: ClusterState, name: str) -> Transaction:

@@ -32,7 +32,7 @@ from swarmlet.model.quantities import format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import writes_to
-from swarmlet.model.volumes import Volume
+from swarmlet.model.volumes import OperationKind, Volume
 
 SHRINK_FACTOR = 3
 """A backup is suspect if the previous one was this many times as large."""
@@ -75,6 +75,10 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
     if not assigned or is_repeated:
         return None
 
+    # A move or restore stops the volume's tasks and replaces its files, which makes the node's work fail.
+    if result.error and (is_overtaken(state, parts) or _is_being_moved_or_restored(state, parts)):
+        return build_run_interruption(state, parts)
+
     stored, run = assigned[0]
     # If a dump that swarmlet chose by itself has failed, fall back on a backup of the volume's files.
     if result.error and run.is_automatic and run.method.is_dump:
@@ -99,6 +103,49 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
         }
         updates.append(stored.build_update(run=run.model_copy(update=fields)))
     return merge_all(updates)
+
+
+def is_overtaken(state: ClusterState, parts: RunParts) -> bool:
+    """Return whether a volume of a run was moved, restored or removed since the run began."""
+    for stored, part in parts:
+        if len(parts) != part.set_size:
+            return True  # a restore has ended another part
+        volume = state.volumes.get(stored.value.name)
+        if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
+            return True
+    return False
+
+
+def _is_being_moved_or_restored(state: ClusterState, parts: RunParts) -> bool:
+    for stored, _ in parts:
+        operation = state.operation_of(state.volumes[stored.value.name].value)
+        if operation and operation.kind in (OperationKind.MOVE, OperationKind.RESTORE):
+            return True
+    return False
+
+
+def build_run_interruption(state: ClusterState, parts: RunParts) -> Transaction:
+    """End a run that a move, restore or removal has overtaken. That is no failure."""
+    updates = [stored.build_update(**interrupt_run(state, stored.value)) for stored, _ in parts]
+    first_record, _ = parts[0]
+    return merge_all(updates, f"backup of {first_record.value.stack} was interrupted by a change of its volumes")
+
+
+def interrupt_run(state: ClusterState, record: VolumeBackups) -> dict[str, object]:
+    """Return the field updates that abort a volume's running backup, and make it due again."""
+    run = record.run
+    if run is None:
+        return {}
+    fields: dict[str, object] = {"run": None}
+    if run.backup:
+        fields["discarded"] = (*record.discarded, run.backup)[-BACKUPS_MAX:]
+    if not run.is_requested:
+        # A request would not wait for a deployment's outcome, and would accept a suspect size.
+        fields["scheduled_at"] = 0.0
+    elif record.name in state.volumes and record.request is None:
+        request = BackupRequest(repository=run.repository, is_standalone=run.is_standalone, is_tested=run.is_tested)
+        fields["request"] = request
+    return fields
 
 
 def build_run_failure(parts: RunParts, now: float, error: str) -> Transaction:

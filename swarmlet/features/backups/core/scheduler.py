@@ -22,9 +22,11 @@ from swarmlet.features.backups.core.results import (
     RunParts,
     build_failure,
     build_run_failure,
+    build_run_interruption,
     build_success,
     describe_failure,
     find_runs,
+    is_overtaken,
 )
 from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
 from swarmlet.features.volumes.core.requests import build_snapshot_set
@@ -503,7 +505,9 @@ def _start_snapshots(
 
 
 def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | None:
-    """Fail a backup run that cannot complete, take it to its next stage, or record its set."""
+    """End a backup run that cannot complete, take it to its next stage, or record its set."""
+    if is_overtaken(inputs.state, parts):
+        return build_run_interruption(inputs.state, parts)
     if error := _find_run_error(inputs, parts):
         return build_run_failure(parts, inputs.now, error)
     runs = [part for _, part in parts]
@@ -519,13 +523,7 @@ def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | Non
 def _find_run_error(inputs: ReconcileInput, parts: RunParts) -> str:
     """Return why a run cannot complete, or an empty string."""
     state = inputs.state
-    for stored, part in parts:
-        name = stored.value.name
-        volume = state.volumes.get(name)
-        if len(parts) != part.set_size:
-            return "it was interrupted by a restore"
-        if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
-            return f"volume {name} was moved, restored or removed during the backup"
+    for _, part in parts:
         if part.backup:
             continue
         # If only the node's agent is away, it may return and repeat its parts, so wait for the run's whole timeout. If
