@@ -65,3 +65,23 @@ def test_backup_is_restored_with_a_deployment_that_has_left_the_history(tmp_path
         voter.cli("rm", "shop", "--volumes", "--yes")
         voter.cli("restore", "shop", "--at", "now", "--as", "drill", timeout_s=180)
         assert read_stack(voter, "drill", tmp_path) == (str(ACTIVATED_KEPT_MAX + 2), b"tuesday")
+
+
+def test_a_removed_stack_is_restored_with_its_variables_and_source(tmp_path: Path) -> None:
+    (tmp_path / "rows").write_text("monday")
+    with cluster(2, "process", workers=1) as two:
+        two.start()
+        voter, worker = two.agents
+        voter.cli("volume", "import", "shop_data", str(tmp_path), "--node", worker.name)
+        voter.cli("env", "set", "--stack", "shop", "PASSWORD=generated", "DOMAIN=old.example")
+        deploy(voter, 1)
+        voter.cli("backup", "shop", timeout_s=180)
+        voter.cli("rm", "shop", "--volumes", "--yes")
+        voter.cli("env", "set", "--stack", "shop", "DOMAIN=new.example")
+
+        restore = voter.cli("restore", "shop", "--at", "now", "--yes", timeout_s=180)
+
+        variables = voter.cli("env", "ls", "--stack", "shop", "--reveal").stdout
+        assert "generated" in variables and "new.example" in variables
+        assert "present value of DOMAIN" in restore.stdout + restore.stderr
+        assert "RELEASE=1" in str(voter.get("/v1/stacks/shop/source")["files"])

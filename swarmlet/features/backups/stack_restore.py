@@ -6,7 +6,7 @@ gets what the deployment refers to:
 
 1. the records of its backups;
 2. the pushed and loaded images and the uploaded files that the registry lacks;
-3. its secrets and configs, in the transaction that begins the restore.
+3. its secrets and configs, and a removed stack's stored variables, in the transaction that begins the restore.
 
 None of them changes a running service, so a restore that fails can simply be repeated.
 """
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.call import Call
 from swarmlet.cluster.pki.text_keys import StateKeyring
-from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
 from swarmlet.features.backups.core.access import STATE_PATH
 from swarmlet.features.backups.core.methods import BackupFailed
@@ -50,6 +50,7 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
 from swarmlet.model.backups import VolumeBackups
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.images import ImageManifest
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretKind, StateKey
@@ -59,6 +60,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import admit_stack
+from swarmlet.workloads.encryption.sources import decrypt_source, encrypt_source
 from swarmlet.workloads.encryption.templates import encrypt_templates
 
 
@@ -78,6 +80,16 @@ class SavedStack(NamedTuple):
     location: StateLocation
     records: list[VolumeBackups]
     """The stack's backups: those in the repository, and those that this cluster knows."""
+
+    def import_source(self, state: ClusterState, vault: Vault, key: StateKey, deployment: Deployment) -> str:
+        """Return a saved deployment's source, encrypted for this cluster; empty if it is unknown or unreadable."""
+        if not deployment.source:
+            return ""
+        try:
+            source = decrypt_source(self.cluster.state, self.cluster.vault, self.name, deployment.source)
+        except (NoDataKey, SecretUndecryptable):
+            return ""  # the services run without it
+        return encrypt_source(state, vault, key, self.name, source)
 
 
 class SavedServices:

@@ -49,6 +49,37 @@ def build_variables_copy(state: ClusterState, vault: Vault, parent: StackName, c
     return transaction
 
 
+def build_variables_restore(
+    state: ClusterState, vault: Vault, stack: StackName, saved_state: ClusterState, saved_vault: Vault, now: float
+) -> tuple[Transaction, list[str]]:
+    """Return the transaction that adds the variables that a stack has only in a saved state, and notes on the others.
+
+    Raises `NoDataKey` or `AdmissionError`.
+    """
+    saved = saved_state.tables[STACK_VARIABLES].objects.get(stack)
+    if saved is None:
+        return Transaction((), ()), []
+    # The data is restored even if the saved cluster had lost the key to its variables.
+    ciphertext = saved.value.values
+    is_readable = ciphertext is not None and not saved_vault.is_data_key_missing(saved_state, ciphertext)
+    saved_values = _decrypt_values(saved_state, saved_vault, saved.value) if is_readable else {}
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    present_names = list_variable_names(state, stack)
+    present_values = _decrypt_values(state, vault, stored.value) if stored else {}
+
+    restored_values = {}
+    notes = []
+    for name in saved.value.names:
+        if name not in present_names and name in saved_values:
+            restored_values[name] = saved_values[name]
+        elif name not in present_names:
+            notes.append(f"The backup lacks the value of {name}. Set it with 'swarmlet env set' before you deploy.")
+        elif name in saved_values and saved_values[name] != present_values.get(name):
+            notes.append(f"The present value of {name} is kept, although the backup has another.")
+    transaction, _ = build_variables_change(state, vault, stack, restored_values, now)
+    return transaction, notes
+
+
 def build_variables_change(
     state: ClusterState, vault: Vault, stack: StackName, changes: Mapping[str, str | None], now: float
 ) -> tuple[Transaction, list[str]]:

@@ -39,6 +39,8 @@ class ImportedStack(NamedTuple):
     services: Mapping[str, ServiceSpec]
     """The specs of its deployment, with this cluster's secrets and keys."""
     volumes: Mapping[str, Versioned[Volume]]
+    source: str = ""
+    """The `Deployment.source`, encrypted with this cluster's key."""
 
 
 class RestorePlan(NamedTuple):
@@ -332,6 +334,8 @@ def _plan_imported_deployment(
     is_in_history = namesake is not None and namesake.value.created_at == target.created_at
     fields = {
         "services": dict(imported.services),
+        "source": imported.source,
+        "is_edit": target.is_edit,
         "commit": target.commit,
         "message": target.message,
         "commit_author": target.commit_author,

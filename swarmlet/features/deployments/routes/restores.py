@@ -36,12 +36,14 @@ from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.quantities import format_time
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import ensure_state_key
+from swarmlet.workloads.encryption.variables import build_variables_restore
 
 EARLIER_STATES_MAX = 3
 """How many further saved states a request reads, if the newest one no longer has a backup's deployment."""
@@ -220,7 +222,8 @@ class _Restore:
         saved_services = self._saved_services
         if saved_services is not None:
             services, imports = saved_services.build_import(inputs, self._key)
-            imported = self._describe_import(services)
+            imported = self._describe_import(services)._replace(source=self._import_source(inputs, point))
+        variables, variable_notes = self._import_variables(inputs)
         plan = restores.plan_point_restore(inputs, point, call.principal.name, self._intent.selector.words, imported)
 
         summary = f"{self._stack} goes back to {_describe_point(point)}."
@@ -234,6 +237,7 @@ class _Restore:
             summary=summary,
             notes=[
                 *plan.notes,
+                *variable_notes,
                 *self._describe_outdated_state(point),
                 *(saved_services.warnings if saved_services else ()),
             ],
@@ -249,7 +253,7 @@ class _Restore:
         # use a network or a volume that the stack has lost since.
         activation = build_rollback(state.after(imports), plan.deployment, inputs.now)
         check_tenant_isolation(state, call.principal, activation)
-        start = restores.build_restore_start(inputs, plan)
+        start = restores.build_restore_start(inputs, plan).merge(variables)
         if saved_services is not None:
             start = saved_services.merge_into(state, start)
         return Decision(reply, start, start.merge(activation))
@@ -304,6 +308,23 @@ class _Restore:
     def _describe_import(self, services: Mapping[str, ServiceSpec]) -> ImportedStack:
         assert self._saved is not None
         return ImportedStack(services, self._saved.cluster.state.volumes)
+
+    def _import_source(self, inputs: ReconcileInput, point: RestorePoint) -> str:
+        """Return the source of a saved deployment for this cluster. A dry run has no key, and needs no source."""
+        assert self._saved is not None
+        if self._key is None:
+            return ""
+        deployment = restores.require_deployment_of(point)
+        return self._saved.import_source(inputs.state, self._call.agent.vault, self._key, deployment)
+
+    def _import_variables(self, inputs: ReconcileInput) -> tuple[Transaction, list[str]]:
+        """Return the transaction that brings back a removed stack's stored variables, and notes for the user."""
+        # A stack that exists has its variables, except those that were unset on purpose.
+        if self._saved is None or self._stack in inputs.state.stacks:
+            return NOTHING, []
+        saved = self._saved.cluster
+        vault = self._call.agent.vault
+        return build_variables_restore(inputs.state, vault, self._stack, saved.state, saved.vault, inputs.now)
 
     def _describe_outdated_state(self, point: RestorePoint) -> list[str]:
         """Warn if the deployment is from a state that was saved before the backup, and may have been replaced."""
