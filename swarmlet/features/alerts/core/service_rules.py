@@ -29,6 +29,7 @@ from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import CrashLoopAction, ServiceMode
 from swarmlet.workloads.controllers.services import outage
+from swarmlet.workloads.controllers.stacks.deployments import is_rollback_accepted
 from swarmlet.workloads.controllers.view.task import slot_key
 
 STARTUP_GRACE_S = 120.0
@@ -99,6 +100,8 @@ class ServiceAlertRules:
             number = rollout.number
             outcome = f"is paused: {rollout.reason}"
         elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:
+            if is_rollback_accepted(self._context.state, self._service.stack, rollout):
+                return
             number = previous.value.number
             outcome = f"goes {rollout.reason}"  # a rollback's reason begins with "back to revision N"
         else:

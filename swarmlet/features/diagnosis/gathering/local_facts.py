@@ -31,6 +31,7 @@ from swarmlet.model.service.job import RunState
 from swarmlet.model.spec import ServiceMode, ServiceSpec
 from swarmlet.model.volume_claims import blocking_operation
 from swarmlet.workloads.admission.policies.summary import diff_policy_summaries, summarize_policy
+from swarmlet.workloads.controllers.stacks.deployments import is_rollback_accepted
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.scheduler.filters import data_locality
@@ -270,6 +271,8 @@ def _find_failed_attempt(snapshot: ClusterSnapshot, service: Service) -> tuple[s
     # A rollback is a revision of its own, so the revision that failed has the preceding number.
     rollout = state.rollouts.get(service.id)
     if rollout is not None and rollout.value.rollback and snapshot.now - rollout.value.started_at < RELEVANT_FOR_S:
+        if is_rollback_accepted(state, service.stack, rollout.value):
+            return "", ""
         rolled_back = state.history.get(service.id, {}).get(rollout.value.number - 1)
         if rolled_back is not None and rolled_back.value.outcome is RevisionOutcome.FAILED:
             return rollout.value.reason, rolled_back.value.revision

@@ -308,6 +308,20 @@ def _is_withdrawn(failed: Deployment, requests: Iterable[Deployment]) -> bool:
     return False
 
 
+def is_rollback_accepted(state: ClusterState, stack: StackName, rollback: Rollout) -> bool:
+    """Return whether a deploy has followed a service's rollback, which is still the service's latest rollout.
+
+    Such a deploy has asked for the revision that runs, and so given up the failed one.
+    """
+    for request in _list_requests_newest_first(state, stack):
+        if request.is_rollback or request.updates:
+            continue  # neither brings corrected files
+        accepted_at = request.ended_at if request.status is DeploymentStatus.UNCHANGED else request.activated_at
+        if accepted_at > rollback.started_at:
+            return True
+    return False
+
+
 def list_deployment_problems(state: ClusterState, includes_stack: Callable[[str], bool]) -> list[str]:
     """Describe the included stacks that no longer deploy, because of a deployment or of their repository."""
     problems = []

@@ -3,12 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.features.alerts.core.incidents import IncidentTracker
 from swarmlet.features.alerts.core.service_rules import evaluate_service_rules
+from swarmlet.features.diagnosis.core.facts import DiagnosisScope
+from swarmlet.features.diagnosis.gathering.local_facts import service_facts
 from swarmlet.model.alerts import Incident
 from swarmlet.model.authority import CertificateInUse
 from swarmlet.model.certificates import Certificate, CertificateSource
+from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import DesiredTaskState, Drain
 from swarmlet.model.observed import DiskReading, Health, Liveness, NodeAlertReadings, NodeProblems, Phase
@@ -19,6 +24,7 @@ from swarmlet.model.spec import DependencyCondition, Resources, RestartPolicy
 from swarmlet.model.transaction import build_write
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks.deployments import create_deployment
 from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 from tests.workloads.controllers import certificates_builders
 from tests.workloads.controllers.controllers_builders import (
@@ -246,6 +252,33 @@ def test_a_crash_loop_rolls_back_a_finished_rollout_but_not_a_rollback(world: Wo
     world.loop()
     assert world.after(5)[1:] == ["crash-loop web.app"]
     assert {task.template.image for task in world.running()} == {"web:2"}
+
+
+@pytest.mark.parametrize("changes_another_service", [False, True])
+def test_a_failed_rollout_ends_when_a_deploy_asks_for_what_runs(world: World, changes_another_service: bool) -> None:
+    def is_reported() -> tuple[bool, bool]:
+        snapshot = ClusterSnapshot(world.state, world.observed, {}, None, world.now)
+        facts = service_facts(snapshot, Vault(), world.state.services[APP].value, DiagnosisScope(services=(APP,)))
+        return bool(list(evaluate_service_rules(world.facts()))), bool(facts.failure)
+
+    def record(status: DeploymentStatus) -> None:
+        deployment = create_deployment(world.state, StackName("web"), "ada", world.now)
+        assert world.commit(build_write(deployment.with_status(status, world.now), None))
+
+    record(DeploymentStatus.UNCHANGED)
+    world.bad_images.add("web:2")
+    world.version("2")
+    world.after(120, nodes_act=True)
+    record(DeploymentStatus.FAILED)
+    assert is_reported() == (True, True)
+
+    if changes_another_service:
+        world.deploy(a_stack(world.state.services[APP].value.spec, a_service("other")))
+        world.settle()
+    else:
+        record(DeploymentStatus.UNCHANGED)
+
+    assert is_reported() == (False, False)
 
 
 def test_an_old_revision_is_not_rolled_back(world: World) -> None:
