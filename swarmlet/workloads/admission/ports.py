@@ -224,7 +224,10 @@ def _describe_conflict(claim: PortClaim, other: PortClaim) -> str:
         return f"tasks of '{other.service}' listen there themselves (network_mode: host)"
     if other.by_ingress:
         return f"nodes serve ingress on that port, which '{other.service}' uses"
-    return f"it is published by '{other.service}' already"
+    cause = f"it is published by '{other.service}' already"
+    if claim.by_ingress:
+        return f"{cause}; give that service 'x-swarmlet: {{ingress: HOST}}' instead of the port"
+    return cause
 
 
 def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:

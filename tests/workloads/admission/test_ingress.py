@@ -83,7 +83,8 @@ def test_only_one_of_two_concurrent_claims_for_a_host_commits() -> None:
 def test_http_ports_are_either_published_or_used_for_ingress(port: int) -> None:
     with assert_refused(
         "port-taken",
-        match=rf"'web.app' cannot use ingress, which needs port {port} on the nodes: it is published by 'proxy.app'",
+        match=rf"'web.app' cannot use ingress, which needs port {port} on the nodes: it is published by 'proxy.app' "
+        r"already; give that service 'x-swarmlet: \{ingress: HOST\}' instead of the port",
     ):
         stacks.build_deploy(a_cluster(publishing(port)).state, answering("a.example.org"), 0.0)
     with assert_refused(

@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
@@ -11,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest
+from swarmlet.api.schema.stacks import DeploymentIntent, DeployReply, DeployRequest, StackView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
 from swarmlet.cli.failures import RISK_STATUS
@@ -26,7 +27,7 @@ from swarmlet.cli.output import (
 )
 from swarmlet.cli.plan_output import format_risks, format_volume_changes
 from swarmlet.cli.remedies import retry_after_remedies
-from swarmlet.cli.waiting import DetachOption, TimeoutOption
+from swarmlet.cli.waiting import POLL_S, DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.client.blocking import limit_slow_responses
 from swarmlet.compose import ComposeInputs
@@ -68,6 +69,8 @@ from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus,
 from swarmlet.model.redaction import Redactor, label_variables
 
 GIT_TIMEOUT_S = 5.0
+PORT_REPORT_DELAY_S = 4.0
+"""How long a node may take to report a port as served. Its data plane and its agent each report once a second."""
 
 app = typer.Typer()
 
@@ -265,10 +268,24 @@ def watch_deployment(
         return
     with report_conflicts_on_failure(client, stack, reply):
         require_success(client, view)
-    stack_view = client.latest.call(GET_STACK, stack)
+    stack_view = _fetch_settled_stack(client, stack)
     changes = summarize_changes(reply, undelivered=report_deliveries(reply, stack_view.deliveries))
     summary = f"{stack}: {summarize_health(stack_view.services, progress)}, {changes}"
     print_result(stack_view, chain([summary], format_endpoints(client, stack_view)))
+
+
+def _fetch_settled_stack(client: ApiClient, stack: str) -> StackView:
+    """Return a stack that has just been deployed, after a short wait if a service with a route has a warning.
+
+    An old task that publishes an ingress port keeps it until the rollout ends, and its node's report of that lags.
+    """
+    deadline = time.monotonic() + PORT_REPORT_DELAY_S
+    while True:
+        view = client.latest.call(GET_STACK, stack)
+        may_be_stale = any(service.urls and service.problem for service in view.services)
+        if not may_be_stale or time.monotonic() >= deadline:
+            return view
+        time.sleep(POLL_S)
 
 
 def _report_rehearsal(client: ApiClient, view: DeploymentView) -> None:
