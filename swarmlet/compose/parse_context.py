@@ -110,6 +110,8 @@ class ParseDiagnostics:
         self._filename = filename
         self._errors: list[ComposeError] = []
         self._suppressed_locations: set[SourceLocation] = set()
+        self.unset_variables: set[str] = set()
+        """The names of the variables that the files use without a default, and that are not set."""
         self._unset: dict[str, dict[str, tuple[SourceLocation, str]]] = {}
         """The first use of each unset variable, by file name and variable name."""
         # A dict keeps the order and removes duplicates, so an anchor that is aliased twice warns once.
@@ -121,6 +123,7 @@ class ParseDiagnostics:
 
     def warn_unset_variable(self, place: SourceLocation, name: str, key_path: str = "") -> None:
         """Record a warning that a value refers to an unset variable."""
+        self.unset_variables.add(name)
         self._unset.setdefault(place.filename, {}).setdefault(name, (place, key_path))
 
     def report_error(self, error: ComposeError) -> None:

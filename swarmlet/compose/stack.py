@@ -95,6 +95,8 @@ class ParsedStack:
     """By service, for those that declare some."""
     image_places: Mapping[str, SourceLocation] = field(default_factory=dict)
     """Where each service's `image` is written."""
+    unset_variables: frozenset[str] = frozenset()
+    """The names of the variables that the files use without a default, and that are not set."""
 
     @property
     def spec(self) -> StackSpec:
@@ -220,6 +222,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         content_sources=context.content_sources,
         rehearsal_overrides=rehearsal_overrides,
         image_places=image_places,
+        unset_variables=frozenset(diagnostics.unset_variables),
     )
 
 

@@ -270,6 +270,23 @@ def test_drift_an_outage_and_a_stop_are_reported_and_not_undone(shop: Shop) -> N
     shop.wait_for(commit, "healthy")
 
 
+def test_a_commit_that_lacks_the_values_of_dot_env_waits_until_they_are_stored(shop: Shop, tmp_path: Path) -> None:
+    files = {"compose.yaml": compose("${PASSWORD}")}
+    (tmp_path / "compose.yaml").write_text(files["compose.yaml"])
+    (tmp_path / ".env").write_text("PASSWORD=hunter2")
+    shop.cli("deploy", "shop", "-f", str(tmp_path / "compose.yaml"))
+    tasks = shop.tasks()
+    commit = shop.push(files)
+    shop.follow()
+
+    remark = shop.wait_for(commit, "failed")["remarks"][0]
+
+    assert "PASSWORD" in remark and "'swarmlet env set --stack shop --file .env'" in remark
+    shop.cli("env", "set", "--stack", "shop", "--file", str(tmp_path / ".env"))
+    shop.wait_for(commit, "unchanged")
+    assert shop.tasks() == tasks
+
+
 def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_path: Path) -> None:
     sops = conda_tools.install("go-sops")
     shop.forge.create("settings")

@@ -182,6 +182,8 @@ def _read_environment(node: Node, context: ParseContext) -> dict[str, str | None
     for pair in name_value_pairs(node):
         if pair.value is None:
             environment[pair.name] = context.inputs.variables.get(pair.name)
+            if environment[pair.name] is None:
+                context.diagnostics.unset_variables.add(pair.name)
         else:
             environment[pair.name] = pair.value
     return environment

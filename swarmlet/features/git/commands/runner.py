@@ -117,6 +117,8 @@ class Run:
             summary = str(error)
         elif isinstance(error, ComposeError) and error.missing is not None:
             summary = describe_missing_input(error.missing, self._request.stack)
+        elif isinstance(error, ApiError) and _list_rules(error) == {"unset-variables"}:
+            summary = error.problem.detail  # it has only the names of variables
         else:
             summary = summarize_error(error)
         summary = escape_unprintable(self.output.redactor.redact(summary))  # a path may come from a variable
@@ -131,10 +133,15 @@ class Run:
         return str(ComposeError(error.place, error.key_path, message))
 
 
+def _list_rules(error: ApiError) -> set[str]:
+    """Return the admission rules that have refused a request."""
+    return {refusal.rule for refusal in error.problem.refusals or ()}
+
+
 def _is_transient(error: SwarmletError) -> bool:
     """Return whether the same commit may succeed later."""
     if isinstance(error, ApiError):
-        rules = {refusal.rule for refusal in error.problem.refusals or ()}
+        rules = _list_rules(error)
         return error.problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR or bool(rules & TRANSIENT_RULES)
     # A force push can bring a branch back to the commit.
     return isinstance(error, (BranchMoved, *TRANSIENT_ERRORS))

@@ -94,6 +94,32 @@ def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectI
     )
 
 
+def require_no_lost_variables(state: ClusterState, vault: Vault, parsed: "ParsedStack") -> None:
+    """Raise `AdmissionError` if the files use an unset variable that has a value in the current deployment's source.
+
+    This happens when a stack that was deployed with a `.env` is deployed from a place that lacks the file.
+    """
+    stack = StackName(parsed.name)
+    current = state.current_deployment(stack)
+    if not parsed.unset_variables or current is None or not current.value.source:
+        return
+    if stack in state.clones:
+        return  # a clone is disposable, and a preview is rehearsed without the variable for its host
+    try:
+        source = decrypt_source(state, vault, stack, current.value.source)
+    except SecretUndecryptable:
+        return  # the key was lost in a restore, and only a deploy can repair the stack
+
+    lost_names = sorted(name for name in parsed.unset_variables if source.variables.get(name))
+    if lost_names:
+        store = f"swarmlet env set --stack {stack}"
+        message = (
+            f"stack {stack} would lose the values of {format_name_list(lost_names)}, which its files use but which are "
+            f"no longer set. Run '{store} --file .env', or set one to an empty value with '{store} NAME='."
+        )
+        raise AdmissionError(AdmissionRefusal("unset-variables", STACKS + stack, message))
+
+
 def keep_scale(state: ClusterState, spec: StackSpec) -> StackSpec:
     """Return a spec with the replica counts that its services have now, as an update leaves them."""
     services = dict(spec.services)

@@ -43,6 +43,7 @@ from swarmlet.features.stacks.deploy.release import (
     isolate_if_clone,
     keep_scale,
     require_credential,
+    require_no_lost_variables,
     warn_about_replaced_edit,
     warn_about_undone_release,
 )
@@ -300,6 +301,7 @@ class StackUpdate:
         """Build the transaction from a spec with pinned images, and record its `effects`."""
         state = snapshot.state
         vault = self._agent.vault
+        require_no_lost_variables(state, vault, self.parsed)
         if deployment is not None and deployment.updates:
             spec = keep_scale(state, spec)
         spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, spec)

@@ -138,6 +138,38 @@ async def test_stored_variables_stand_in_for_a_missing_dot_env(cluster: Cluster,
     assert await cluster.run("history --source shop --file compose.yaml") == compose
 
 
+async def deploy_with_dot_env(cluster: Cluster) -> str:
+    """Deploy files whose variables come from a `.env` that is then deleted, and return the Compose file."""
+    environment = "{A: $A, B: '${B:-default}', C: null, EMPTY: $EMPTY, NEVER: $NEVER}"
+    compose = f"name: shop\nservices: {{web: {{image: 'web:1', environment: {environment}}}}}\n"
+    await asyncio.to_thread(Path("compose.yaml").write_text, compose)
+    await asyncio.to_thread(Path(".env").write_text, f"A={VALUE}\nB=b\nC=c\nEMPTY=\n")
+    assert "changed: shop.web" in await cluster.run("deploy --detach")
+    await asyncio.to_thread(Path(".env").unlink)
+    return compose
+
+
+async def test_deploy_that_loses_the_value_of_a_variable_is_refused(cluster: Cluster) -> None:
+    compose = await deploy_with_dot_env(cluster)
+
+    outputs = [await cluster.run(line) for line in ("plan", "deploy --detach")]
+    outputs.append(await (await cluster.api.put("/v1/stacks/shop", json={"compose": compose})).text())
+
+    for output in outputs:
+        assert "would lose the values of A, C," in output and "'swarmlet env set --stack shop --file .env'" in output
+        assert VALUE not in output
+    assert cluster.environment["A"] == VALUE
+
+
+async def test_variable_may_be_emptied_on_purpose_or_no_longer_be_used(cluster: Cluster) -> None:
+    compose = await deploy_with_dot_env(cluster)
+    await cluster.run("env set --stack shop A=")
+
+    await cluster.run("deploy shop -f - --detach", compose.replace("C: null, ", ""))
+
+    assert cluster.environment == {"A": "", "B": "default", "EMPTY": "", "NEVER": ""}
+
+
 async def test_project_keeps_its_declared_name_when_a_required_variable_is_only_stored(cluster: Cluster) -> None:
     compose = COMPOSE.replace('"web:1"', '"web:${A:?}", ports: ["${PORT:?}:80"]') + "include: ['${MORE:?}']\n"
     await asyncio.to_thread(Path("more.yaml").write_text, "services: {db: {image: 'db:1'}}")
