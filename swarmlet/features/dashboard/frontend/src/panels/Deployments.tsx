@@ -8,6 +8,7 @@ import { Badge, Elapsed, Time } from "../components/values";
 import { deploymentUrl, describeDeployment, describeRequester } from "../logic/deployments";
 import { toneOf } from "../logic/health";
 import { buildTimeline } from "../logic/timeline";
+import { can } from "../state/cluster";
 import { useApi, type Resource } from "../state/resource";
 import { route } from "../state/route";
 import { Deployment, DeploymentActions } from "./Deployment";
@@ -27,9 +28,12 @@ interface Props {
 
 export function Deployments({ name, stack, follow, deployments, children }: Props) {
   const ingress = useApi("/v1/ingress").data;
+  const source = useApi(!!stack && can("inspect", name) && "/v1/stacks/{stack}/source", { stack: name });
   const chosen = route.value.segments[3];
   // A preview is deployed by the pushes to its pull request, and a clone has no source.
-  const action = follow ? follow.source === name && redeployBranch(name) : stack && !stack.parent && redeploy(name);
+  const action = follow
+    ? follow.source === name && redeployBranch(name)
+    : stack && !stack.parent && redeploy(name, source);
   const redeployButton = action && <ActionButton action={action} />;
   if (chosen)
     return <Deployment key={`${name}/${chosen}`} stack={name} number={chosen} repository={follow?.repository} />;
@@ -61,6 +65,7 @@ interface TimelineProps {
 
 function Timeline({ name, exists, deployments, repository }: TimelineProps) {
   const saved = useApi(exists && "/v1/stacks/{stack}/timeline", { stack: name });
+  const backups = useApi("/v1/stack-backups").data?.items.find(({ stack }) => stack === name)?.sets ?? [];
   const entries = buildTimeline(deployments, saved.data?.items ?? []);
   const isRestored = deployments.some(({ is_current, data_at }) => is_current && data_at > 0);
   return (
@@ -72,7 +77,13 @@ function Timeline({ name, exists, deployments, repository }: TimelineProps) {
           <Row key={entry.deployment.number} deployment={entry.deployment} repository={repository} />
         ) : (
           // New points in time are added at the top, so the oldest identifies the row.
-          <SavedData key={entry.points.at(-1)!.id} stack={name} points={entry.points} isRestored={isRestored} />
+          <SavedData
+            key={entry.points.at(-1)!.id}
+            stack={name}
+            points={entry.points}
+            isRestored={isRestored}
+            backups={backups}
+          />
         ),
       )}
     </>
