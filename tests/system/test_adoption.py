@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import tarfile
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -166,6 +167,18 @@ def test_docker_serves_again_after_a_failed_step(node: DockerNode, command: str,
     check_is_undone(node)
 
 
+def test_failure_leaves_an_older_volume_of_the_stack_unlocked(node: DockerNode) -> None:
+    node.cli("volume", "create", "shop_older")
+    node.hook("stop", "exit 1")
+    try:
+        node.cli("adopt", "--yes", succeeds=False)
+        assert node.agent.get("/v1/volumes/shop_older")["lock"] == ""
+    finally:
+        node.hook("stop", "")
+        node.cli("volume", "rm", "--yes", "shop_older")
+    check_is_undone(node)
+
+
 def test_docker_serves_again_if_the_last_pass_cannot_write(node: DockerNode) -> None:
     process, marker = pause_at(node, "stop")
     (volume,) = (volume for volume in node.agent.get("/v1/volumes")["items"] if "uploads" in volume["name"])
@@ -204,6 +217,46 @@ def test_termination_while_the_stack_serves_keeps_its_writes(node: DockerNode) -
     process = start_until_serving(node)
     process.terminate()
     finish(process)
+    check_writes_are_kept(node)
+    check_is_undone(node)
+
+
+def test_copies_that_cannot_be_saved_are_not_deployed(node: DockerNode) -> None:
+    process = start_until_serving(node)
+    now = int(time.time())
+    names = [time.strftime("failed-%Y%m%dT%H%M%SZ", time.gmtime(at)) for at in range(now, now + 900)]
+    obstacles = [adoption_directory(node) / name for name in names]
+    for path in obstacles:
+        path.touch()
+    try:
+        process.terminate()
+        assert "is not cleaned up" in finish(process)
+    finally:
+        for path in obstacles:
+            path.unlink()
+    forget_writes_of_swarmlet(node)
+    node.check_only_server("docker")
+    assert "Run 'swarmlet adopt'" in node.cli("deploy", succeeds=False)
+    node.cli("adopt", "--yes")
+    node.check_only_server("swarmlet")
+
+
+def test_stack_is_kept_if_docker_cannot_take_over(node: DockerNode) -> None:
+    process = start_until_serving(node)
+    try:
+        node.hook("ps", "exit 1", is_lasting=True)
+        assert "swarmlet serves shop" in finish(process)
+    finally:
+        node.hook("ps", "")
+    node.check_only_server("swarmlet")
+
+
+def test_guard_does_not_keep_the_stack_beside_a_container_of_docker(node: DockerNode) -> None:
+    process = start_until_serving(node)
+    node.engine.docker("start", "shop-db-1")
+    process.kill()
+    finish(process)
+    wait_for_guard(node)
     check_writes_are_kept(node)
     check_is_undone(node)
 

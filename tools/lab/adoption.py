@@ -15,10 +15,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from lab import conda_tools, image
+from lab import conda_tools, disk, image
 from lab.cluster import OFFLINE, SWARMLET, ApiFailure, Cluster, cluster, eventually, fetch_body
 from lab.docker_engine import DockerEngine, docker_engine
 from lab.hosts import NamespaceHost
+from lab.volumes import volumes_directory
 from lab.workspace import run
 
 PORT = 8080
@@ -109,7 +110,7 @@ exec {docker} "$@"
 
 
 class DockerNode:
-    """A cluster of one host, on which Docker runs the project `shop`."""
+    """The first host of a cluster, on which Docker runs the project `shop`."""
 
     def __init__(self, lab: Cluster, engine: DockerEngine) -> None:
         self.cluster = lab
@@ -150,9 +151,10 @@ class DockerNode:
         process = self.engine.compose(self.directory, *arguments)
         assert process.returncode == 0, process.stderr
 
-    def hook(self, command: str, script: str) -> None:
-        """Run a shell script before the next `docker COMMAND` of swarmlet. Its `$PPID` is swarmlet's process."""
-        (self._hooks / command).write_text(script)
+    def hook(self, command: str, script: str, *, is_lasting: bool = False) -> None:
+        """Run a shell script before the next `docker COMMAND` of swarmlet, or each one. Its `$PPID` is swarmlet."""
+        renewal = f"cp {self._hooks}/running {self._hooks}/{command}\n" if is_lasting else ""
+        (self._hooks / command).write_text(renewal + script)
 
     def start_cli(self, *arguments: str) -> subprocess.Popen[str]:
         """Start `swarmlet` on the host, in the project's directory, with one pipe for all its output."""
@@ -221,9 +223,11 @@ class DockerNode:
 
 
 @contextmanager
-def docker_node() -> Iterator[DockerNode]:
+def docker_node(node_count: int = 1, volumes_disk_mib: int = 0) -> Iterator[DockerNode]:
     """Yield a node with the default policy and observation window, on which the project is running under Docker."""
-    with cluster(1, "podman") as lab:
+    with cluster(node_count, "podman") as lab:
+        if volumes_disk_mib:
+            disk.mount(lab.agents[0], volumes_disk_mib, volumes_directory(lab.agents[0]))
         lab.policy_level = None
         lab.use_default_observation()
         lab.start(timeout_s=60)

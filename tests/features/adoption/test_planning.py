@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmlet.compose import parse_stack
+from swarmlet.compose import ParsedStack, parse_stack
+from swarmlet.features.adoption.commands.engine import find_host_named_path
 from swarmlet.features.adoption.core import docker
-from swarmlet.features.adoption.core.planning import Copy, Plan, Port, Survey, plan_adoption
+from swarmlet.features.adoption.core.planning import Copy, Plan, Port, Survey, list_placement_problems, plan_adoption
 from swarmlet.features.projects.commands.compose_files import read_compose_files
 from swarmlet.model.volume_claims import path_label
 
@@ -40,6 +41,10 @@ def a_bind(source: object, target: str = "/data") -> Json:
     return {"Type": "bind", "Source": str(source), "Destination": target}
 
 
+def parse_project(folder: Path) -> ParsedStack:
+    return parse_stack(*read_compose_files([folder / "compose.yaml"], environment={}, stack="shop"))
+
+
 def make_plan(
     folder: Path,
     services: dict[str, Json],
@@ -52,13 +57,14 @@ def make_plan(
     named_services = {name: {"image": "app:1", **keys} for name, keys in services.items()}
     file = folder / "compose.yaml"
     file.write_text(json.dumps({"services": named_services, "volumes": {"data": volume or {}}}))
-    parsed = parse_stack(*read_compose_files([file], environment={}, stack="shop"))
     inspected = msgspec.convert(containers, list[docker.Container])
     volumes = {}
     for container in inspected:
         volumes |= {mount.name: docker.Volume(mount.name, options=options) for mount in container.mounts}
     images = {id_: msgspec.convert({"Id": id_, "Config": image}, docker.Image) for id_ in ("sha256:1", "sha256:2")}
-    return plan_adoption(parsed, str(folder), Survey(inspected, images, volumes, {"shop-web-1": written}, {}))
+    host_named_paths = {container.id: find_host_named_path(container) for container in inspected}
+    survey = Survey(inspected, images, volumes, {"shop-web-1": written}, host_named_paths, {})
+    return plan_adoption(parse_project(folder), str(folder), survey)
 
 
 def test_takes_images_volumes_and_ports_in_the_order_of_dependencies(tmp_path: Path) -> None:
@@ -200,3 +206,57 @@ def test_host_path_inside_a_copied_directory_is_refused(tmp_path: Path) -> None:
     web = a_container(Mounts=[a_bind(tmp_path / "data")])
     plan = make_plan(tmp_path, services, web, a_container("db", Mounts=[a_bind(tmp_path / "data/db")]))
     assert "would not follow the volume" in plan.problems[0]
+
+
+@pytest.mark.parametrize(("keys", "is_refused"), [({}, True), ({"hostname": "0f82"}, False), ({"uts": "host"}, False)])
+def test_data_that_is_named_after_the_host_name_needs_that_name(tmp_path: Path, keys: Json, is_refused: bool) -> None:
+    (tmp_path / "data/mnesia/rabbit@0f82").mkdir(parents=True)
+    web = a_container(config={"Hostname": "0f82"}, Mounts=[a_bind(tmp_path / "data")])
+    problems = make_plan(tmp_path, {"web": {"volumes": ["./data:/data"], **keys}}, web).problems
+    assert ["Add 'hostname: \"0f82\"'" in problem for problem in problems] == ([True] if is_refused else [])
+
+
+@pytest.mark.parametrize(("port", "is_refused"), [(443, True), (9000, False)])
+def test_proxy_that_finds_its_backends_through_docker_is_refused(tmp_path: Path, port: int, is_refused: bool) -> None:
+    socket = "/var/run/docker.sock"
+    services = {"web": {"volumes": [f"{socket}:{socket}:ro"], "ports": [f"{port}:80"]}}
+    bindings = {"PortBindings": {"80/tcp": [{"HostPort": str(port)}]}}
+    plan = make_plan(tmp_path, services, a_container(Mounts=[a_bind(socket, socket)], HostConfig=bindings))
+    (text,) = plan.problems if is_refused else plan.notes
+    assert "Docker's socket" in text
+    assert bool(plan.problems) == is_refused
+
+
+HERE = {"deploy": {"placement": {"constraints": ["node.hostname==vps"]}}}
+ELSEWHERE = {"deploy": {"placement": {"constraints": ["node.hostname!=vps"]}}}
+HOST_BIND = {"type": "none", "o": "bind", "device": "/srv/data"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "mounts", "is_refused"),
+    [
+        ({"volumes": ["/srv/data:/data"]}, [a_bind("/srv/data")], True),
+        ({"volumes": ["/srv/data:/data:ro"]}, [a_bind("/srv/data")], True),
+        ({"network_mode": "host"}, [], True),
+        ({"network_mode": "host", **ELSEWHERE}, [], True),
+        ({"network_mode": "host", **HERE}, [], False),
+        ({"network_mode": "host", "deploy": {"mode": "global"}}, [], False),
+        ({"network_mode": "host", "volumes": ["data:/data"]}, [a_volume("shop_data")], False),
+        ({"volumes": ["/etc/localtime:/data:ro"]}, [a_bind("/etc/localtime")], False),
+        ({}, [], False),
+    ],
+)
+def test_service_that_needs_this_host_must_be_tied_to_it(
+    tmp_path: Path, keys: Json, mounts: list[Json], is_refused: bool
+) -> None:
+    plan = make_plan(tmp_path, {"web": keys}, a_container(Mounts=mounts))
+    problems = list_placement_problems(parse_project(tmp_path), plan, "vps")
+    assert ["node.hostname==vps" in problem for problem in problems] == ([True] if is_refused else [])
+
+
+def test_volume_that_binds_a_host_path_must_be_tied_to_this_host(tmp_path: Path) -> None:
+    web = a_container(Mounts=[a_volume("shop_data")])
+    services = {"web": {"volumes": ["data:/data"]}}
+    plan = make_plan(tmp_path, services, web, options=HOST_BIND, volume={"driver_opts": HOST_BIND})
+    (problem,) = list_placement_problems(parse_project(tmp_path), plan, "vps")
+    assert "/srv/data" in problem

@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import typer
@@ -21,6 +20,7 @@ from swarmlet.features.adoption.commands.journal import lock_directory, read_jou
 from swarmlet.features.adoption.commands.project import Project, examine_project
 from swarmlet.features.adoption.commands.recovery import describe_success, find_stack
 from swarmlet.features.adoption.commands.takeover import Takeover, begin_journal, plan_deploy
+from swarmlet.features.adoption.core.planning import list_placement_problems
 from swarmlet.features.adoption.endpoints import GET_HOST, HostView
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.projects.commands.names import find_project
@@ -30,7 +30,6 @@ from swarmlet.features.volumes.storage.errors import NotEnoughSpace
 from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
-from swarmlet.model.spec import MountKind
 from swarmlet.node.host_reboot import read_boot_id
 
 LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
@@ -114,7 +113,13 @@ def _check_project(client: ApiClient, host: HostView, project: Project) -> Adopt
     """Describe an adoption. Raises `SwarmletError` with everything that stands in its way."""
     plan = project.plan
     problems = list(plan.problems)
-    notes = [*plan.notes, *map(str, project.parsed.warnings), *_list_cluster_notes(client, project)]
+    notes = [*plan.notes, *map(str, project.parsed.warnings)]
+    status = client.call(GET_STATUS)
+    notes += [f"The cluster has a problem: {problem}" for problem in status.problems]
+    if any(port.address not in LOOPBACK_ADDRESSES for port in plan.ports):
+        notes.append("Docker's ports bypass a firewall such as ufw, and swarmlet's do not. If there is one, allow them.")
+    if status.nodes_total > 1:
+        problems += list_placement_problems(project.parsed, plan, host.node)
     existing_names = {volume.name for volume in client.latest.call(LIST_VOLUMES)}
     for name in sorted(existing_names.intersection(copy.volume for copy in plan.copies)):
         problems.append(f"The volume {name} exists already. If you do not need it, run 'swarmlet volume rm {name}'.")
@@ -148,18 +153,6 @@ def _find_shortage(host: HostView, needed_bytes: int) -> str:
     except NotEnoughSpace as error:
         return str(error)
     return ""
-
-
-def _list_cluster_notes(client: ApiClient, project: Project) -> Iterator[str]:
-    status = client.call(GET_STATUS)
-    yield from (f"The cluster has a problem: {problem}" for problem in status.problems)
-    if any(port.address not in LOOPBACK_ADDRESSES for port in project.plan.ports):
-        yield "Docker's ports bypass a host firewall such as ufw, and swarmlet's do not. If there is one, allow them."
-    if status.nodes_total == 1:
-        return
-    for name, spec in project.parsed.services.items():
-        if any(mount.kind is MountKind.BIND for mount in spec.template.mounts):
-            yield f"{name} mounts a path of this host, but may start on another node unless its placement says so."
 
 
 def _list_refusals(client: ApiClient, project: Project) -> list[str]:

@@ -1,5 +1,6 @@
 """Query and control Docker through its own command, which honours the user's `DOCKER_HOST` and context."""
 
+import glob
 import os
 import subprocess  # nosec B404 # runs docker, without a shell
 from collections.abc import Collection, Sequence
@@ -14,6 +15,8 @@ from swarmlet.features.adoption.core.planning import Survey
 
 COMMAND_TIMEOUT_S = 120.0
 LISTING_RETRIES_MAX = 2
+NAME_SEARCH_DEPTH = 3
+"""How far below a mount point a host name is looked for. A mount may be a whole disk of media."""
 T = TypeVar("T")
 
 
@@ -74,8 +77,22 @@ def survey_project(project: str, containers: Sequence[docker.Container]) -> Surv
         images=dict(zip(image_ids, images, strict=True)),
         volumes={volume.name: volume for volume in volumes},
         written_paths=written_paths,
+        host_named_paths={container.id: find_host_named_path(container) for container in own},
         real_paths=real_paths,
     )
+
+
+def find_host_named_path(container: docker.Container) -> str:
+    """Return a path in a container's writable mounts that has its host name, such as RabbitMQ's `rabbit@NAME`."""
+    if not container.config.hostname:
+        return ""
+    sources = [mount.source for mount in container.mounts if mount.is_writable and mount.source]
+    for source in sources:
+        for depth in range(NAME_SEARCH_DEPTH):
+            pattern = f"{glob.escape(source)}/{'*/' * depth}*{glob.escape(container.config.hostname)}*"
+            if paths := glob.glob(pattern):
+                return min(paths)
+    return ""
 
 
 def stop_containers(containers: Sequence[docker.Container]) -> None:

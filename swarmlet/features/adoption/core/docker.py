@@ -30,6 +30,7 @@ class Config(_Record, frozen=True):
     cmd: list[str] | None = None
     entrypoint: list[str] | None = None
     user: str = ""
+    hostname: str = ""
     labels: dict[str, str] | None = None
     volumes: dict[str, object] | None = None
     stop_timeout: int | None = None

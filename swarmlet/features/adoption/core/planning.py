@@ -8,7 +8,7 @@ variables but never their values.
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 from pathlib import PurePosixPath
-from posixpath import join, normpath
+from posixpath import basename, join, normpath
 
 from msgspec import Struct
 
@@ -16,13 +16,16 @@ from swarmlet.compose import ParsedStack
 from swarmlet.features.adoption.core import docker
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import is_pushed
-from swarmlet.model.spec import Mount, MountKind, ServiceSpec, VolumeMode
+from swarmlet.model.service.container import Namespace, NetworkMode
+from swarmlet.model.service.placement import HOSTNAME, Constraint
+from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, VolumeMode
 from swarmlet.model.volume_claims import host_path_of, path_label
 
 NAMES_SHOWN_MAX = 5
 TEMPORARY_DIRECTORIES = ("/tmp", "/run", "/var/run", "/var/tmp", "/var/cache", "/var/log")  # nosec B108
 """Files in these directories are named last. They are counted like any other."""
 DOCKER_INIT_PATHS = ("/sbin/docker-init", "/usr/sbin/docker-init")
+HTTP_PORTS = (80, 443)
 APPLY_OR_UNDO = "Undo the edit, or apply it with 'docker compose up -d'."
 
 
@@ -37,6 +40,8 @@ class Survey(Struct, frozen=True):
     """The project's volumes, by name."""
     written_paths: Mapping[str, Sequence[str]]
     """The paths that `docker diff` shows as added or changed, by the id of each of the project's containers."""
+    host_named_paths: Mapping[str, str]
+    """By the same ids: a path in the container's data that is named after its host name, or an empty string."""
     real_paths: Mapping[str, str]
     """The source of each mount of a container, without symbolic links."""
 
@@ -107,10 +112,31 @@ def plan_adoption(parsed: ParsedStack, folder: str, survey: Survey) -> Plan:
                 f"{path.request.path} {path.bundle.problem}, so later deploys will not send changes in it."
             )
     _check_sources(plan, parsed, survey)
+    _check_docker_socket(plan)
     _check_neighbours(plan, parsed.name, survey)
     plan.notes = list(dict.fromkeys(plan.notes))
     plan.problems = list(dict.fromkeys(plan.problems))
     return plan
+
+
+def list_placement_problems(parsed: ParsedStack, plan: Plan, node: str) -> list[str]:
+    """Return the services that need this host, and that a cluster of several nodes could start on another."""
+    copied_names = {copy.volume for copy in plan.copies}
+    constraint = Constraint(attribute=HOSTNAME, value=node)
+    problems = []
+    for name, spec in parsed.services.items():
+        template = spec.template
+        # The scheduler prefers the nodes on which a path has content, but cannot tell whose content is the right one.
+        needs = [host_path_of(mount, slot=1) for mount in template.mounts if not mount.is_system_path]
+        if template.options.network is NetworkMode.HOST:
+            needs.append("the network")
+        need = next(filter(None, needs), "")
+        follows_copy = any(mount.source in copied_names for mount in template.mounts)
+        runs_here = follows_copy or spec.mode is ServiceMode.GLOBAL or constraint in spec.placement.constraints
+        if need and not runs_here:
+            remedy = f"Add {constraint} to its deploy.placement.constraints."
+            problems.append(f"{name} uses {need} of this host, but could start on another node. {remedy}")
+    return problems
 
 
 class _ServicePlanner:
@@ -141,6 +167,7 @@ class _ServicePlanner:
                 self._note("is not running under Docker, and will be started.")
             self._add_mounts(container, slot)
             self._add_ports(container)
+            self._check_host_name(container, is_only_replica=len(replicas) == 1)
             self._note_written_files(container)
 
     def _refuse(self, text: str) -> None:
@@ -187,6 +214,19 @@ class _ServicePlanner:
         for name in sorted(expected.keys() | environment.keys()):
             if expected.get(name) != environment.get(name):
                 yield f"the variable {name}"
+
+    def _check_host_name(self, container: docker.Container, *, is_only_replica: bool) -> None:
+        """Refuse a new host name for a program that would then start empty beside its data."""
+        options = self._template.options
+        host_name = container.config.hostname
+        path = self._survey.host_named_paths.get(container.id)
+        if not path or options.hostname == host_name or Namespace.UTS in options.host_namespaces:
+            return
+        cause = f"would get another host name, and may then ignore {path}."
+        if is_only_replica:
+            self._refuse(f"{cause} Add 'hostname: \"{host_name}\"' to it. Docker need not restart it.")
+        else:
+            self._note(cause)  # the files cannot give each replica its old name
 
     def _add_ports(self, container: docker.Container) -> None:
         actual = set()
@@ -308,6 +348,21 @@ def _check_sources(plan: Plan, parsed: ParsedStack, survey: Survey) -> None:
         for path in sorted(host_paths - {""}):
             if survey.resolve(path).is_relative_to(survey.resolve(copy.source)):
                 plan.problems.append(f"{path} would not follow the volume {copy.volume}. Mount both in the same way.")
+
+
+def _check_docker_socket(plan: Plan) -> None:
+    """Report the services that ask Docker for containers. A proxy that does so stays healthy, and serves no site."""
+    may_be_proxy = any(port.number in HTTP_PORTS for port in plan.ports)
+    for container in plan.containers:
+        mounts_socket = any(basename(mount.source) == "docker.sock" for mount in container.mounts)
+        if not (mounts_socket and container.state.running):
+            continue
+        cause = f"{container.service} uses Docker's socket, through which it will not find the adopted services."
+        if may_be_proxy:
+            remedy = f"Replace it in the files with routes, and run 'docker stop {container.name}'."
+            plan.problems.append(f"{cause} {remedy}")
+        else:
+            plan.notes.append(cause)
 
 
 def _check_neighbours(plan: Plan, stack: str, survey: Survey) -> None:
