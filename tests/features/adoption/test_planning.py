@@ -260,3 +260,11 @@ def test_volume_that_binds_a_host_path_must_be_tied_to_this_host(tmp_path: Path)
     plan = make_plan(tmp_path, services, web, options=HOST_BIND, volume={"driver_opts": HOST_BIND})
     (problem,) = list_placement_problems(parse_project(tmp_path), plan, "vps")
     assert "/srv/data" in problem
+
+
+def test_single_file_that_docker_may_write_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "app.db").touch()
+    web = a_container(Mounts=[a_bind(tmp_path / "app.db")])
+    (problem,) = make_plan(tmp_path, {"web": {"volumes": ["./app.db:/data"]}}, web).problems
+    assert problem.startswith("./app.db would become read-only")
+    assert make_plan(tmp_path, {"web": {"volumes": ["./app.db:/data:ro"]}}, web).problems == []

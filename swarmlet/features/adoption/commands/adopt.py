@@ -117,7 +117,9 @@ def _check_project(client: ApiClient, host: HostView, project: Project) -> Adopt
     status = client.call(GET_STATUS)
     notes += [f"The cluster has a problem: {problem}" for problem in status.problems]
     if any(port.address not in LOOPBACK_ADDRESSES for port in plan.ports):
-        notes.append("Docker's ports bypass a firewall such as ufw, and swarmlet's do not. If there is one, allow them.")
+        notes.append(
+            "Docker's ports bypass a firewall such as ufw, and swarmlet's do not. If there is one, allow them."
+        )
     if status.nodes_total > 1:
         problems += list_placement_problems(project.parsed, plan, host.node)
     existing_names = {volume.name for volume in client.latest.call(LIST_VOLUMES)}

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from swarmlet.compose import ParsedStack
 from swarmlet.features.adoption.core import docker
+from swarmlet.model.bundles import PathKind
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import is_pushed
 from swarmlet.model.service.container import Namespace, NetworkMode
@@ -106,11 +107,7 @@ def plan_adoption(parsed: ParsedStack, folder: str, survey: Survey) -> Plan:
     for name, spec in parsed.services.items():
         replicas = [container for container in own if container.service == name]
         _ServicePlanner(plan, parsed, folder, survey, spec).run(replicas)
-    for path in parsed.relative_paths.values():
-        if path.bundle.problem:
-            plan.notes.append(
-                f"{path.request.path} {path.bundle.problem}, so later deploys will not send changes in it."
-            )
+    _check_relative_paths(plan, parsed)
     _check_sources(plan, parsed, survey)
     _check_docker_socket(plan)
     _check_neighbours(plan, parsed.name, survey)
@@ -333,6 +330,18 @@ def _report_orphan(plan: Plan, parsed: ParsedStack, container: docker.Container)
         plan.problems.append(f"{service} runs, but its profile is not enabled. Set COMPOSE_PROFILES in .env.")
     else:
         plan.problems.append(f"{service} runs, but the files lack it. Run 'docker stop {container.name}'.")
+
+
+def _check_relative_paths(plan: Plan, parsed: ParsedStack) -> None:
+    """Report the relative paths that a deploy treats differently than Docker."""
+    for path in parsed.relative_paths.values():
+        name = path.request.path
+        if path.bundle.problem:
+            plan.notes.append(f"{name} {path.bundle.problem}, so later deploys will not send changes in it.")
+        # A service can stay healthy while it fails every write to a database file or to its certificates.
+        if path.kind is PathKind.FILE and path.is_guessed:
+            remedy = "Add ':ro' to its mount, or if it is written, mount a directory around it."
+            plan.problems.append(f"{name} would become read-only. {remedy}")
 
 
 def _check_sources(plan: Plan, parsed: ParsedStack, survey: Survey) -> None:
