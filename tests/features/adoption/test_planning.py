@@ -268,3 +268,10 @@ def test_single_file_that_docker_may_write_is_refused(tmp_path: Path) -> None:
     (problem,) = make_plan(tmp_path, {"web": {"volumes": ["./app.db:/data"]}}, web).problems
     assert problem.startswith("./app.db would become read-only")
     assert make_plan(tmp_path, {"web": {"volumes": ["./app.db:/data:ro"]}}, web).problems == []
+
+
+def test_container_starts_after_the_one_whose_network_it_joins(tmp_path: Path) -> None:
+    services: dict[str, Json] = {"app": {"network_mode": "service:vpn"}, "vpn": {}}
+    app = a_container("app", HostConfig={"NetworkMode": "container:shop-vpn-1"})
+    plan = make_plan(tmp_path, services, app, a_container("vpn"))
+    assert [container.service for container in plan.containers] == ["vpn", "app"]

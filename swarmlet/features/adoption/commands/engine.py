@@ -90,7 +90,7 @@ def find_host_named_path(container: docker.Container) -> str:
     for source in sources:
         for depth in range(NAME_SEARCH_DEPTH):
             pattern = f"{glob.escape(source)}/{'*/' * depth}*{glob.escape(container.config.hostname)}*"
-            if paths := glob.glob(pattern):
+            if paths := glob.glob(pattern):  # noqa: PTH207 # Path.glob fails on an unreadable directory
                 return min(paths)
     return ""
 

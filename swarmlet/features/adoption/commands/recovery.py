@@ -22,13 +22,16 @@ from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.adoption.commands import engine
 from swarmlet.features.adoption.commands.journal import Journal, Step
+from swarmlet.features.adoption.core import docker
 from swarmlet.features.adoption.core.planning import Port
+from swarmlet.features.deployments.commands.docker_volumes import ADOPTION_LOCK
 from swarmlet.features.deployments.commands.watching import Watcher
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, REMOVE_STACK
 from swarmlet.features.volumes.commands.operations import MANAGED_CLASSES, remove_volumes, wait_for_operation
 from swarmlet.features.volumes.commands.transfers import export_volume
-from swarmlet.features.volumes.endpoints import LIST_VOLUMES
+from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
+from swarmlet.features.volumes.schema import VolumeLockRequest
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.deployments import DeploymentStatus
@@ -46,9 +49,12 @@ def settle(client: ApiClient, journal: Journal, *, may_finish: bool) -> None:
             journal.delete()
             print(*describe_success(journal), sep="\n")
             return
+        _list_startable_containers(journal)  # if this fails, neither system would serve after the removal
         _remove_stack(client, stack)
         _start_docker(journal)
         journal.record(Step.RETURNED)
+        # The copies are now out of date, so no deploy may start on one that cannot be removed.
+        client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock=ADOPTION_LOCK, expected=""))
     elif journal.step is Step.STOPPING:
         # This adoption has deployed nothing, so Docker can start even if the agent is down.
         if _is_known_to_exist(client, stack):
@@ -57,6 +63,8 @@ def settle(client: ApiClient, journal: Journal, *, may_finish: bool) -> None:
         journal.record(Step.COPYING)
     print(f"Docker serves {stack}, on its own data.")
     _remove_copies(client, journal)
+    # The lock also covers the volumes that an earlier stack of this name has left.
+    client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock="", expected=ADOPTION_LOCK))
     journal.delete()
 
 
@@ -119,7 +127,14 @@ def _should_keep_stack(client: ApiClient, journal: Journal, *, may_finish: bool)
     if not may_finish:
         return False
     deployment = Watcher(client, journal.stack, journal.deployment, ProgressPrinter()).wait(None)
-    return deployment.status is DeploymentStatus.HEALTHY
+    return deployment.status is DeploymentStatus.HEALTHY and not _is_docker_known_to_run(journal.stack)
+
+
+def _is_docker_known_to_run(stack: str) -> bool:
+    """Return whether a container of the project has been started again, and so writes what the stack lacks."""
+    with suppress(ActionFailed):
+        return any(container.state.running for container in engine.list_containers(stack))
+    return False
 
 
 def _remove_stack(client: ApiClient, stack: str) -> None:
@@ -146,14 +161,22 @@ def _list_policy_commands(journal: Journal) -> list[list[str]]:
     return [["update", f"--restart={policy}", *names] for policy, names in names_by_policy.items()]
 
 
-def _start_docker(journal: Journal) -> None:
-    """Return Docker's containers to their original state, dependencies first."""
+def _list_startable_containers(journal: Journal) -> list[docker.Container]:
+    """Return the project's containers, or none if new ones run. Raises `ActionFailed` if Docker cannot serve."""
     containers = engine.list_containers(journal.stack)
     original_ids = {container.id for container in journal.containers}
-    if not original_ids.issubset(container.id for container in containers):
-        if not any(container.state.running for container in containers):
-            raise ActionFailed("Replaced", "Docker's containers were removed meanwhile: run 'docker compose up -d'")
-        return  # someone has started the project with new containers
+    if original_ids.issubset(container.id for container in containers):
+        return containers
+    if not any(container.state.running for container in containers):
+        raise ActionFailed("Replaced", "Docker's containers were removed meanwhile: run 'docker compose up -d'")
+    return []
+
+
+def _start_docker(journal: Journal) -> None:
+    """Return Docker's containers to their original state, dependencies first."""
+    containers = _list_startable_containers(journal)
+    if not containers:
+        return
 
     # Docker completes a stop even if its client has died, which would end a container that seems to be running now.
     for wave in reversed(journal.waves):

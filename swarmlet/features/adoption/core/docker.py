@@ -67,6 +67,7 @@ class HostConfig(_Record, frozen=True):
     restart_policy: RestartPolicy = RestartPolicy()
     port_bindings: dict[str, list[Binding] | None] | None = None
     """By the container's port, such as `80/tcp`."""
+    network_mode: str = ""
 
 
 class Health(_Record, frozen=True):

@@ -7,6 +7,7 @@ variables but never their values.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
+from itertools import permutations
 from pathlib import PurePosixPath
 from posixpath import basename, join, normpath
 
@@ -94,6 +95,11 @@ def plan_adoption(parsed: ParsedStack, folder: str, survey: Survey) -> Plan:
     own.sort(key=lambda container: (int(container.get_label("container-number") or 1), container.name))
 
     sorter = TopologicalSorter({name: spec.depends_on.keys() for name, spec in parsed.services.items()})
+    # Docker cannot start a container before the one whose network it joins.
+    for container, owner in permutations(own, 2):
+        are_enabled = container.service in parsed.services and owner.service in parsed.services
+        if are_enabled and container.host_config.network_mode == f"container:{owner.id}":
+            sorter.add(container.service, owner.service)
     sorter.prepare()
     while names := sorter.get_ready():
         plan.waves.append([container for container in own if container.service in names])
