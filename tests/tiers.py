@@ -72,7 +72,7 @@ AREAS = {
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.
     "access": "access audit oidc_providers",
-    "adoption": "adoption",
+    "adoption": "adoption adoption_cluster",
     "alerts": "alerts",
     "backups": "backup_matrix backup_protection disasters image_backups recovery saved_deployments sealed_backups "
     "stack_backups volume_backups volume_recovery",
