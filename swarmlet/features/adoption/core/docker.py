@@ -30,6 +30,7 @@ class Config(_Record, frozen=True):
     cmd: list[str] | None = None
     entrypoint: list[str] | None = None
     user: str = ""
+    hostname: str = ""
     labels: dict[str, str] | None = None
     volumes: dict[str, object] | None = None
     stop_timeout: int | None = None
@@ -66,6 +67,7 @@ class HostConfig(_Record, frozen=True):
     restart_policy: RestartPolicy = RestartPolicy()
     port_bindings: dict[str, list[Binding] | None] | None = None
     """By the container's port, such as `80/tcp`."""
+    network_mode: str = ""
 
 
 class Health(_Record, frozen=True):
