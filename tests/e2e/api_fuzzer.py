@@ -85,6 +85,7 @@ services:
 OWN, FOREIGN = "shop", "bank"
 DEPLOY_REQUESTS = ("PUT stacks/{stack}", "POST stacks/{stack}/deployments")
 """They can ask for a rehearsal, which needs more rights than a deploy."""
+TEMPLATE_REQUESTS = ("POST templates/search", "POST stacks/{stack}/template")
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}, "media_type": "application/json"},
     "POST stacks/{stack}/deployments": {"body": {"rehearsal": "only"}, "media_type": "application/json"},
@@ -198,6 +199,8 @@ def judged(case: Any, client: Caller, stack: str | None, status: int, text: str)
     elif label == "POST stacks/{stack}/restore" and isinstance(case.body, dict):
         is_beyond_deploy = case.body.get("name") or case.body.get("repository")
         role_to_succeed = "admin" if is_beyond_deploy else least
+    elif label in TEMPLATE_REQUESTS and isinstance(case.body, dict) and case.body.get("source"):
+        role_to_succeed = "admin"  # as for a Git repository
     else:
         role_to_succeed = least
     is_own = stack == OWN or any(
