@@ -31,6 +31,16 @@ def measure_directory(path: str) -> int:
     return Mirror.between(Path(path).resolve(), None, None).estimate().size_bytes
 
 
+def lock_volumes(client: ApiClient, stack: str) -> None:
+    """Keep all tasks from using a stack's volumes."""
+    client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock=ADOPTION_LOCK, expected=""))
+
+
+def unlock_volumes(client: ApiClient, stack: str) -> None:
+    """Let tasks use the volumes that `lock_volumes` has locked."""
+    client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock="", expected=ADOPTION_LOCK))
+
+
 class VolumeCopier:
     """Fills a stack's new volumes. They are locked meanwhile, so that no deploy can start on a partial copy."""
 
@@ -54,12 +64,7 @@ class VolumeCopier:
         for copy, operation in operations.items():
             wait_for_operation(client, operation, self._progress)
             self._targets[copy] = self._wait_for_directory(copy.volume)
-        client.call(SET_VOLUME_LOCK, journal.stack, body=VolumeLockRequest(lock=ADOPTION_LOCK, expected=""))
-
-    def unlock_volumes(self) -> None:
-        """Let tasks use the volumes."""
-        request = VolumeLockRequest(lock="", expected=ADOPTION_LOCK)
-        self._client.call(SET_VOLUME_LOCK, self._journal.stack, body=request)
+        lock_volumes(client, journal.stack)
 
     def copy(self, *, is_final: bool) -> None:
         """Run one pass over all directories, and flush it to the disk. Only a final pass gives an exact copy."""

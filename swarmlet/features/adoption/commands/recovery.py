@@ -21,17 +21,16 @@ from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.adoption.commands import engine
+from swarmlet.features.adoption.commands.copying import lock_volumes, unlock_volumes
 from swarmlet.features.adoption.commands.journal import Journal, Step
 from swarmlet.features.adoption.core import docker
 from swarmlet.features.adoption.core.planning import Port
-from swarmlet.features.deployments.commands.docker_volumes import ADOPTION_LOCK
 from swarmlet.features.deployments.commands.watching import Watcher
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, REMOVE_STACK
 from swarmlet.features.volumes.commands.operations import MANAGED_CLASSES, remove_volumes, wait_for_operation
 from swarmlet.features.volumes.commands.transfers import export_volume
-from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
-from swarmlet.features.volumes.schema import VolumeLockRequest
+from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.deployments import DeploymentStatus
@@ -54,7 +53,7 @@ def settle(client: ApiClient, journal: Journal, *, may_finish: bool) -> None:
         _start_docker(journal)
         journal.record(Step.RETURNED)
         # The copies are now out of date, so no deploy may start on one that cannot be removed.
-        client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock=ADOPTION_LOCK, expected=""))
+        lock_volumes(client, stack)
     elif journal.step is Step.STOPPING:
         # This adoption has deployed nothing, so Docker can start even if the agent is down.
         if _is_known_to_exist(client, stack):
@@ -64,7 +63,7 @@ def settle(client: ApiClient, journal: Journal, *, may_finish: bool) -> None:
     print(f"Docker serves {stack}, on its own data.")
     _remove_copies(client, journal)
     # The lock also covers the volumes that an earlier stack of this name has left.
-    client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock="", expected=ADOPTION_LOCK))
+    unlock_volumes(client, stack)
     journal.delete()
 
 

@@ -15,7 +15,7 @@ from swarmlet.client import ApiClient, ApiError
 from swarmlet.compose import BUILT_TAG, ComposeInputs
 from swarmlet.errors import ActionFailed
 from swarmlet.features.adoption.commands import engine
-from swarmlet.features.adoption.commands.copying import VolumeCopier
+from swarmlet.features.adoption.commands.copying import VolumeCopier, unlock_volumes
 from swarmlet.features.adoption.commands.journal import Journal, OriginalContainer, Step
 from swarmlet.features.adoption.commands.project import Project, examine_project
 from swarmlet.features.adoption.commands.recovery import wait_for_free_ports
@@ -194,7 +194,7 @@ class Takeover:
         journal.deployment = opened.number
         journal.record(Step.DEPLOYING)
 
-        self._copier.unlock_volumes()
+        unlock_volumes(client, stack)
         with BuildLog(client, stack, opened.number).sending():
             reply = deploy_with_uploads(client, stack, request)
         watch_deployment(client, stack, reply, ProgressPrinter(), None, may_ask=False)
