@@ -1,11 +1,11 @@
 """Keep a first deploy from starting empty beside the data that the project has under Docker."""
 
-import json
 import os
+import re
 import shutil
 import subprocess  # nosec B404 # runs docker, without a shell
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,8 +20,19 @@ from swarmlet.model.spec import MountKind
 ADOPTION_LOCK = "adopt"
 """The token that locks the volumes which `swarmlet adopt` has not filled yet."""
 DOCKER_TIMEOUT_S = 10.0
-DOCKER_CONFIG = Path("/etc/docker/daemon.json")
-DOCKER_DATA_ROOT = Path("/var/lib/docker")
+ROOT = Path("/")
+DEFAULT_DATA_ROOTS = ("var/lib/docker", "var/snap/docker/common/var-lib-docker", "home/*/.local/share/docker")
+"""Those of the package, the snap and rootless Docker, as patterns below `ROOT`."""
+DAEMON_SETTINGS = (
+    "etc/docker/daemon.json",
+    "etc/default/docker",
+    "etc/systemd/system/docker.service",
+    "etc/systemd/system/docker.service.d/*.conf",
+    "lib/systemd/system/docker.service",
+)
+"""The files in which people move Docker's data to another disk, as patterns below `ROOT`."""
+DATA_ROOT_SETTING = re.compile(r"""data-root"?[\s:=]+(?:["']/(?P<quoted>[^"']+)|/(?P<bare>[^\s"']+))""")
+"""Matches both the JSON key and the option, also in a file with a syntax error."""
 
 
 def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, accepted: Collection[str]) -> None:
@@ -29,8 +40,10 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
 
     For a cluster elsewhere it only warns, because the Docker of a laptop usually has development data.
     """
-    has_had_docker = shutil.which("docker") or DOCKER_DATA_ROOT.exists() or DOCKER_CONFIG.parent.exists()
+    has_had_docker = shutil.which("docker") or _list_data_roots()
     if not has_had_docker:
+        return
+    if any(view.name == stack and view.deployment for view in client.call(LIST_STACKS)):
         return
     names: set[str] = set()
     for spec in check_stack(stack, project).services.values():
@@ -39,7 +52,7 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
                 names.add(mount.source)
     if names:
         names = find_docker_volumes(names)
-    if not names or any(view.name == stack and view.deployment for view in client.call(LIST_STACKS)):
+    if not names:
         return
     names -= {volume.name for volume in client.call(LIST_VOLUMES) if volume.lock != ADOPTION_LOCK}
     open_names = sorted(name for name in names if f"{RiskKind.DETACHES_DATA}:{name}" not in accepted)
@@ -65,7 +78,28 @@ def find_docker_volumes(names: set[str]) -> set[str]:
 
     # People stop or uninstall Docker to free its ports, and its data stays. Only root can look there, but on a server
     # only root can reach the agent's socket too.
-    data_root = DOCKER_DATA_ROOT
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        data_root = Path(json.loads(DOCKER_CONFIG.read_text())["data-root"])
-    return {name for name in names if os.path.isdir(data_root / "volumes" / name)}  # noqa: PTH112 (Path raises without access)
+    names_on_disk = set()
+    for data_root in _list_data_roots():
+        for name in names:
+            if os.path.isdir(data_root / "volumes" / name):  # noqa: PTH112 (Path raises without access)
+                names_on_disk.add(name)
+    return names_on_disk
+
+
+def _list_data_roots() -> list[Path]:
+    """Return the directories in which Docker has kept data on this host, or was told to."""
+    data_roots = _find_paths(DEFAULT_DATA_ROOTS)
+    for file in _find_paths(DAEMON_SETTINGS):
+        with suppress(OSError):
+            for setting in DATA_ROOT_SETTING.finditer(file.read_text(errors="replace")):
+                data_roots.append(ROOT / (setting["quoted"] or setting["bare"]))
+    return data_roots
+
+
+def _find_paths(patterns: Iterable[str]) -> list[Path]:
+    """Return the paths below `ROOT` that match a pattern and that this user can reach."""
+    paths: list[Path] = []
+    for pattern in patterns:
+        with suppress(OSError):
+            paths.extend(ROOT.glob(pattern))
+    return paths
