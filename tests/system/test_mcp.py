@@ -129,6 +129,7 @@ async def test_from_a_failing_application_to_its_deployed_fix(guestbook: Guestbo
         await agent.call("deploy", stack="guestbook-fix")
         report = await agent.call("rehearse", stack="guestbook", check=check)
         assert "COULD NOT BE REHEARSED. The current release does not work in the clone" in report
+        assert "To deploy it anyway, ask the user" in report
         assert "is not a clone" in await agent.call("deploy", stack="guestbook", fails=True)
         assert "is not a clone" in await agent.call("rollback", stack="guestbook", fails=True)
     with pytest.raises(ApiFailure):

@@ -297,7 +297,9 @@ def _report_rehearsal(client: ApiClient, view: DeploymentView) -> None:
     open_risks = [risk for risk in view.risks if not risk.approved_by]
     for line in format_risks(open_risks):
         print(line, file=sys.stderr)
-    if open_risks:
+    if open_risks and view.origin is Origin.MCP:  # its tools have neither that option nor approvals
+        print("To deploy it anyway, ask the user to run 'swarmlet deploy --rehearse --apply'.", file=sys.stderr)
+    elif open_risks:
         print("To deploy it anyway, add --apply, and then approve its risks.", file=sys.stderr)
     if open_risks or view.status is DeploymentStatus.NOT_REHEARSED:
         raise typer.Exit(RISK_STATUS)
