@@ -103,7 +103,7 @@ def test_package_gives_an_agent_that_runs_tasks_and_units_that_follow_current(se
     wait_for_log(server, "started")
 
     commands = server.run("grep -h ^ExecStart= /etc/systemd/system/swarmlet*.service | cut -d' ' -f1 | sort")
-    programs = ["/bin/sh", "/opt/swarmlet/current/bin/python", "/usr/local/bin/swarmlet"]
+    programs = ["/bin/sh", "/opt/swarmlet/current/bin/python", "/usr/local/bin/swarmlet", "rm", "systemctl"]
     assert commands.replace("ExecStart=", "").split() == programs
     prefix = server.run("/opt/swarmlet/current/bin/python -c 'import sys, aiohttp; print(sys.prefix)'")
     assert prefix == f"/opt/swarmlet/releases/{current(server)}"
