@@ -3,11 +3,13 @@
 import shlex
 import sys
 from functools import partial
+from http import HTTPStatus
 from itertools import chain
 from typing import Annotated
 
 import typer
 
+from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.arguments import InvalidArgument, build_validated_request, parse_duration_s
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health, wait_converged
@@ -15,7 +17,7 @@ from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_time, print_result
 from swarmlet.cli.waiting import DetachOption, TimeoutOption, poll_until_timeout
-from swarmlet.client import ApiClient
+from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.clones.endpoints import CLONE_STACK, LIST_CLONES, CloneRequest, CloneView
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
@@ -80,7 +82,7 @@ def create(
     # A clone first gets its data, and then its services start like those of any deploy.
     wait_until_created(client, name, timeout, progress)
     with diagnose_on_failure(client, name):
-        view = wait_converged(partial(client.latest.call, GET_STACK, name), timeout, progress)
+        view = wait_converged(partial(fetch_preview, client, name), timeout, progress)
     data = f"with the data of {stack} as of {format_time(started.data_at, 'second')}"
     summary = f"{name}: {summarize_health(view.services, progress)}, {data}"
     print_result(view, chain([summary], format_endpoints(client, view)))
@@ -121,7 +123,7 @@ def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, pr
         # A clone that is being removed is still listed, but will never be complete.
         view = next((view for view in views if view.name == name and view.step != "removing"), None)
         if view is None:
-            raise ActionFailed("NotCloned", f"the preview {name} was removed: see 'swarmlet events {name}'")
+            raise _explain_removal(name)
         if view.step == "failed":
             cause = ". ".join(filter(None, (view.error, view.exceeded_limit)))
             raise ActionFailed("NotCloned", f"the preview {name} has failed, and will be removed: {cause}")
@@ -130,3 +132,17 @@ def wait_until_created(client: ApiClient, name: str, timeout_s: float | None, pr
         if view.progress:
             progress.update(view.progress)
     raise ActionFailed("NotCloned", f"the preview {name} is not complete yet: see 'swarmlet preview ls'")
+
+
+def fetch_preview(client: ApiClient, name: str) -> StackView:
+    """Return a new preview's stack. Raises `ActionFailed` if it was removed meanwhile, as when its disk runs full."""
+    try:
+        return client.latest.call(GET_STACK, name)
+    except ApiError as error:
+        if error.problem.status != HTTPStatus.NOT_FOUND:
+            raise
+        raise _explain_removal(name) from error
+
+
+def _explain_removal(name: str) -> ActionFailed:
+    return ActionFailed("NotCloned", f"the preview {name} was removed: see 'swarmlet events {name}'")
