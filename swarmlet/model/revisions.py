@@ -58,6 +58,11 @@ class Rollout(StoredModel, key=ROLLOUTS + "{service}"):
     serving: RevisionHash = NO_REVISION
     """Blue-green: the only revision that receives connections. Empty means all ready tasks."""
 
+    @property
+    def is_paused_by_failure(self) -> bool:
+        """Whether the cluster has paused the rollout, because its revision has failed."""
+        return self.state is RolloutState.PAUSED and not self.is_paused_manually
+
 
 class RevisionOutcome(StrEnum):
     """The result of rolling out a revision."""

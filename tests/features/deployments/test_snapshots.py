@@ -186,6 +186,20 @@ def test_release_that_never_serves_is_undone_with_its_data(
     assert not any(stored.value.hold or stored.value.stops_on_hold for stored in cluster.state.services.values())
 
 
+@pytest.mark.parametrize("has_failed_flush", [False, True], ids=["with its data", "without its data"])
+def test_revision_that_sends_its_stack_back_is_recorded_as_failed(
+    cluster: StatefulReleases, has_failed_flush: bool
+) -> None:
+    cluster.deploy_services(app("1"))
+    cluster.has_failed_flush = has_failed_flush
+
+    cluster.deploy_services(app("bad"))
+    cluster.run()
+
+    revisions = cluster.state.history[ServiceId("web.app")]
+    assert [revisions[number].value.outcome for number in sorted(revisions)] == ["healthy", "failed", "healthy"]
+
+
 def test_automatic_restore_is_reported_with_the_data_that_it_leaves(cluster: StatefulReleases) -> None:
     uploads = PATH.model_copy(update={"target": "/uploads"})
     cluster.deploy_services(mounting("app:1", VOLUME, uploads), DATABASE)

@@ -96,7 +96,7 @@ class ServiceAlertRules:
         # A rollout has failed if it was paused automatically, or if it is the rollback of a failed revision.
         history = self._context.state.history.get(self._service.id, {})
         previous = history.get(rollout.number - 1)
-        if rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
+        if rollout.is_paused_by_failure:
             number = rollout.number
             outcome = f"is paused: {rollout.reason}"
         elif rollout.rollback and previous is not None and previous.value.outcome is RevisionOutcome.FAILED:

@@ -402,7 +402,7 @@ def _find_failure(state: ClusterState, deployment: Deployment, service: Service)
 
     # Case 2: the service's rollout has failed and is paused. The stack is rolled back if the service's policy asks for
     # that, unless the rollout is inherited: an earlier deploy began it, so this deploy is not to blame.
-    if rollout and rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
+    if rollout and rollout.is_paused_by_failure:
         wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
         is_begun_by_this_deploy = name not in deployment.inherited
         return build_failure(rollout.reason, rolls_back=wants_rollback and is_begun_by_this_deploy)

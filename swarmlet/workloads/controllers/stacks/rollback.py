@@ -221,9 +221,11 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
             rollout = revision_history.new_rollout(
                 state, service, now, rollback=True, reverts=old_service.revision, reason=reason
             )
-            step = revision_history.record_rollout_start(
-                state, service, rollout, previous_outcome=RevisionOutcome.ABORTED, why=why
-            )
+            # Alerts and diagnosis look for the revision that has failed, not for those that only go back with it.
+            previous_rollout = state.rollouts.get(id_)
+            has_failed = is_automatic and previous_rollout is not None and previous_rollout.value.is_paused_by_failure
+            outcome = RevisionOutcome.FAILED if has_failed else RevisionOutcome.ABORTED
+            step = revision_history.record_rollout_start(state, service, rollout, previous_outcome=outcome, why=why)
             rollout_starts.append(step)
 
     # After a restore, the deployment counts as applied only when the earlier tasks have stopped.
