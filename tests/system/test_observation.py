@@ -26,11 +26,13 @@ def a_service(command: list[str], **keys: object) -> dict[str, object]:
     return {"image": "swarmlet-demo:latest", "pull_policy": "never", "init": True, "command": command, **keys}
 
 
-def deploy(hosts: Cluster, directory: Path, notes_command: list[str]) -> subprocess.CompletedProcess[str]:
+def deploy(
+    hosts: Cluster, directory: Path, notes_command: list[str], stack: str = "mail"
+) -> subprocess.CompletedProcess[str]:
     services = {"notes": a_service(notes_command, volumes=["data:/data"]), "seed": a_service(["true"])}
     file = directory / "compose.yaml"
     file.write_text(json.dumps({"services": services, "volumes": {"data": {}}}))
-    return hosts.agents[0].cli("deploy", "mail", "-f", str(file), check=False)
+    return hosts.agents[0].cli("deploy", stack, "-f", str(file), check=False)
 
 
 def outcomes(hosts: Cluster) -> list[str]:
@@ -52,10 +54,11 @@ def test_release_that_crashes_is_rolled_back(hosts: Cluster, tmp_path: Path, scr
 
 
 def test_finished_service_neither_blocks_a_drain_nor_runs_again(hosts: Cluster, tmp_path: Path) -> None:
-    assert deploy(hosts, tmp_path, WORKS).returncode == 0
-    [seed] = hosts.tasks("mail.seed", everything=True)
+    # A stack of its own, because a restore after a crash has stopped all tasks of the other, finished ones too.
+    assert deploy(hosts, tmp_path, WORKS, "wiki").returncode == 0
+    [seed] = hosts.tasks("wiki.seed", everything=True)
 
     hosts.agents[0].cli("machine", "drain", seed["node"], "--timeout", "90")
 
-    [after] = hosts.tasks("mail.seed", everything=True)
+    [after] = hosts.tasks("wiki.seed", everything=True)
     assert (after["id"], after["phase"], after["restarts"]) == (seed["id"], "exited", 0)
