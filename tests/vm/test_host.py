@@ -258,6 +258,8 @@ def test_machine_reboot_gives_a_single_server_a_new_kernel_boot(host: VirtualMac
     host.run("touch /boot/vmlinuz-updated")
 
     plan = host.run("swarmlet machine reboot --detach --health-timeout 1h")
+    host.wait_until("it waits for the job", lambda: "a run of shop.job" in host.get("/v1/reboot")["activity"])
+    host.run("swarmlet job cancel shop.job --yes", check=False)  # the shutdown may end the connection
     host.wait_until_off()
     host.boot()
     host.wait_until("the reboot has ended", lambda: not host.get("/v1/reboot")["is_active"])
@@ -282,6 +284,8 @@ def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(hos
         host.run(VOTER.format(name=name, address=ADDRESS, port=port, api_port=port - 1, token=token, timing=timing))
     host.run("systemctl enable node2 node3; sync; systemctl start node2 node3")
     host.wait_until("three nodes vote", has_three_voters)
+    host.run("swarmlet job run shop.job")
+    host.wait_until("the job runs", lambda: "shop.job" in running(host))
     host.run("cat >late.yaml; swarmlet deploy late -f late.yaml --detach", LATE_STACK.encode())
 
     host.cut_power()
