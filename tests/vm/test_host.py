@@ -258,7 +258,8 @@ def test_machine_reboot_gives_a_single_server_a_new_kernel_boot(host: VirtualMac
     host.run("touch /boot/vmlinuz-updated")
 
     plan = host.run("swarmlet machine reboot --detach --health-timeout 1h")
-    host.wait_until("it waits for the job", lambda: "a run of shop.job" in host.get("/v1/reboot")["activity"])
+    # It names the run, or the deployment if that still waits for the run.
+    host.wait_until("it waits for the job", lambda: "is in progress" in host.get("/v1/reboot")["activity"])
     host.run("swarmlet job cancel shop.job --yes", check=False)  # the shutdown may end the connection
     host.wait_until_off()
     host.boot()
