@@ -248,6 +248,10 @@ def test_grype_that_is_too_old_is_reported_until_it_is_replaced(lab: Lab) -> Non
     def reports() -> list[str]:
         return [lab.cli(*command, check=False).stdout for command in (["status"], ["image", "db", "inspect"])]
 
+    # An earlier test has left a deployment that the policy refused.
+    earlier_problems = lab.voter.get("/v1/status")["problems"]
+    assert all(problem.startswith("Deployment") for problem in earlier_problems), earlier_problems
+
     lab.import_database(*ADVISORIES, schema=(6, 1, 9))
     assert all("schema 6.1.4, not 6.1.9" in text and "scanning.grype_image" in text for text in reports())
 
@@ -260,7 +264,7 @@ def test_grype_that_is_too_old_is_reported_until_it_is_replaced(lab: Lab) -> Non
     assert isinstance(host, NamespaceHost)
     run(*host.podman(), "tag", scanners.IMAGES["grype"], "localhost/lab-grype:2")
     lab.cli("cluster", "settings", "set", "scanning.grype_image=localhost/lab-grype:2")
-    eventually("the problem is gone", lambda: lab.voter.get("/v1/status")["problems"] == [], 60)
+    eventually("the problem is gone", lambda: lab.voter.get("/v1/status")["problems"] == earlier_problems, 60)
 
 
 def test_bad_database_is_rejected_and_a_stale_one_makes_results_unknown(lab: Lab) -> None:
