@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import CommandProbe, HealthCheck, Mount, MountKind, Resources
-from swarmlet.node.exec.frames import FrameType, SessionFrame
-from swarmlet.node.exec.requests import ExecRequest
+from swarmlet.node.exec.frames import FrameType, SessionFailed, SessionFrame
+from swarmlet.node.exec.requests import AttachRequest, ExecRequest
 from swarmlet.node.runtime.interface import (
     ContainerEvent,
     ContainerFailed,
@@ -26,7 +26,10 @@ from swarmlet.node.runtime.interface import (
     RuntimeUnavailable,
 )
 from swarmlet.node.runtime.podman.container_spec import container_payload
+from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.responses import ContainerInspection
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+from swarmlet.node.runtime.podman.sessions.interactive import InteractiveSessions
 from tests.node.runtime.no_images import NO_IMAGES
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import (
@@ -302,6 +305,34 @@ async def test_session_waits_until_its_container_is_thawed_and_loses_no_input(
 
     assert (exit_code, client.output.split()[-1]) == (0, b"<ran>" if stdin else b"<>")
     assert b"Error" not in client.output
+
+
+@pytest.mark.parametrize("exits_after_check", [False, True])
+async def test_attaching_to_a_program_that_has_just_exited_fails_at_once(
+    podman: RuntimeHarness, podman_engine: PodmanService, tmp_path: Path, exits_after_check: bool
+) -> None:
+    assert isinstance(podman.runtime, PodmanRuntime)
+    container_id = await create_and_start(podman, a_spec(podman))
+
+    class RacingEngine(PodmanEngine):
+        async def inspect_container(self, container: str) -> ContainerInspection:
+            inspected = await super().inspect_container(container)
+            await podman.runtime.stop(container_id, grace_s=0)
+            return inspected
+
+    if not exits_after_check:
+        await podman.runtime.stop(container_id, grace_s=0)
+    engine = RacingEngine(podman_engine.url, workers=1)
+    sessions = InteractiveSessions(engine, podman.runtime.sessions(NO_IMAGES, tmp_path).cleaner)
+    try:
+        async with aclosing(podman.runtime.events()) as events, asyncio.timeout(DEADLINE_S):
+            with pytest.raises(SessionFailed, match="has just exited"):
+                await sessions.attach(container_id, AttachRequest(stdin=True), ScriptedClient(), events)
+    finally:
+        await engine.close()
+
+    assert exits_after_check or inspect(podman_engine, container_id)["State"]["ExitCode"] == 128 + signal.SIGKILL
+    await podman.runtime.remove(container_id)
 
 
 async def test_timed_out_exec_leaves_no_zombies_without_an_init(podman: RuntimeHarness) -> None:

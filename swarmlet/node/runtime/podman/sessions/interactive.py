@@ -25,6 +25,7 @@ from swarmlet.node.runtime.interface import (
     ContainerEvent,
     ContainerId,
     ContainerSpec,
+    ContainerState,
     EventKind,
     NoSuchContainer,
 )
@@ -38,6 +39,7 @@ from swarmlet.node.runtime.podman.image_checks import check_created_container, d
 from swarmlet.node.runtime.podman.responses import ContainerInspection
 from swarmlet.node.runtime.podman.sessions.cleanup import SessionCleaner, SessionRecord
 from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
+from swarmlet.node.runtime.podman.state_cache import parse_container_state
 from swarmlet.node.runtime.processes import EXEC_TAG_VARIABLE
 
 DEBUG_LABEL = "io.swarmlet.debug"
@@ -57,6 +59,7 @@ INPUT_DELAY_S = 0.1
 Otherwise the engine loses the output of half of all short programs.
 """
 TRUNCATED_OUTPUT_WARNING = b"swarmlet: the program ended early, and Podman may have dropped the end of its output\n"
+PROGRAM_EXITED = "the task's program has just exited"
 EXIT_EVENT_TIMEOUT_S = 30.0
 UNFREEZE_TIMEOUT_S = 20.0
 """How long to retry a command in a frozen container. It is shorter than the time that clients wait for a session."""
@@ -132,7 +135,7 @@ class InteractiveSessions:
         await anext(events)
         resize = partial(self._engine.resize_container, container)
         with closing(EngineConnection(self._engine)) as connection:
-            await connection.attach(container, request.stdin, request.with_log)
+            await self._attach_if_running(connection, container, request)
             if request.tty and request.stdin:
                 await _try_resize(resize, request.rows, request.columns)
             exit_code_task = asyncio.create_task(_wait_for_exit_code(container, events))
@@ -143,6 +146,23 @@ class InteractiveSessions:
             finally:
                 exit_code_task.cancel()
                 await asyncio.wait([exit_code_task])
+
+    async def _attach_if_running(
+        self, connection: EngineConnection, container: ContainerId, request: AttachRequest
+    ) -> None:
+        """Attach to a container's main process. Raises `SessionFailed` if that has exited.
+
+        Podman prepares a container that has exited for its next run instead of refusing. That erases the exit code, and
+        the session then waits for a start that never comes. The agent's own record is no guard, because it lags while
+        Podman cleans up.
+        """
+        before = await self._engine.inspect_container(container)
+        if parse_container_state(before.state.status) is not ContainerState.RUNNING:
+            raise SessionFailed(PROGRAM_EXITED)
+        await connection.attach(container, request.stdin, request.with_log)
+        after = await self._engine.inspect_container(container)
+        if parse_container_state(after.state.status) is ContainerState.CREATED:  # it exited between the two calls
+            raise SessionFailed(PROGRAM_EXITED)
 
     async def debug(self, container: ContainerId, request: AuthorizedDebugRequest, channel: Channel) -> int:
         """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
