@@ -186,9 +186,9 @@ def test_copy_from_a_backup_runs_the_release_of_that_time_and_no_migration(insta
     with shop.writing():
         earlier_writes = set(shop.acknowledged)
         shop.cli("backup", shop.stack)
-    # The command takes whole seconds, and must choose the backup instead of the later snapshot.
-    chosen_at = int(time.time()) + 1
-    eventually("that second has begun", lambda: time.time() > chosen_at)
+    # A time includes its whole second, and must choose the backup instead of the later snapshot.
+    chosen_at = int(time.time())
+    eventually("that second has ended", lambda: time.time() > chosen_at + 1)
     later_write = shop.write()
     shop.deploy(shop.new_version)
     production_rows = parse_customers(shop.request("GET", "/customers"))
