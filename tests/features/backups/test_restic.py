@@ -201,6 +201,7 @@ async def test_a_server_on_loopback_is_refused(url: str) -> None:
             pass
 
 
+@pytest.mark.needs("restic")
 @pytest.mark.parametrize("host", ["127.0.0.1", "0x7f.1"], ids=["directly", "through the guard"])
 async def test_an_s3_server_cannot_redirect_restic_to_loopback(host: str) -> None:
     """Go would not send that request to the guard. It takes `0x7f.1` for a name, which the guard resolves."""
