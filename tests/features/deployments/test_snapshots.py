@@ -198,6 +198,8 @@ def test_revision_that_sends_its_stack_back_is_recorded_as_failed(
 
     revisions = cluster.state.history[ServiceId("web.app")]
     assert [revisions[number].value.outcome for number in sorted(revisions)] == ["healthy", "failed", "healthy"]
+    assert revisions[2].value.reason == cluster.history()[1].reason
+    assert cluster.history()[1].reason in cluster.state.rollouts[ServiceId("web.app")].value.reason
 
 
 def test_automatic_restore_is_reported_with_the_data_that_it_leaves(cluster: StatefulReleases) -> None:

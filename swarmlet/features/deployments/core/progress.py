@@ -509,11 +509,16 @@ def _advance_restore(
                 name = f"{REPLACED_SNAPSHOT_PREFIX}{operation.next_ref(volume.ref).epoch}"
                 replaced[volume.name] = SnapshotRef(volume=volume.id, name=name)
     notes = stored.value.notes
+    why = "its data was restored"
     if stored.value.origin is Origin.CLUSTER:
         notes = (*_describe_automatic_restore(inputs.state, stored.value), *notes)
+        # As in a rollback without data, the services carry the cause of the failure to alerts and diagnosis.
+        failed = inputs.state.current_deployment(stored.value.stack)
+        if failed is not None and failed.value.reason:
+            why = failed.value.reason
     deployment = stored.value.model_copy(update={"snapshots": replaced, "notes": notes})
     try:
-        return rollback.build_rollback(inputs.state, deployment, inputs.now, "its data was restored").merge(step)
+        return rollback.build_rollback(inputs.state, deployment, inputs.now, why).merge(step)
     except AdmissionError as error:
         return _fail_restore(inputs, stored, str(error))
 
