@@ -45,7 +45,8 @@ class Shop:
             "deploy": {"placement": {"constraints": [f"node.hostname=={self.host.name}"]}},
         }
         volumes = {
-            "local": {"x-swarmlet": {"backup": False}},
+            # Without `snapshot: false`, a plain volume beside a btrfs one is a lasting problem.
+            "local": {"x-swarmlet": {"backup": False, "snapshot": False}},
             "replicated": {"x-swarmlet": {"replicas": 2, "backup": False}},
         }
         self._cordon_others("cordon")
