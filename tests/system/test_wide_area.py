@@ -146,13 +146,14 @@ def assert_steady(shop: Shop, before: set[tuple[str, str, int]], term: int) -> N
 def test_a_short_outage_restarts_no_task(shop: Shop, role: str, fault: str, duration_s: int) -> None:
     shop.elect(shop.host if role == "leader" else shop.witness)
     before, host = shop.processes(), host_of(shop.host)
+    last_operation = shop.replicated.inspect()["operation"]  # the deployment's snapshot, until that is forgotten
 
     with host.frozen() if fault == "freeze" else shop.cluster.internet.interrupted(host.index):
         time.sleep(duration_s)
     shop.wait_until_recovered()
 
     assert {process for process in before ^ shop.processes() if process[0] != MOVABLE} == set()
-    assert shop.replicated.inspect()["operation"] is None
+    assert shop.replicated.inspect()["operation"] in (last_operation, None)
 
 
 @pytest.mark.timeout(WATCHED_S + 600)
