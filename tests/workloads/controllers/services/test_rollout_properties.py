@@ -19,7 +19,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis.stateful import initialize, rule
 
 from swarmlet.model.ids import NodeId, StackName
-from swarmlet.model.objects import DesiredTaskState, Task
+from swarmlet.model.objects import DesiredTaskState, NodeStatus, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.revisions import RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import (
@@ -200,8 +200,15 @@ class RolloutLife(InterruptedLeaders):
 
     def without_reserves(self) -> list[Task]:
         """Return the tasks that should run, less those on lost nodes, which stay until their replacements serve."""
-        running, nodes = self.cluster.running(), self.cluster.nodes
-        return [task for task in running if nodes[task.node].liveness not in (Liveness.DEAD, Liveness.LEFT)]
+        return [task for task in self.cluster.running() if not self.is_lost(task.node)]
+
+    def is_lost(self, node: NodeId) -> bool:
+        """Return whether a node has failed or left, and has not been seen alive since."""
+        liveness = self.cluster.nodes[node].liveness
+        stored = self.cluster.state.nodes.get(node)
+        if liveness is Liveness.SUSPECT and stored is not None:
+            return stored.value.status is not NodeStatus.UP
+        return liveness in (Liveness.DEAD, Liveness.LEFT)
 
     def stopping(self) -> set[int]:
         """Return the slots of stopping tasks that their nodes still report as present."""
@@ -282,6 +289,21 @@ RolloutLife.TestCase.settings = settings(
     max_examples=scaled(40), stateful_step_count=25, suppress_health_check=list(HealthCheck)
 )
 TestRolloutLife = RolloutLife.TestCase
+
+
+def test_tasks_stay_in_reserve_while_their_departed_node_is_only_suspect() -> None:
+    life = RolloutLife()
+    policy = RolloutPolicy(update=UpdatePolicy(order=UpdateOrder.START_FIRST, monitor_s=0.0), blue_green=True)
+    life.start(replicas=6, policy=policy, budget=MaxUnavailable(count=1))
+
+    life.change_liveness(name="n2", liveness=Liveness.LEFT)
+    life.statuses_have_not_arrived()
+    life.the_leader_is_interrupted(kept=3)
+    life.scale(replicas=1)
+    life.change_liveness(name="n2", liveness=Liveness.SUSPECT)
+    life.time_passes(seconds=120.0)
+
+    life.teardown()  # checks the invariants in each pass, until the rollout is done
 
 
 # Regressions found by the simulation
