@@ -43,8 +43,6 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
     has_had_docker = shutil.which("docker") or _list_data_roots()
     if not has_had_docker:
         return
-    if any(view.name == stack and view.deployment for view in client.call(LIST_STACKS)):
-        return
     names: set[str] = set()
     for spec in check_stack(stack, project).services.values():
         for mount in spec.template.mounts:
@@ -52,7 +50,7 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
                 names.add(mount.source)
     if names:
         names = find_docker_volumes(names)
-    if not names:
+    if not names or any(view.name == stack and view.deployment for view in client.call(LIST_STACKS)):
         return
     names -= {volume.name for volume in client.call(LIST_VOLUMES) if volume.lock != ADOPTION_LOCK}
     open_names = sorted(name for name in names if f"{RiskKind.DETACHES_DATA}:{name}" not in accepted)
