@@ -1,7 +1,6 @@
 """`swarmlet preview`: create and list the clones that users ask for."""
 
 import shlex
-import sys
 from functools import partial
 from http import HTTPStatus
 from itertools import chain
@@ -15,10 +14,10 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health, wait_converged
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import ProgressPrinter, format_time, print_result
+from swarmlet.cli.output import ProgressPrinter, format_time, print_result, print_warnings
 from swarmlet.cli.waiting import DetachOption, TimeoutOption, poll_until_timeout
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.errors import ActionFailed, escape_unprintable
+from swarmlet.errors import ActionFailed
 from swarmlet.features.clones.endpoints import CLONE_STACK, LIST_CLONES, CloneRequest, CloneView
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
 from swarmlet.features.projects.commands.default_stack import LeadingStackArgument, choose_leading_stack
@@ -73,8 +72,7 @@ def create(
     warnings = list(started.warnings)
     if CloneAllowance.OUTBOUND in request.allowances:
         warnings.append(f"{name} has the credentials of {stack}, and can use them: it may send real mail or payments")
-    for warning in warnings:
-        print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+    print_warnings(*warnings)
     if detach:
         print_result(started, f"{name}: being cloned from {stack}; see 'swarmlet preview ls'")
         return

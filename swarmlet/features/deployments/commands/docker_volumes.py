@@ -22,7 +22,7 @@ ADOPTION_LOCK = "adopt"
 DOCKER_TIMEOUT_S = 10.0
 ROOT = Path("/")
 DEFAULT_DATA_ROOTS = ("var/lib/docker", "var/snap/docker/common/var-lib-docker", "home/*/.local/share/docker")
-"""Those of the package, the snap and rootless Docker, as patterns below `ROOT`."""
+"""The data directories of the package, the snap and rootless Docker, as patterns below `ROOT`."""
 DAEMON_SETTINGS = (
     "etc/docker/daemon.json",
     "etc/default/docker",
