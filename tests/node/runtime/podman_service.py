@@ -108,6 +108,15 @@ class PodmanService:
     def client(self) -> PodmanClient:
         return PodmanClient(base_url=self.url, timeout=30)
 
+    def has_ended(self) -> bool:
+        """Return whether the service has ended, waiting for one that is about to."""
+        try:
+            if self.process is not None:
+                self.process.wait(STOP_DEADLINE_S)
+        except subprocess.TimeoutExpired:
+            return False
+        return True
+
     def kill(self) -> None:
         """Kill the engine and leave its containers running."""
         if self.process is not None:

@@ -28,7 +28,9 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     EngineDamaged,
     ImageCleanup,
+    RuntimeUnavailable,
 )
+from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from swarmlet.node.runtime.podman.storage import EngineStorage
 from tests.network.network_builders import until
@@ -41,6 +43,8 @@ from tests.node.runtime.test_podman_pulls import WEB, MemoryImages
 pytestmark = [pytest.mark.engine, pytest.mark.full]
 
 DISK_MIB = 256
+CRASHES_MAX = 30
+"""Podman 5.4 panics in about every second pull that fails to unpack a layer (the race of cri-o/cri-o#10179)."""
 
 
 class PowerFailure(BaseException):
@@ -102,7 +106,16 @@ class Host:
         return f"{WEB}@{self.source.add_layers(podman_service.pack_test_image(), *layers)}"
 
     async def pull(self, image: str) -> None:
-        await self.runtime.ensure_image(self.source, image)
+        """Pull an image. If Podman crashes, start it again as systemd would, and retry as a task would."""
+        for _ in range(CRASHES_MAX):
+            try:
+                await self.runtime.ensure_image(self.source, image)
+                return
+            except RuntimeUnavailable:
+                if not self.service.has_ended():
+                    raise
+                self.service.start()
+        pytest.fail(f"Podman crashed in each of {CRASHES_MAX} pulls")
 
     async def start(self, spec: ContainerSpec) -> ContainerId:
         await self.pull(spec.template.image)
@@ -303,6 +316,27 @@ async def test_damaged_layer_is_replaced_although_other_releases_share_it(host: 
     assert await host.read_file(new, "libraries", repairs_max=2) == "libraries"
     assert await host.read_file(old, "libraries", repairs_max=2) == "libraries"
     assert not [name for name in host.list_names() if name.startswith("127.")]
+
+
+@pytest.mark.parametrize("request_name", ["list_containers", "remove_image", "load_image"])
+async def test_repair_that_a_crash_of_podman_interrupts_is_finished_by_the_next_pull(
+    host: Host, monkeypatch: pytest.MonkeyPatch, request_name: str
+) -> None:
+    old, new = (host.publish(a_layer("libraries"), a_layer(version)) for version in ("v1", "v2"))
+    await host.pull(old)
+    host.empty_files(f"{host.layer_of('libraries')}/link")
+    send = getattr(PodmanEngine, request_name)
+
+    async def crash_once(*arguments: Any, **keywords: Any) -> Any:
+        monkeypatch.setattr(PodmanEngine, request_name, send)
+        host.service.kill()
+        return await send(*arguments, **keywords)
+
+    monkeypatch.setattr(PodmanEngine, request_name, crash_once)
+
+    assert await host.read_file(new, "libraries", repairs_max=2) == "libraries"
+    assert getattr(PodmanEngine, request_name) is send
+    assert await host.read_file(old, "libraries", repairs_max=2) == "libraries"
 
 
 async def test_half_created_container_keeps_no_image_from_its_repair_or_removal(host: Host) -> None:
