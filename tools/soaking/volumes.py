@@ -1,8 +1,8 @@
-"""Soak a local and a replicated PostgreSQL under deploys, rollbacks, clones, drains, moves, reboots and partitions.
+"""Soak a local and a replicated PostgreSQL under deploys, rollbacks, restores, clones, drains, moves and faults.
 
 Clients commit throughout. No database may start empty or run twice. After each round, each volume has exactly one
-primary, which has every acknowledged commit outside the windows that failovers have reported. Meanwhile a developer
-builds, pushes and prunes images, none of which may be lost (`images`).
+primary, which has every acknowledged commit outside the windows that failovers and requested restores have reported.
+Meanwhile a developer builds, pushes and prunes images, none of which may be lost (`images`).
 """
 
 import json
@@ -35,6 +35,8 @@ PAUSE_S = (0.0, 3.0)
 SECOND_FAULT_SHARE = 0.25
 """The share of rounds with faults on two hosts, which usually costs the quorum."""
 POINT_AGE_S = 1.0
+POINT_PRECISION_S = 2.0
+"""A restore point's time is recorded up to this long after its data was taken."""
 POLL_S = 0.5
 
 
@@ -57,7 +59,9 @@ class VolumeSoak:
         self._volumes = {name: Volume(cluster, f"{STACK}_{name}") for name in REPLICAS}
         self._windows: set[tuple[float, float]] = set()
         self._version = 0
-        self._began_at = self._undone_since = inf
+        self._began_at = inf
+        self._requested_restores: set[float] = set()
+        """The times of the points that the user has asked for."""
         self._developer = Developer(cluster, seed, timeline)
 
     def run(self, duration_s: float) -> int:
@@ -127,11 +131,11 @@ class VolumeSoak:
         self._timeline.tell(f"through {requested.name}, a user {what}")
 
     def _restore(self, agent: Agent) -> None:
-        """Restore a recent point in time. Its loss ends with the restore, which `_verify` has waited for."""
+        """Restore the stack's most recent data."""
         at = time.time() - POINT_AGE_S
         points = agent.get(f"/v1/stacks/{STACK}/timeline?at={at}")["items"]
         if points and points[0]["taken_at"] > self._began_at:  # or the table would go
-            self._undone_since = min(self._undone_since, points[0]["taken_at"])
+            self._requested_restores.add(points[0]["taken_at"])
             agent.request("POST", f"/v1/stacks/{STACK}/restore", {"id": points[0]["id"], "again": True})
 
     def _deploy(self, agent: Agent) -> None:
@@ -163,14 +167,15 @@ class VolumeSoak:
             return not is_busy and not first.get("/v1/clones")["items"]
 
         eventually("rollbacks have ended, and clones are gone", has_settled, SETTLED_WITHIN_S, POLL_S)
-        if self._undone_since < inf:
-            self._windows.add((self._undone_since - POINT_AGE_S * 2, time.time()))
-            self._undone_since = inf
+        restore_windows = self._find_restore_windows(first)
         results = []
         for name, ledger in self._ledgers.items():
             primary = self._volumes[name].wait_until_settled(REPLICAS[name] - 1)
             ledger.wait_for_commit()
-            lost = ledger.verify({*self._windows, *self._volumes[name].loss_windows()} if REPLICAS[name] > 1 else ())
+            windows = set(restore_windows)
+            if REPLICAS[name] > 1:
+                windows |= {*self._windows, *self._volumes[name].loss_windows()}
+            lost = ledger.verify(windows)
             results.append(f"{name} on {primary.name} has {len(ledger.commits)} commits")
             results += [f"{len(lost)} were lost in a reported window"] if lost else []
         eventually("every acknowledged image is stored twice", self._has_all_images, SETTLED_WITHIN_S, POLL_S)
@@ -178,6 +183,15 @@ class VolumeSoak:
         if stalls := self._cluster.stalls():
             raise Violation(f"an event loop stalled: {stalls[0]}")
         self._timeline.tell(f"round {number} is over: {', '.join(results)}")
+
+    def _find_restore_windows(self, agent: Agent) -> set[tuple[float, float]]:
+        """Return what the user's restores have undone. One that the cluster decides on must lose nothing."""
+        deployments = agent.get(f"/v1/stacks/{STACK}/deployments?consistency=linearizable")["items"]
+        return {
+            (deployment["data_at"] - POINT_PRECISION_S, deployment["activated_at"])
+            for deployment in deployments
+            if deployment["data_at"] in self._requested_restores
+        }
 
     def _has_all_images(self) -> bool:
         if problems := self._developer.find_lost_images(self._cluster):
