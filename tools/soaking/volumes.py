@@ -13,7 +13,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from lab.cluster import Agent, ApiFailure, Cluster, NotYet, eventually
+from lab.cluster import Agent, ApiFailure, Cluster, DeploymentHeld, NotYet, eventually
 from lab.hosts import NamespaceHost
 from lab.ledger import DATA, Ledger
 from lab.volumes import SETTLED_WITHIN_S, Volume
@@ -128,6 +128,8 @@ class VolumeSoak:
             request()
         except (ApiFailure, OSError) as error:
             what += f": refused: {str(error)[:160]}"
+        except DeploymentHeld as held:  # its data is out of reach, and `_verify` waits until it has gone ahead
+            what += f": {str(held)[:160]}"
         self._timeline.tell(f"through {requested.name}, a user {what}")
 
     def _restore(self, agent: Agent) -> None:
@@ -163,10 +165,10 @@ class VolumeSoak:
 
         def has_settled() -> bool:
             deployments = first.get(f"/v1/stacks/{STACK}/deployments?consistency=linearizable")["items"]
-            is_busy = any(deployment["progress"] for deployment in deployments)
+            is_busy = any(deployment["progress"] or deployment["status"] == "held" for deployment in deployments)
             return not is_busy and not first.get("/v1/clones")["items"]
 
-        eventually("rollbacks have ended, and clones are gone", has_settled, SETTLED_WITHIN_S, POLL_S)
+        eventually("no deployment waits, and clones are gone", has_settled, SETTLED_WITHIN_S, POLL_S)
         restore_windows = self._find_restore_windows(first)
         results = []
         for name, ledger in self._ledgers.items():
