@@ -137,6 +137,14 @@ def test_data_that_was_lost_with_its_node_is_not_said_to_be_kept(agent: Agent) -
     assert result.exit_code == 0 and "is kept" not in result.stderr
 
 
+def test_only_force_gives_up_a_node_that_is_not_responding(agent: Agent) -> None:
+    run("restore shop --at now --yes")
+    assert not agent.bodies[RESTORE]["force"]
+
+    run("restore shop --at now --yes --force")
+    assert agent.bodies[RESTORE]["force"]
+
+
 def test_time_in_utc_is_accepted_as_the_cluster_writes_it(agent: Agent) -> None:
     run("restore shop --at '2023-11-14 22:13:20 UTC' --dry-run")
 

@@ -167,7 +167,7 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
             if "~" in request.name or not may_create_volume(state, call.principal, stack, request.name):
                 raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
         else:
-            restore = build_backup_restore(inputs, name, backup.id, node)
+            restore = build_backup_restore(inputs, name, backup.id, node, force=request.force)
         replies.append(BackupRestoreReply(revision=0, operation=restore.operation.id, backup=backup.id))
         return restore.transaction
 

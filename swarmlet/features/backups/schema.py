@@ -124,6 +124,8 @@ class BackupRestoreRequest(RequestModel):
     """Create a new volume of this name from this backup alone, and leave the original as it is."""
     again: bool = False
     """Restore even if the volume's last restore was of this very backup, which loses the writes since."""
+    force: bool = False
+    """Give up the data on a node that is not responding. Make sure first that the node is off."""
 
 
 class BackupTestRequest(RequestModel):

@@ -253,6 +253,8 @@ class RestoreRequest(RequestModel):
     """Restore into a clone of this name, and leave the stack as it is."""
     again: bool = False
     """Restore even if the stack's current deployment is this same restore, which loses the writes since."""
+    force: bool = False
+    """Give up the data on a node that is not responding. Make sure first that the node is off."""
     repository: str = Field(default="", max_length=64)
     """Use only the backups in this repository, as for a stack from another cluster."""
 

@@ -141,6 +141,8 @@ class VolumeImportRequest(VolumeCreateRequest):
 
     replace: bool = False
     """Allow replacing the content of an existing volume, which keeps its stack and replicas."""
+    force: bool = False
+    """Give up the data on a node that is not responding. Make sure first that the node is off."""
 
 
 class VolumeSnapshotRequest(RequestModel):
@@ -156,6 +158,8 @@ class VolumeRestoreRequest(VolumeNodeRequest):
     snapshot: str
     again: bool = False
     """Restore even if the volume's last restore was of this very snapshot, which loses the writes since."""
+    force: bool = False
+    """Give up the data on a node that is not responding. Make sure first that the node is off."""
 
 
 class VolumeLockRequest(RequestModel):

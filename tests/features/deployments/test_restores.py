@@ -109,9 +109,9 @@ class RestoringCluster(Releases):
     def plan(self, selector: Selector) -> RestorePlan:
         return plan_point_restore(self.inputs, self.choose(selector), "ada", selector.words)
 
-    def restore(self, selector: Selector, rounds: int = 90) -> RestorePlan:
+    def restore(self, selector: Selector, rounds: int = 90, *, force: bool = False) -> RestorePlan:
         plan = self.plan(selector)
-        assert self.commit(build_restore_start(self.inputs, plan))
+        assert self.commit(build_restore_start(self.inputs, plan, force=force))
         self.await_outcome(rounds)
         return plan
 
@@ -371,12 +371,25 @@ def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
         assert not cluster.plan(cluster.just_now()).emptied
         assert cluster.commit(cluster.state.nodes[NodeId("n1")].build_delete())
 
-    plan = cluster.restore(cluster.just_now())
+    plan = cluster.restore(cluster.just_now(), force=not is_empty)
 
     assert {stored.value.node for stored in cluster.state.volumes.values()} == {"n2"}
     assert cluster.outcomes()[-1] == ("healthy", 2)
     assert "These volumes were not saved, and start EMPTY: web_extra." in plan.losses
     assert any("The present data on n1 is out of reach" in loss for loss in plan.losses)
+
+
+@pytest.mark.parametrize("liveness", [Liveness.DEAD, Liveness.LEFT])
+def test_node_that_drops_out_after_the_plan_keeps_its_data(cluster: RestoringCluster, liveness: Liveness) -> None:
+    cluster.back_up(DATA, DB)
+    cluster.add_node("n2")
+    point = cluster.choose(cluster.just_now())
+    cluster.set_liveness("n1", liveness)
+    cluster.run(30)
+    plan = plan_point_restore(cluster.inputs, point, "ada", "at now")
+
+    with pytest.raises(AdmissionError, match=r"n1 is not responding.* pass --force or remove n1"):
+        build_restore_start(cluster.inputs, plan)
 
 
 def restore_from_saved_state(cluster: RestoringCluster, saved: SavedHistory) -> None:

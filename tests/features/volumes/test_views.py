@@ -214,7 +214,7 @@ def test_data_on_a_lost_node_is_not_offered_for_a_move_or_as_a_snapshot() -> Non
     lose(cluster)
     inputs = snapshot_of(cluster).reconcile_input
     volume = cluster.state.volumes["web_data"].value
-    restore = requests.build_restore(inputs, [volume], RestoreSource(kind="empty"))
+    restore = requests.build_restore(inputs, [volume], RestoreSource(kind="empty"), force=True)
 
     (removal_line,) = planned(cluster, build_node_removal(cluster.state, cluster.observed, (), "n2", 0.0))
     (restore_line,) = planned(cluster, restore.transaction)

@@ -28,18 +28,38 @@ def fetch_snapshots(client: ApiClient, volume: str) -> list[VolumeSnapshotView]:
 
 
 def restore_volume_backup(
-    client: ApiClient, volume: str, backup_id: str, *, name: str, node: str, again: bool, detach: bool, yes: bool
+    client: ApiClient,
+    volume: str,
+    backup_id: str,
+    *,
+    name: str,
+    node: str,
+    again: bool,
+    force: bool,
+    detach: bool,
+    yes: bool,
 ) -> None:
     """Confirm and restore a backup. With a `name`, create a new volume from it instead."""
-    request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name, again=again)
+    request = build_validated_request(
+        BackupRestoreRequest, backup=backup_id, node=node, name=name, again=again, force=force
+    )
     backup.restore_backup(client, volume, request, detach=detach, yes=yes)
 
 
 def restore_volume_snapshot(
-    client: ApiClient, volume: str, snapshot: str, taken_at: float, *, node: str, again: bool, detach: bool, yes: bool
+    client: ApiClient,
+    volume: str,
+    snapshot: str,
+    taken_at: float,
+    *,
+    node: str,
+    again: bool,
+    force: bool,
+    detach: bool,
+    yes: bool,
 ) -> None:
     """Confirm and restore a snapshot or a point in time."""
-    request = VolumeRestoreRequest(snapshot=snapshot, node=node, again=again)
+    request = VolumeRestoreRequest(snapshot=snapshot, node=node, again=again, force=force)
     # Only the cluster knows which other volumes are restored together with this one.
     plan = client.plan(RESTORE_VOLUME, volume, body=request)
     losses = [f"The snapshot {snapshot} was taken at {format_time(taken_at, 'second')}."]

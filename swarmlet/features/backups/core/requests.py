@@ -182,7 +182,9 @@ def require_readable_copy(inputs: ReconcileInput, name: str, backup: Backup) -> 
     raise refuse(name, f"backup {backup.set_id} is only on nodes that are not available: {holders}")
 
 
-def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node: NodeId = NO_NODE) -> NewOperation:
+def build_backup_restore(
+    inputs: ReconcileInput, name: str, backup_id: str, node: NodeId = NO_NODE, *, force: bool = False
+) -> NewOperation:
     """Build the operation that restores a backup in place, with those of its set that belong to its placement group.
 
     Volumes that were removed are created again.
@@ -203,7 +205,7 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     # In a restore in place, each volume's backup record has the volume's own name.
     record_names = {volume: volume for volume in backup_ids}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names)
-    restore = build_restore(inputs, volumes, source, node=node)
+    restore = build_restore(inputs, volumes, source, node=node, force=force)
     return NewOperation(restore.operation, restore.transaction.merge(build_restore_marks(state, restore.operation)))
 
 

@@ -598,7 +598,8 @@ def _continue_restore(
     if state.operation_of(volume):
         return None
     try:
-        return build_backup_restore(inputs, record.name, record.pending_restore).transaction
+        # Only the restore of a whole cluster leaves restores pending, and that has given up the earlier nodes.
+        return build_backup_restore(inputs, record.name, record.pending_restore, force=True).transaction
     except AdmissionError as refusal:
         # Give up if the volume still has its data. Otherwise its services have nothing to run on, so keep trying.
         if is_available(inputs, volume.node) and not is_missing(inputs, volume):

@@ -45,7 +45,7 @@ from swarmlet.features.deployments.endpoints import (
 from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
-from swarmlet.features.volumes.commands.operations import NodeOption, confirm_data_loss
+from swarmlet.features.volumes.commands.operations import LostNodeOption, NodeOption, confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX
@@ -107,6 +107,7 @@ def restore(
         str, typer.Option(metavar="NAME", show_default=False, help="Use only the backups in this repository.")
     ] = "",
     again: Annotated[bool, typer.Option("--again", help="Repeat a restore, and lose the writes since.")] = False,
+    force: LostNodeOption = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     yes: YesOption = False,
@@ -137,7 +138,7 @@ def restore(
         if is_moving_choice and not (again or name):
             _refuse_possible_repeat(client, volume)
         source = _find_volume_source(client, stack, volume, query, id_)
-        _restore_volume(client, volume, source, name=name, node=node, again=again, detach=detach, yes=yes)
+        _restore_volume(client, volume, source, name=name, node=node, again=again, force=force, detach=detach, yes=yes)
         return
 
     stack = stack or require_project()
@@ -145,7 +146,15 @@ def restore(
     if not choice_count:
         _list_stack_choices(client, stack)
     request = build_validated_request(
-        RestoreRequest, before=before, at=query.at, at_words=at, id=id_, name=name, again=again, repository=repository
+        RestoreRequest,
+        before=before,
+        at=query.at,
+        at_words=at,
+        id=id_,
+        name=name,
+        again=again,
+        force=force,
+        repository=repository,
     )
     reply = _request_restore(client, stack, request, yes=yes)
     if detach:
@@ -298,7 +307,16 @@ def _find_volume_source(
 
 
 def _restore_volume(
-    client: ApiClient, volume: str, source: _VolumeSource, *, name: str, node: str, again: bool, detach: bool, yes: bool
+    client: ApiClient,
+    volume: str,
+    source: _VolumeSource,
+    *,
+    name: str,
+    node: str,
+    again: bool,
+    force: bool,
+    detach: bool,
+    yes: bool,
 ) -> None:
     if name and not source.is_backup:
         raise typer.BadParameter(f"--volume with --as needs a backup, but {source.name} is a snapshot")
@@ -307,11 +325,19 @@ def _restore_volume(
     try:
         if source.is_backup:
             volume_restore.restore_volume_backup(
-                client, volume, source.name, name=name, node=node, again=again, detach=detach, yes=yes
+                client, volume, source.name, name=name, node=node, again=again, force=force, detach=detach, yes=yes
             )
         else:
             volume_restore.restore_volume_snapshot(
-                client, volume, source.name, source.taken_at, node=node, again=again, detach=detach, yes=yes
+                client,
+                volume,
+                source.name,
+                source.taken_at,
+                node=node,
+                again=again,
+                force=force,
+                detach=detach,
+                yes=yes,
             )
     except KeyboardInterrupt:
         print_remarks(["", "swarmlet: A restore that was confirmed continues. Watch it with 'swarmlet volume ls'."])

@@ -221,11 +221,14 @@ def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Coll
     return tuple(names)
 
 
-def build_restore_start(inputs: ReconcileInput, plan: RestorePlan) -> Transaction:
-    """Return the transaction that begins a restore. The services stay as they are until all volumes are restored."""
+def build_restore_start(inputs: ReconcileInput, plan: RestorePlan, *, force: bool = False) -> Transaction:
+    """Return the transaction that begins a restore. The services stay as they are until all volumes are restored.
+
+    `force` gives up the data on nodes that are not responding.
+    """
     state = inputs.state
     stack = plan.deployment.stack
-    restores = list(_build_operations(inputs, plan))
+    restores = list(_build_operations(inputs, plan, force=force))
     ids = tuple(restore.operation.id for restore in restores)
     pending = plan.deployment.with_status(DeploymentStatus.RESTORING, inputs.now, operations=ids)
     steps = [build_write(pending, None), *deployments.prune_attempts(state, stack)]
@@ -344,7 +347,7 @@ def _plan_imported_deployment(
     return deployments.create_deployment(inputs.state, target.stack, author, inputs.now).model_copy(update=fields)
 
 
-def _build_operations(inputs: ReconcileInput, plan: RestorePlan) -> Iterator[NewOperation]:
+def _build_operations(inputs: ReconcileInput, plan: RestorePlan, *, force: bool) -> Iterator[NewOperation]:
     """Yield the joint operations that restore a plan's volumes."""
     # Lost and removed volumes need a node that suits the restored services, so choose it in the state that has those.
     planned_inputs = replace(inputs, state=plan.after)
@@ -360,7 +363,7 @@ def _build_operations(inputs: ReconcileInput, plan: RestorePlan) -> Iterator[New
             if options and options.backup:
                 policies[name] = options.backup
         source = RestoreSource(kind=batch.kind, names=names, records=records, policies=policies, node=batch.holder)
-        trial = build_restore(planned_inputs, volumes, source, is_joint=True)
+        trial = build_restore(planned_inputs, volumes, source, is_joint=True, force=force)
         # Later operations of the same placement group then follow this one to its node.
         planned_inputs = replace(inputs, state=planned_inputs.state.after(trial.transaction))
 

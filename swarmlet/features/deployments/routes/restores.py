@@ -253,7 +253,7 @@ class _Restore:
         # use a network or a volume that the stack has lost since.
         activation = build_rollback(state.after(imports), plan.deployment, inputs.now)
         check_tenant_isolation(state, call.principal, activation)
-        start = restores.build_restore_start(inputs, plan).merge(variables)
+        start = restores.build_restore_start(inputs, plan, force=self._call.body.force).merge(variables)
         if saved_services is not None:
             start = saved_services.merge_into(state, start)
         return Decision(reply, start, start.merge(activation))

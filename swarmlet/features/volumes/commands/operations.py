@@ -30,6 +30,9 @@ MANAGED_CLASSES = ("local", "btrfs", "replicated")
 VolumeArgument = Annotated[
     str, typer.Argument(metavar="VOLUME", help="The volume's name.", autocompletion=complete_names(LIST_VOLUMES))
 ]
+LostNodeOption = Annotated[
+    bool, typer.Option("--force", help="Give up the data on a node that is not responding. Make sure that it is off.")
+]
 NodeOption = Annotated[
     str,
     typer.Option(

@@ -21,6 +21,7 @@ from swarmlet.client.session import open_session
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.volumes.commands.operations import (
     ByteCounter,
+    LostNodeOption,
     NodeOption,
     VolumeArgument,
     confirm_data_loss,
@@ -72,6 +73,7 @@ def import_volume(
     node: NodeOption = "",
     replicas: ReplicasOption = 1,
     replace: Annotated[bool, typer.Option("--replace", help="Replace the content of an existing volume.")] = False,
+    force: LostNodeOption = False,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
@@ -81,7 +83,7 @@ def import_volume(
     zstd. Stop the programs that write to the source first. An import that fails changes nothing.
     """
     client = connect()
-    fields = {"stack": stack, "node": node, "replicas": replicas, "replace": replace}
+    fields = {"stack": stack, "node": node, "replicas": replicas, "replace": replace, "force": force}
     request = build_validated_request(VolumeImportRequest, name=volume, **fields)
     if existing := _find_volume(client, volume):
         if not replace:

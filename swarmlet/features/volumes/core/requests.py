@@ -14,6 +14,7 @@ from swarmlet.features.volumes.core.cluster import (
     group_volumes_on_node,
     is_available,
     is_data_lost,
+    is_lost,
     is_missing,
     live_report,
     node_name,
@@ -125,10 +126,12 @@ def build_restore(
     *,
     node: NodeId = NO_NODE,
     is_joint: bool = False,
+    force: bool = False,
 ) -> NewOperation:
     """Start the operation that replaces the content of volumes. Their old content is kept as snapshots.
 
-    Volumes whose node is lost get a new one. Volumes with epoch 0 do not exist yet, and are created.
+    Volumes whose node is lost get a new one. Unless that node was removed, this needs `force`, which is the user's word
+    that it is off. Volumes with epoch 0 do not exist yet, and are created.
     """
     existing = [_require_idle(inputs.state, volume) for volume in volumes if volume.epoch]
     for volume in existing:
@@ -136,6 +139,8 @@ def build_restore(
         _require_sanitized(inputs.state, volume)
         if volume.node != existing[0].node:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
+        if not force:
+            _require_node_accounted_for(inputs, volume)
 
     # Let a volume with intact data decide the target node, so that a single lost volume cannot take the others away
     # from a node that is up. `min` prefers such a volume, because False sorts before True.
@@ -154,13 +159,16 @@ def build_database_conversion(inputs: ReconcileInput, name: str) -> NewOperation
     return start_operation(inputs.state, OperationKind.RESTORE, [volume], inputs.now, **fields)
 
 
-def build_snapshot_restore(inputs: ReconcileInput, name: str, snapshot: str, node: NodeId = NO_NODE) -> NewOperation:
+def build_snapshot_restore(
+    inputs: ReconcileInput, name: str, snapshot: str, node: NodeId = NO_NODE, *, force: bool = False
+) -> NewOperation:
     """Restore a volume's snapshot, together with the snapshots that its placement group took at the same instant."""
     volume = require_volume(inputs.state, name)
     holder = find_snapshot_node(inputs, volume, snapshot)
     names = find_snapshot_set(inputs, volume, snapshot, holder)
     source = RestoreSource(kind=RestoreSourceKind.SNAPSHOT, names=names, node=holder)
-    return build_restore(inputs, [inputs.state.volumes[member].value for member in names], source, node=node)
+    volumes = [inputs.state.volumes[member].value for member in names]
+    return build_restore(inputs, volumes, source, node=node, force=force)
 
 
 def find_repeated_restore(
@@ -493,6 +501,16 @@ def _find_promotable(inputs: ReconcileInput, node: NodeId, volume: Volume) -> Co
         return report
     is_replica = report.role is CopyRole.REPLICA and volume.volume_class is VolumeClass.BTRFS
     return report if is_replica and report.epoch <= volume.epoch else None
+
+
+def _require_node_accounted_for(inputs: ReconcileInput, volume: Volume) -> None:
+    """Refuse to replace data on a member that is away. It may only be cut off, with clients that still write there."""
+    is_member = volume.node in inputs.state.nodes
+    if volume.is_provisioned and is_member and is_lost(inputs, volume.node, grace_s=0):
+        node = node_name(inputs.state, volume.node)
+        cause = f"{node} is not responding, and its services may still be writing to this data"
+        remedy = f"wait until it is back, or make sure that it is off, and then pass --force or remove {node}"
+        raise _refusal(volume.name, f"{cause}: {remedy}")
 
 
 def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId) -> NodeId:

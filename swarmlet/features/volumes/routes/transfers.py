@@ -53,7 +53,8 @@ async def start_import(call: Call[VolumeImportRequest]) -> VolumeOperationView:
             raise web.HTTPForbidden(text=f"{principal.name} lacks the permission 'exec' in the stack of that volume")
         if not request.replace:
             raise web.HTTPConflict(text=f"volume {request.name} exists: pass --replace to replace its content")
-        return builders.build_restore(inputs, [stored.value], UPLOAD, node=resolve_node(inputs, request.node))
+        node = resolve_node(inputs, request.node)
+        return builders.build_restore(inputs, [stored.value], UPLOAD, node=node, force=request.force)
 
     return await start_operation(call, build)
 

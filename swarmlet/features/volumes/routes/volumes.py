@@ -142,7 +142,7 @@ async def restore_volume(call: Call[VolumeRestoreRequest]) -> VolumeOperationVie
         if repeat is not None:
             return NewOperation(repeat, Transaction((), ()))
         node = resolve_node(inputs, request.node)
-        return builders.build_snapshot_restore(inputs, volume.name, request.snapshot, node)
+        return builders.build_snapshot_restore(inputs, volume.name, request.snapshot, node, force=request.force)
 
     return await start_operation(call, build)
 
