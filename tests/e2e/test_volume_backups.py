@@ -51,9 +51,9 @@ async def import_rows(trio: Trio, rows: bytes) -> None:
     await trio.succeed(operation, primary=0)
 
 
-async def restore_rows(trio: Trio, backup: str, primary: int) -> bytes:
+async def restore_rows(trio: Trio, backup: str, *options: str, primary: int) -> bytes:
     """Restore a backup on a node, and return the volume's content."""
-    await cli(trio, "restore", "--volume", NAME, f"--from={backup}", f"--node=node{primary}", "--yes")
+    await cli(trio, "restore", "--volume", NAME, f"--from={backup}", f"--node=node{primary}", "--yes", *options)
     await trio.wait_for_role(primary, CopyRole.PRIMARY)
     return (trio.data(primary) / "rows").read_bytes()
 
@@ -77,7 +77,13 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
 
         await trio.stop(0)
         await until("it is lost", lambda: is_lost(trio.inputs, trio.node(0), 5))
-        assert await restore_rows(trio, "latest", primary=1) == rows
+        refusal = "node0 is not responding, and its services may still be writing"
+        assert refusal in await cli(trio, "restore", "--volume", NAME, "--from=latest", "--yes", fails=True)
+        (tmp_path / "export").mkdir()
+        replace = ("volume", "import", NAME, str(tmp_path / "export"), "--replace", "--yes")
+        assert refusal in await cli(trio, *replace, fails=True)
+        await cli(trio, *replace, "--force", "--dry-run")
+        assert await restore_rows(trio, "latest", "--force", primary=1) == rows
 
 
 @pytest.mark.full
