@@ -16,7 +16,7 @@ from swarmlet.cli.output import format_age, format_count, format_time, is_idle_s
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.bundles import PathKind
 from swarmlet.model.images import UNBUILT_DIGEST
-from swarmlet.model.quantities import format_size
+from swarmlet.model.quantities import format_name_list, format_size
 
 ACTION_SYMBOLS = {"add": "+", "change": "~", "remove": "-", "unchanged": " "}
 VOLUME_ACTIONS = {
@@ -94,21 +94,17 @@ def _format_removed_files(path: SentPathView) -> Iterator[str]:
     """Format the files that a deploy deletes from a directory's volume, and the files that it lacks but keeps."""
     if path.deleted_count:
         amount = format_count(path.deleted_count, "file")
-        yield f"  {path.path}: DELETES {amount} from the volume: {_join_names(path.deleted, path.deleted_count)}"
+        names = format_name_list(path.deleted, total_count=path.deleted_count)
+        yield f"  {path.path}: DELETES {amount} from the volume: {names}"
     if path.untracked_count:
-        names = _join_names(path.untracked, path.untracked_count)
+        names = format_name_list(path.untracked, total_count=path.untracked_count)
         yield f"    Git cannot bring back {path.untracked_count} of them: {names}"
     if path.kept_count:
         amount = format_count(path.kept_count, "file")
-        names = _join_names(path.kept, path.kept_count)
+        names = format_name_list(path.kept, total_count=path.kept_count)
         example = shlex.quote(posixpath.join(path.target, path.kept[0]))
         yield f"  {path.path}: keeps {amount} that another source delivered and this one lacks: {names}"
         yield f"    to remove one: swarmlet run --no-deps --entrypoint rm {path.service} {example}"
-
-
-def _join_names(first_names: Sequence[str], count: int) -> str:
-    names = ", ".join(first_names)
-    return f"{names} and {count - len(first_names)} more" if count > len(first_names) else names
 
 
 def _print_plan_table(view: PlanView) -> None:

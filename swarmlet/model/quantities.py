@@ -1,10 +1,11 @@
-"""Parses durations and sizes as Compose writes them (`1m30s`, `512m`), and formats them and times for people.
+"""Parses durations and sizes as Compose writes them (`1m30s`, `512m`), and formats them, times and lists for people.
 
 Source: https://docs.docker.com/reference/compose-file/extension/#specifying-durations and #specifying-byte-values.
 Durations are Go's (a sum of numbers with units); all size units are powers of 1024, as in every container engine.
 """
 
 import re
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Literal
@@ -105,3 +106,14 @@ def format_time(at: float, precision: Literal["day", "minute", "second"] = "minu
         return moment.strftime("%Y-%m-%d")
     text = moment.strftime("%Y-%m-%d %H:%M:%S" if precision == "second" else "%Y-%m-%d %H:%M")
     return text if is_local else f"{text} UTC"
+
+
+def format_name_list(names: Sequence[str], shown_max: int = 10, *, total_count: int = 0) -> str:
+    """Join the first names with commas and count the others, such as `a, b and 3 more`.
+
+    `total_count` is the length of the whole list, if `names` is only its beginning.
+    """
+    shown_names = names[:shown_max]
+    omitted_count = max(total_count, len(names)) - len(shown_names)
+    text = ", ".join(shown_names)
+    return f"{text} and {omitted_count:,} more" if omitted_count else text

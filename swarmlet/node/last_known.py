@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import DesiredTaskState, Task
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import OperationKind
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.dependencies import init_services
 
 

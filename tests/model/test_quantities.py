@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from swarmlet.model.quantities import (
     BadQuantity,
     format_duration,
+    format_name_list,
     format_size,
     format_time,
     parse_duration_s,
@@ -108,3 +109,17 @@ def test_duration_has_the_largest_unit_of_which_there_are_two(duration_s: float,
 
 def test_time_names_its_zone_unless_it_is_a_date() -> None:
     assert (format_time(90), format_time(90, "day")) == ("1970-01-01 00:01 UTC", "1970-01-01")
+
+
+@pytest.mark.parametrize(
+    ("names", "total_count", "text"),
+    [
+        ("", 0, ""),
+        ("ab", 0, "a, b"),
+        ("abcde", 0, "a, b and 3 more"),
+        ("a", 1201, "a and 1,200 more"),
+        ("abc", 4, "a, b and 2 more"),
+    ],
+)
+def test_long_list_of_names_ends_with_a_count(names: str, total_count: int, text: str) -> None:
+    assert format_name_list(list(names), 2, total_count=total_count) == text

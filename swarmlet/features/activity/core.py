@@ -19,13 +19,12 @@ from swarmlet.model.evidence import TerminationCause
 from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.quantities import format_duration, format_size, format_time
+from swarmlet.model.quantities import format_duration, format_name_list, format_size, format_time
 from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.updates import describe_updates
 from swarmlet.model.volumes import OperationKind, OperationStep
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.nodes.records import RECENT_FAILURES_MAX
 
 HOUR_S = 3600.0

@@ -30,6 +30,7 @@ from swarmlet.model.image_reference import ImageReference, qualify_as_docker
 from swarmlet.model.images import UNBUILT_DIGEST, ImageManifest, is_pushed
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import VulnerabilityAction
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.spec import ServiceMode, ServiceSpec, StackSpec, TaskTemplate
@@ -41,7 +42,6 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.requirements import signers_for_image
 from swarmlet.workloads.admission.policies.vulnerabilities import get_vulnerability_policy
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.admission.tenancy import may_pull_image
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 

@@ -17,7 +17,7 @@ from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.bundles import BUNDLE_NAME_MARK, BundleIndex
 from swarmlet.model.objects import SERVICES, Service
-from swarmlet.model.quantities import format_size
+from swarmlet.model.quantities import format_name_list, format_size
 from swarmlet.model.secrets import (
     SECRET_VALUES,
     SECRETS,
@@ -33,7 +33,7 @@ from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
-from swarmlet.workloads.admission.refusals import RefusalKind, format_name_list
+from swarmlet.workloads.admission.refusals import RefusalKind
 from swarmlet.workloads.controllers.stacks.commands import build_secret_rollout
 
 ID_BYTES = 12

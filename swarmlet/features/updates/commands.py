@@ -31,6 +31,7 @@ from swarmlet.features.updates.endpoints import (
     UpdateView,
 )
 from swarmlet.model.image_versions import UpdateKind
+from swarmlet.model.quantities import format_name_list
 
 CLUSTER_CHECK_AGE_S = 3600.0
 """A listing of all stacks reuses the checks of the last hour."""
@@ -139,5 +140,4 @@ def _name_services(view: UpdateView) -> str:
 def _format_fixes(view: UpdateView) -> str:
     if view.fixes is None:
         return "scanning" if view.is_scanning else "not scanned"
-    more_count = len(view.fixes) - FIXES_SHOWN_MAX
-    return (", ".join(view.fixes[:FIXES_SHOWN_MAX]) or "none") + (f" and {more_count} more" if more_count > 0 else "")
+    return format_name_list(view.fixes, FIXES_SHOWN_MAX) or "none"

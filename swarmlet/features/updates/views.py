@@ -12,11 +12,10 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import classify_update
 from swarmlet.model.maintenance_window import parse_window
-from swarmlet.model.quantities import format_duration
+from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.settings import UpdateSettings
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scan
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 
 

@@ -30,9 +30,9 @@ from swarmlet.features.volumes.storage.copies import Copy
 from swarmlet.features.volumes.storage.errors import TransferFailed
 from swarmlet.features.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, CopyRole, Volume, VolumeClass, VolumeOptions
-from swarmlet.workloads.admission.refusals import format_name_list
 
 ROUND_S = 2.0
 RETRY_S = 15.0

@@ -24,8 +24,8 @@ from swarmlet.features.volumes.core.retention import (
 from swarmlet.features.volumes.local_copies import LocalCopies
 from swarmlet.features.volumes.storage.mirroring import Forecast
 from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.volumes import CopyRole, VolumeClass, VolumeRef, compute_reserve_bytes
-from swarmlet.workloads.admission.refusals import format_name_list
 
 ROUND_S = 2.0
 RETRY_S = 15.0

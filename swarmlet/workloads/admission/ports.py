@@ -24,11 +24,12 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import ServiceId, StackName, stack_of
 from swarmlet.model.objects import SERVICES
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import WILDCARD_ADDRESSES, PublishedPort, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.change import AdmissionContext, AdmissionReview, DesiredChange
-from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind, format_name_list
+from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
 
 INGRESS = "x-swarmlet.ingress"
 """The Compose key to which refusals about ingress routes point."""

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.objects import NODES, SERVICES, STACKS, Service, Stack
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.job import JOB_RUNS, JobRun, RunId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 
 REFUSALS_MAX = 100
 """The most refusals that one error carries. A single stack could have a thousand port conflicts."""
-NAMES_SHOWN_MAX = 10
 
 
 class RefusalKind(StrEnum):
@@ -106,11 +106,6 @@ def resolve_node_id(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> Node
         return up_ids[0]
     message = f"several nodes are called '{name}': name one by its id, {' or '.join(sorted(matching_ids))}"
     raise AdmissionError(AdmissionRefusal("ambiguous-node", NODES + name, message))
-
-
-def format_name_list(names: Sequence[str]) -> str:
-    """Join names with commas, truncating a long list."""
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + (", …" if len(names) > NAMES_SHOWN_MAX else "")
 
 
 # Lookups in the committed state that raise `AdmissionError` for unknown names

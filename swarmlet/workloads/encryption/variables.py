@@ -6,10 +6,11 @@ from msgspec import json
 
 from swarmlet.cluster.pki.vault import NoDataKey, Vault
 from swarmlet.model.ids import StackName
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
-from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, format_name_list
+from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal
 
 VARIABLES_MAX = 500
 VARIABLES_BYTES_MAX = 128 << 10

@@ -18,6 +18,7 @@ from swarmlet.features.adoption.core import docker
 from swarmlet.model.bundles import PathKind
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import is_pushed
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.container import Namespace, NetworkMode
 from swarmlet.model.service.placement import HOSTNAME, Constraint
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, VolumeMode
@@ -410,6 +411,4 @@ def _is_temporary(path: str) -> bool:
 
 
 def _format_names(names: Iterable[str]) -> str:
-    listed = list(names)
-    rest = f" and {len(listed) - NAMES_SHOWN_MAX} more" if len(listed) > NAMES_SHOWN_MAX else ""
-    return ", ".join(listed[:NAMES_SHOWN_MAX]) + rest
+    return format_name_list(list(names), NAMES_SHOWN_MAX)

@@ -18,7 +18,7 @@ from swarmlet.model.certificates import CertificateSource
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness, NodeProblems, ObservedState
-from swarmlet.model.quantities import format_duration, format_size, format_time
+from swarmlet.model.quantities import format_duration, format_name_list, format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.voting import majority
 from swarmlet.network.certificate_hosts import select_certificates
@@ -111,10 +111,12 @@ def check_node_lost(context: AlertContext) -> Iterator[AlertCondition]:
         else:
             summary = f"the agent of {node.name} has exited and has not restarted"
         summary += context.describe_quorum_risk(node.id)
-        volumes = format_name_list(volume.name for volume in context.state.volumes_on(node.id) if volume.is_provisioned)
+        volumes = format_distinct_names(
+            volume.name for volume in context.state.volumes_on(node.id) if volume.is_provisioned
+        )
         if volumes:
             summary += f"; it holds the data of {volumes}"
-        services = format_name_list(task.service for task in context.state.tasks_on(node.id))
+        services = format_distinct_names(task.service for task in context.state.tasks_on(node.id))
         if services:
             summary += f"; it had tasks of {services}"
 
@@ -160,10 +162,10 @@ def check_quorum_lost(context: AlertContext) -> Iterator[AlertCondition]:
     summary = (
         f"{context.node_name(context.local_node)} has no leader: tasks keep running, but nothing is changed or replaced"
     )
-    if unreachable := format_name_list(map(context.node_name, context.voters - reachable)):
+    if unreachable := format_distinct_names(map(context.node_name, context.voters - reachable)):
         summary += f"; it cannot reach {unreachable}, and may be partitioned itself"
     if unwritable:
-        summary += f"; the disk is not writable on {format_name_list(map(context.node_name, unwritable))}"
+        summary += f"; the disk is not writable on {format_distinct_names(map(context.node_name, unwritable))}"
 
     # If enough voters are healthy, an election may still succeed, so the alert waits longer.
     can_form_quorum = len(reachable - unwritable) >= majority(len(context.voters))
@@ -277,7 +279,7 @@ def check_log_sink(context: AlertContext) -> Iterator[AlertCondition]:
     # `log_sink` is the node's error in shipping its logs, and is empty if there is none.
     failing = [node for node in sorted(context.state.nodes) if context.problems(node).log_sink]
     if failing:
-        names = format_name_list(map(context.node_name, failing))
+        names = format_distinct_names(map(context.node_name, failing))
         summary = f"logs can't be shipped from {names}: {context.problems(failing[0]).log_sink}"
         key = AlertKey(AlertRule.LOG_SINK_FAILING, CLUSTER)
         yield AlertCondition(key, summary, "swarmlet cluster settings ls", LONG_HOLD_S)
@@ -293,8 +295,6 @@ def evaluate_cluster_rules(context: AlertContext) -> Iterator[AlertCondition]:
     yield from check_log_sink(context)
 
 
-def format_name_list(names: Iterable[str]) -> str:
+def format_distinct_names(names: Iterable[str]) -> str:
     """Format distinct names as a sorted list, truncated with "and N more"."""
-    ordered = sorted(set(names))
-    omitted_count = len(ordered) - NAMES_SHOWN_MAX
-    return ", ".join(ordered[:NAMES_SHOWN_MAX]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
+    return format_name_list(sorted(set(names)), NAMES_SHOWN_MAX)

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_name_list
+from swarmlet.features.alerts.core.cluster_rules import MEDIUM_HOLD_S, SHORT_HOLD_S, AlertContext, format_distinct_names
 from swarmlet.features.alerts.core.expected_waits import ExpectedWaits, list_volumes
 from swarmlet.features.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS
@@ -120,7 +120,7 @@ class ServiceAlertRules:
             return
 
         should_page = self._service.spec.template.restart.on_crash_loop is CrashLoopAction.PAGE
-        nodes = format_name_list(self._context.node_name(task.node) for task in looping_tasks)
+        nodes = format_distinct_names(self._context.node_name(task.node) for task in looping_tasks)
         summary = f"{len(looping_tasks)} of {len(self._tasks)} tasks are in a crash loop, on {nodes}"
         if should_page:  # no alert about a possible cause may suppress this one
             yield self._build_condition(AlertRule.CRASH_LOOP, summary, SHORT_HOLD_S, is_critical=True)

@@ -45,12 +45,13 @@ from swarmlet.model.backups import (
     VolumeBackups,
 )
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES, RestoreSource, RestoreSourceKind, Volume, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.admission.refusals import format_name_list, not_found_error
+from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 LATEST = "latest"

@@ -14,6 +14,7 @@ from swarmlet.features.deployments.endpoints import DEPLOY_STACK
 from swarmlet.features.images.commands.progress import show_layer_progress
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.bundles import Bundle, OriginKind
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.volumes import Delivery
 
 UPLOAD_ROUNDS_MAX = 3
@@ -76,10 +77,7 @@ def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
     remove_command = f"swarmlet run --no-deps --entrypoint rm {path.service}"
     next_step = "then deploy again, or restart the service if that changes nothing"
     if result.conflicts:
-        more = result.conflict_count - CONFLICTS_SHOWN_MAX
-        names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX])
-        if more > 0:
-            names += f" and {more} more"
+        names = format_name_list(result.conflicts, CONFLICTS_SHOWN_MAX, total_count=result.conflict_count)
         remote_file = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
         local_file = shlex.quote(posixpath.join(path.path, result.conflicts[0]))
         _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")

@@ -7,12 +7,11 @@ from swarmlet.features.deployments.core.timeline import RestorePoint
 from swarmlet.features.volumes.core.cluster import is_data_lost, node_name
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind
-from swarmlet.model.quantities import format_duration, format_time
+from swarmlet.model.quantities import format_duration, format_name_list, format_time
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 

@@ -13,10 +13,9 @@ from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
-from swarmlet.model.quantities import format_duration
+from swarmlet.model.quantities import format_duration, format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 

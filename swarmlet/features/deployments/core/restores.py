@@ -21,14 +21,13 @@ from swarmlet.model.clones import CloneStep
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RestoreRecord, find_undone
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
 from swarmlet.model.objects import STACKS
-from swarmlet.model.quantities import format_time
+from swarmlet.model.quantities import format_name_list, format_time
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
 from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeOptions
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import deployments, rollback
 

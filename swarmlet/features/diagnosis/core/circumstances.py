@@ -7,7 +7,7 @@ from swarmlet.features.diagnosis.core.facts import RevisionFacts, ServiceFacts, 
 from swarmlet.features.diagnosis.core.hypotheses import RootCause
 from swarmlet.features.diagnosis.core.output import group_lines, normalize_line, quote
 from swarmlet.model.evidence import TaskSnapshot
-from swarmlet.model.quantities import format_duration
+from swarmlet.model.quantities import format_duration, format_name_list
 
 COINCIDENCE_WINDOW_S = 120.0
 NAMES_SHOWN_MAX = 5
@@ -195,8 +195,4 @@ def _describe_preceding_events(case: TaskUnderDiagnosis, began_at: float) -> Ite
 
 
 def _format_names(names: Iterable[str]) -> str:
-    ordered = sorted(set(names))
-    text = ", ".join(ordered[:NAMES_SHOWN_MAX])
-    if len(ordered) > NAMES_SHOWN_MAX:
-        text += f" and {len(ordered) - NAMES_SHOWN_MAX} more"
-    return text
+    return format_name_list(sorted(set(names)), NAMES_SHOWN_MAX)

@@ -21,10 +21,10 @@ from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, owning_stack
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.node.exec.frames import FrameType, SessionFailed
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.admission.tenancy import may_pull_image
 
 UPLOAD_STALL_S = 60.0

@@ -12,6 +12,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.schema.settings import SettingsChange, SettingView
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.settings import SETTINGS, Setting
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
@@ -22,7 +23,7 @@ from swarmlet.node.config.loader import field_descriptions
 from swarmlet.node.config.rules import find_rule_violations
 from swarmlet.node.config.values import format_toml_value
 from swarmlet.workloads.admission.ports import find_port_owner
-from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, format_name_list
+from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal
 
 routes = Routes()
 

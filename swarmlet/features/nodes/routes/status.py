@@ -18,9 +18,9 @@ from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.admission.volume_warnings import single_voter_warnings
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 

@@ -17,7 +17,7 @@ from swarmlet.features.rehearsals.core.files import FileId, compare_files, index
 from swarmlet.features.rehearsals.core.profiles import DatabaseProfile, TableLock, VolumeProfile
 from swarmlet.features.rehearsals.core.rows import Table
 from swarmlet.features.rehearsals.core.tables import compare_tables, list_changed_tables
-from swarmlet.model.quantities import format_duration, format_size
+from swarmlet.model.quantities import format_duration, format_name_list, format_size
 from swarmlet.model.rehearsals import Finding, FindingKind
 
 LONG_LOCK_S = 5.0
@@ -178,8 +178,7 @@ def judge_locks(before: Measurement, usual_locks: Sequence[TableLock], locks: Se
 
 def format_names(names: Sequence[str]) -> str:
     """Join the first few names, and count the others."""
-    shown = ", ".join(names[:NAMES_SHOWN_MAX])
-    return f"{shown} and {len(names) - NAMES_SHOWN_MAX:,} more" if len(names) > NAMES_SHOWN_MAX else shown
+    return format_name_list(names, NAMES_SHOWN_MAX)
 
 
 def _get_directory(file: FileId) -> FileId:

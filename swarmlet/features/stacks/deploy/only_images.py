@@ -5,11 +5,11 @@ from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import STACKS
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 

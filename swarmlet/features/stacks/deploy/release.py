@@ -14,13 +14,13 @@ from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment, find_undone
 from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
 from swarmlet.model.objects import STACKS
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import TextPlace
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.commands import Release
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.clones import decrypt_restrictions

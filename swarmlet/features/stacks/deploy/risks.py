@@ -16,14 +16,13 @@ from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import is_older
-from swarmlet.model.quantities import format_size
+from swarmlet.model.quantities import format_name_list, format_size
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import STACK_UPDATES
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
@@ -53,8 +52,7 @@ def find_file_deletions(sent_paths: Iterable[SentPathView]) -> Iterator[Risk]:
     for path in sent_paths:
         if not path.untracked_count:
             continue
-        more_count = path.untracked_count - len(path.untracked)
-        names = ", ".join(path.untracked) + (f" and {more_count} more" if more_count else "")
+        names = format_name_list(path.untracked, total_count=path.untracked_count)
         text = (
             f"{path.path} no longer has {names}, which Git does not track, so they are DELETED from the volume "
             f"{path.volume}. If they are build output that no service writes to, mount {path.path} with ':ro'"

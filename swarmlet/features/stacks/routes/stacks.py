@@ -32,10 +32,11 @@ from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.refusals import format_name_list, require_stack
+from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import stopping
 from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment

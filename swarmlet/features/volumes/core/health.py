@@ -18,7 +18,7 @@ from swarmlet.features.volumes.core.cluster import (
 from swarmlet.features.volumes.core.operations import describe_operation, find_failures
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import NO_NODE, NodeId, VolumeId
-from swarmlet.model.quantities import format_size, format_time
+from swarmlet.model.quantities import format_name_list, format_size, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import (
@@ -30,7 +30,6 @@ from swarmlet.model.volumes import (
     VolumeClass,
     VolumeOperation,
 )
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 

@@ -32,6 +32,7 @@ from swarmlet.features.volumes.core.operations import (
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.ids import NO_NODE, NodeId, StackName, VolumeId
 from swarmlet.model.objects import SERVICES, STACKS, TASKS
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
 from swarmlet.model.volume_claims import VolumeUsage, placement_group, users_of
@@ -58,7 +59,7 @@ from swarmlet.model.volumes import (
     VolumeRef,
 )
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
-from swarmlet.workloads.admission.refusals import format_name_list, not_found_error
+from swarmlet.workloads.admission.refusals import not_found_error
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 

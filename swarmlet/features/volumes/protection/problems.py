@@ -28,11 +28,10 @@ from swarmlet.features.volumes.protection.schedules import (
 )
 from swarmlet.model.backups import DEFAULT_REPOSITORY, Backup, BackupRepository, VolumeBackups
 from swarmlet.model.ids import StackName
-from swarmlet.model.quantities import format_time
+from swarmlet.model.quantities import format_name_list, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
-from swarmlet.workloads.admission.refusals import format_name_list
 
 OVERDUE_AFTER_S = 2 * 3600.0
 """The time after its scheduled start within which a backup must succeed. It covers the retries."""

@@ -9,10 +9,10 @@ from swarmlet.model.backups import DEFAULT_REPOSITORY, NODES_URL
 from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NO_NODE, StackName, service_id
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import VolumeClass, VolumeOptions
-from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 

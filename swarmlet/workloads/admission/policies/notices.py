@@ -3,10 +3,9 @@
 from collections.abc import Iterator
 
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.quantities import format_time
+from swarmlet.model.quantities import format_name_list, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.policies.enforcement import stored_policy
-from swarmlet.workloads.admission.refusals import format_name_list
 
 EXPIRY_WARNING_PERIOD_S = 7 * 24 * 3600
 

@@ -11,10 +11,10 @@ from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import UNBUILT_DIGEST, is_pushed
 from swarmlet.model.policy import ImageSigner, PolicyRequirement
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import RestartCondition, ServiceSpec
 from swarmlet.workloads.admission.policies.standards import PolicyCheck, RuleViolation
-from swarmlet.workloads.admission.refusals import format_name_list
 
 REGISTRIES = "registries"
 SIGNATURE = "signature"

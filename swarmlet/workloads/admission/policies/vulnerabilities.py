@@ -13,6 +13,7 @@ from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import SERVICES, DesiredTaskState
 from swarmlet.model.policy import SecurityPolicy, VulnerabilityAction, VulnerabilityPolicy
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.scans import (
     DATABASE_AGE_MAX_S,
     IMAGE_SCANS,
@@ -29,7 +30,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.change import AdmissionReview, Initiator
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.requirements import VULNERABILITIES
-from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, format_name_list
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 
 class Assessment(Struct, frozen=True):

@@ -18,6 +18,7 @@ from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
 from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.secrets import SECRETS
@@ -32,7 +33,7 @@ from swarmlet.workloads.admission import (
     Initiator,
     RefusalKind,
 )
-from swarmlet.workloads.admission.refusals import format_name_list, require_stack
+from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import (
     may_have_started,

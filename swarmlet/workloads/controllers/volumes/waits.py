@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeClaim, claims_of
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeClass
@@ -124,10 +125,7 @@ def immovable_reason(state: ClusterState, group: PlacementGroup) -> str:
 def list_names(names: Iterable[str]) -> str:
     """Join the first few distinct names for a message."""
     distinct_names = list(dict.fromkeys(names))
-    shown_names = distinct_names[:NAMES_SHOWN_MAX]
-    if len(distinct_names) > NAMES_SHOWN_MAX:
-        shown_names.append("…")
-    return ", ".join(shown_names)
+    return format_name_list(distinct_names, NAMES_SHOWN_MAX)
 
 
 def _node_refusal(

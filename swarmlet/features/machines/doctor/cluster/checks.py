@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmlet.features.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode
 from swarmlet.features.machines.doctor.results import CheckProblem, CheckResult, build_check_results
 from swarmlet.model.ids import describe_peer_ports
-from swarmlet.model.quantities import format_duration
+from swarmlet.model.quantities import format_duration, format_name_list
 
 DAY_S = 86_400
 # Limits on clock skew. Above the first, merged logs are out of order. Above the second, tokens and schedules break.
@@ -202,7 +202,4 @@ def _check_links(alive: Sequence[ExaminedNode]) -> Iterator[CheckProblem]:
 
 
 def _format_names(names: Iterable[str]) -> str:
-    """Join the names in sorted order, and summarize those beyond `NAMES_MAX` as a count."""
-    ordered = sorted(names)
-    omitted_count = len(ordered) - NAMES_MAX
-    return ", ".join(ordered[:NAMES_MAX]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
+    return format_name_list(sorted(names), NAMES_MAX)
