@@ -65,8 +65,8 @@ def show_table(
     empty: str = "",
     whole: "BaseModel | None" = None,
     **cells: Callable[[ModelT], object],
-) -> None:
-    """Print items as a table or in the selected output format, filtered and sorted.
+) -> Sequence[ModelT]:
+    """Print items as a table or in the selected output format, filtered and sorted, and return the printed ones.
 
     Args:
         items: The rows.
@@ -82,12 +82,12 @@ def show_table(
     if output is OutputFormat.NAME:
         names = dict.fromkeys(map(name_column.cell, selected_items))
         print("".join(f"{escape_unprintable(name)}\n" for name in names), end="")
-        return
+        return selected_items
     if whole is not None:
         # In the enclosing response, replace the field that holds `items` with the filtered and sorted items.
         whole = whole.model_copy(update={name: selected_items for name, value in whole if value is items})
     if print_if_machine_readable(whole or selected_items):
-        return
+        return selected_items
 
     visible = [column for column in all_columns if output is OutputFormat.WIDE or not column.is_wide]
     titles = [column.title.replace("_", " ").strip().upper() for column in visible]
@@ -103,6 +103,7 @@ def show_table(
         print(f"no row of {len(items)} matches --filter", file=sys.stderr)
     elif not items and empty:
         print(empty, file=sys.stderr)
+    return selected_items
 
 
 def _format_cell(column: TableColumn, item: object, *, is_wide: bool) -> str:

@@ -104,6 +104,15 @@ async def test_listing_of_stacks_reports_a_held_deployment(shop: Shop) -> None:
     assert f"Deployment 2 of shop is held for approval: {RISK_A}." in result.stderr
 
 
+async def test_filtered_listing_is_silent_about_other_stacks(shop: Shop) -> None:
+    await shop.deploy("second")
+    environment = {"SWARMLET_ADDR": str(shop.api.address), "SWARMLET_TOKEN": TOKEN}
+
+    result = await asyncio.to_thread(CliRunner().invoke, app, "ls --filter name=blog", env=environment)
+
+    assert result.stderr == "no row of 1 matches --filter\n"
+
+
 async def test_risk_that_appears_after_the_approval_holds_the_deployment_again(shop: Shop) -> None:
     await shop.deploy("second")
     await shop.post("/2/approvals", risks=[RISK_A])

@@ -39,16 +39,15 @@ app = typer.Typer()
 @listing_command
 def list_stacks() -> None:
     """List stacks, and say which have a held or failed deployment."""
-    views = connect().call(LIST_STACKS)
-    show_table(
-        views,
+    listed_views = show_table(
+        connect().call(LIST_STACKS),
         "name state services deployed=deployed_at | revision clone_of=parent",
         empty="no stack is deployed: run 'swarmlet deploy STACK -f compose.yaml'",
         services=lambda stack: len(stack.services),
         deployed=lambda stack: format_age(stack.deployed_at),
     )
     # The state is that of the running services, which stay healthy while a later deployment is held.
-    for view in views:
+    for view in listed_views:
         print_warnings(view.problem)
 
 
