@@ -30,11 +30,21 @@ def test_volume_of_a_stopped_daemon_is_found_on_disk(tmp_path: Path, data_root: 
         ("etc/systemd/system/docker.service.d/disk.conf", "ExecStart=/usr/bin/dockerd --data-root=/mnt/disk -H fd://"),
         ("lib/systemd/system/docker.service", "ExecStart=/usr/bin/dockerd --data-root '/mnt/disk'"),
         ("etc/default/docker", 'DOCKER_OPTS="--data-root /mnt/disk"'),
+        ("home/ada/.config/docker/daemon.json", '{"data-root": "/mnt/disk"}'),
     ],
 )
 def test_volume_is_found_in_a_configured_data_directory(tmp_path: Path, file: str, text: str) -> None:
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(text)
+    (tmp_path / "mnt/disk/volumes/shop_db").mkdir(parents=True)
+
+    assert docker_volumes.find_docker_volumes({"shop_db"}) == {"shop_db"}
+
+
+def test_volume_is_found_through_a_configuration_file_elsewhere(tmp_path: Path) -> None:
+    (tmp_path / "etc/default").mkdir(parents=True)
+    (tmp_path / "etc/default/docker").write_text('DOCKER_OPTS="--config-file=/etc/engine.json"')
+    (tmp_path / "etc/engine.json").write_text('{"data-root": "/mnt/disk"}')
     (tmp_path / "mnt/disk/volumes/shop_db").mkdir(parents=True)
 
     assert docker_volumes.find_docker_volumes({"shop_db"}) == {"shop_db"}

@@ -25,14 +25,15 @@ DEFAULT_DATA_ROOTS = ("var/lib/docker", "var/snap/docker/common/var-lib-docker",
 """The data directories of the package, the snap and rootless Docker, as patterns below `ROOT`."""
 DAEMON_SETTINGS = (
     "etc/docker/daemon.json",
+    "home/*/.config/docker/daemon.json",
     "etc/default/docker",
     "etc/systemd/system/docker.service",
     "etc/systemd/system/docker.service.d/*.conf",
     "lib/systemd/system/docker.service",
 )
 """The files in which people move Docker's data to another disk, as patterns below `ROOT`."""
-DATA_ROOT_SETTING = re.compile(r"""data-root"?[\s:=]+(?:["']/(?P<quoted>[^"']+)|/(?P<bare>[^\s"']+))""")
-"""Matches both the JSON key and the option, also in a file with a syntax error."""
+PATH_VALUE = r"""["]?[\s:=]+(?:["']/(?P<quoted>[^"']+)|/(?P<bare>[^\s"']+))"""
+"""Matches the absolute path after both a JSON key and an option, also in a file with a syntax error."""
 
 
 def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, accepted: Collection[str]) -> None:
@@ -86,12 +87,19 @@ def find_docker_volumes(names: set[str]) -> set[str]:
 
 def _list_data_roots() -> list[Path]:
     """Return the directories in which Docker has kept data on this host, or was told to."""
-    data_roots = _find_paths(DEFAULT_DATA_ROOTS)
-    for file in _find_paths(DAEMON_SETTINGS):
+    settings_files = _find_paths(DAEMON_SETTINGS)
+    settings_files += _read_path_setting("config-file", settings_files)
+    return _find_paths(DEFAULT_DATA_ROOTS) + _read_path_setting("data-root", settings_files)
+
+
+def _read_path_setting(name: str, files: Iterable[Path]) -> list[Path]:
+    """Return the paths that the readable `files` give for one of the daemon's settings."""
+    paths = []
+    for file in files:
         with suppress(OSError):
-            for setting in DATA_ROOT_SETTING.finditer(file.read_text(errors="replace")):
-                data_roots.append(ROOT / (setting["quoted"] or setting["bare"]))
-    return data_roots
+            for setting in re.finditer(name + PATH_VALUE, file.read_text(errors="replace")):
+                paths.append(ROOT / (setting["quoted"] or setting["bare"]))
+    return paths
 
 
 def _find_paths(patterns: Iterable[str]) -> list[Path]:
