@@ -72,6 +72,15 @@ class FollowOptions(FrozenModel):
     """The server's CA certificates in PEM. Default: those of the nodes."""
 
 
+class WaitingCommit(FrozenModel):
+    """The newest commit of a branch or pull request, while it is not being deployed."""
+
+    hash: PublicName
+    reason: EncryptedText
+    needs_approval: bool = False
+    """Whether it waits because it is from a fork."""
+
+
 class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     """The repository that a stack follows. It may exist before the stack, and is deleted with it."""
 
@@ -102,8 +111,8 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     """Why the forge keeps refusing a commit's status. Deploys continue."""
     drift: EncryptedText = ""
     """How the stack differs from the last deployed commit."""
-    waiting: dict[PublicName, EncryptedText] = Field(default_factory=dict)
-    """Why the newest commit is not being deployed, keyed by the name of the stack or preview."""
+    waiting: dict[PublicName, WaitingCommit] = Field(default_factory=dict)
+    """The commits that are not being deployed, keyed by the name of the stack or preview."""
 
 
 class PrivateGitKeys(FrozenModel):

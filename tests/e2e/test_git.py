@@ -458,6 +458,7 @@ def test_previews_are_limited_forks_need_approval_and_closing_removes_them(shop:
     shop.wait_for(own, "healthy", "shop-pr-1")
     assert shop.variables("shop-pr-1") == {"VERSION": "shop-pr-1.preview.test"}
     shop.wait_for_remark(f"swarmlet git approve shop {foreign}", "shop-pr-2")
+    assert [view["unapproved_commit"] for view in shop.get("follows")["items"]] == ["", "", foreign]
     with pytest.raises(ApiFailure):
         shop.get("stacks/shop-pr-2")
 

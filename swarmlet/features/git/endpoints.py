@@ -94,6 +94,8 @@ class FollowView(ApiModel):
     state: str
     """That deployment's status, or `paused`, `failing` (to reach the server), `waiting` or `expired`."""
     remarks: list[str] = Field(default_factory=list)
+    unapproved_commit: str = ""
+    """The fork's commit that waits for approval, if any."""
     started_at: float | None = None
     url: str = ""
 

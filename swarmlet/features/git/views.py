@@ -43,9 +43,10 @@ def _build_view(snapshot: ClusterSnapshot, source: GitSource, stack: str, attemp
     if source.paused:
         view.state = "paused"
         view.remarks = []
-    elif stack in source.waiting:
+    elif waiting := source.waiting.get(stack):
         view.state = WAITING
-        view.remarks.insert(0, f"the newest commit waits: {source.waiting[stack]}")
+        view.remarks.insert(0, f"the newest commit waits: {waiting.reason}")
+        view.unapproved_commit = waiting.hash if waiting.needs_approval else ""
     if source.problem and not source.paused:
         view.state = "failing"
 

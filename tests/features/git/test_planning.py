@@ -349,7 +349,7 @@ def test_a_preview_does_not_copy_a_later_stack_with_the_name_of_its_data_source(
     followed.deploy(A, "staging")
 
     assert PREVIEW not in [run.stack for run in followed.plan(A, a_pull_request()).starts]
-    assert "has been replaced by another stack" in followed.source.waiting[PREVIEW]
+    assert "has been replaced by another stack" in followed.source.waiting[PREVIEW].reason
 
 
 def test_an_expired_preview_returns_only_with_a_push() -> None:

@@ -30,7 +30,15 @@ from swarmlet.features.git.core.statuses import find_deciding_deployment, judge_
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.clones import CLONES
 from swarmlet.model.deployments import DeploymentStatus, Origin
-from swarmlet.model.git import GIT_ATTEMPTS, CommitState, GitAttempt, GitSource, PreviewOptions, TriedCommit
+from swarmlet.model.git import (
+    GIT_ATTEMPTS,
+    CommitState,
+    GitAttempt,
+    GitSource,
+    PreviewOptions,
+    TriedCommit,
+    WaitingCommit,
+)
 from swarmlet.model.ids import StackName
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
@@ -144,8 +152,8 @@ class SourcePlanner:
         self._active = active
         self._now = now
         self._plan = SourcePlan()
-        self._waiting: dict[str, str] = {}
-        """Why the newest commit is not being deployed, by the name of the stack or preview."""
+        self._waiting: dict[str, WaitingCommit] = {}
+        """The commits that are not being deployed, by the name of the stack or preview."""
         self._drift = describe_drift(state, self._source.stack)
 
     def plan(self, remote: RemoteState | None, problem: str, status_problem: str = "") -> SourcePlan:
@@ -210,7 +218,7 @@ class SourcePlanner:
         return merge_all(steps, f"git {stack}: paused")
 
     def _build_status(
-        self, problem: str, status_problem: str, drift: str, waiting: dict[str, str]
+        self, problem: str, status_problem: str, drift: str, waiting: dict[str, WaitingCommit]
     ) -> Iterator[Transaction]:
         """Yield an update of the source's status if that has changed, with an event for each new problem or drift."""
         source = self._source
@@ -242,7 +250,7 @@ class SourcePlanner:
         options = source.options.previews
         if options is not None and remote.pull_requests is None:
             # The forge has not answered, so everything about previews stays as it is.
-            self._waiting |= {name: reason for name, reason in source.waiting.items() if name != source.stack}
+            self._waiting |= {name: commit for name, commit in source.waiting.items() if name != source.stack}
             return
         requests = []
         if options is not None and remote.pull_requests is not None:
@@ -281,8 +289,9 @@ class SourcePlanner:
         else:
             head = _Head(name, request.ref, request.commit, request.number)
 
+        needs_approval = not is_trusted and head.commit not in source.approved
         obstacle = ""
-        if not is_trusted and head.commit not in source.approved:
+        if needs_approval:
             obstacle = f"it is from a fork: read it, then run 'swarmlet git approve {source.stack} {head.commit}'"
         elif name not in previews and len(previews) >= options.count_max:
             obstacle = f"there are {options.count_max} previews already: see --previews-max"
@@ -291,10 +300,10 @@ class SourcePlanner:
         elif name not in self._state.clones and not is_data_source_unchanged(self._state, source):
             remedy = f"run 'swarmlet git connect {source.stack}' to copy that"
             obstacle = f"{parent} has been replaced by another stack: {remedy}"
-        if self._consider(head, obstacle):
+        if self._consider(head, obstacle, needs_approval=needs_approval):
             previews.add(name)
 
-    def _consider(self, head: _Head, obstacle: str = "") -> bool:
+    def _consider(self, head: _Head, obstacle: str = "", *, needs_approval: bool = False) -> bool:
         """Plan an attempt to deploy the newest commit of a branch or pull request, and return whether one starts.
 
         `obstacle` is the caller's reason, if any, why the commit must wait. It is shown only if an attempt is due.
@@ -302,7 +311,7 @@ class SourcePlanner:
         stored = self._state.tables[GIT_ATTEMPTS].objects.get(head.stack)
         last = stored.value if stored else None
         if last is not None and last.source != self._source.stack:
-            self._wait(head.stack, f"its name is in use by {last.source}")
+            self._wait(head, f"its name is in use by {last.source}")
             return False
 
         # A commit is tried once with the same options and variables, except for retries and scheduled redeploys.
@@ -312,7 +321,7 @@ class SourcePlanner:
 
         reason_to_wait = obstacle or self._find_obstacle(head.stack)
         if reason_to_wait:
-            self._wait(head.stack, reason_to_wait)
+            self._wait(head, reason_to_wait, needs_approval=needs_approval)
             return False
 
         attempt = GitAttempt(
@@ -392,10 +401,10 @@ class SourcePlanner:
             self._plan.wake_at = min(self._plan.wake_at, at)
         return at <= self._now
 
-    def _wait(self, stack: str, reason: str) -> None:
+    def _wait(self, head: _Head, reason: str, *, needs_approval: bool = False) -> None:
         """Record, for the source's status, why a stack's newest commit is not being deployed."""
         if len(self._waiting) < WAITING_MAX:
-            self._waiting[stack] = reason
+            self._waiting[head.stack] = WaitingCommit(hash=head.commit, reason=reason, needs_approval=needs_approval)
 
 
 def has_expired(state: ClusterState, attempt: GitAttempt) -> bool:

@@ -36,10 +36,9 @@ function DeploymentLink({ follow: { stack, deployment } }: { follow: FollowView 
   );
 }
 
-/** A commit that waits is named in a remark, with the command that approves it. */
-function Approval({ follow }: { follow: FollowView }) {
-  const [, commit] = /swarmlet git approve \S+ ([0-9a-f]{40,64})/.exec(follow.remarks.join(" ")) ?? [];
-  return commit ? <ActionButton action={approveCommit(follow.source, commit)} /> : null;
+/** The button that approves a fork's commit, if one waits. */
+function Approval({ follow: { source, unapproved_commit } }: { follow: FollowView }) {
+  return unapproved_commit ? <ActionButton action={approveCommit(source, unapproved_commit)} /> : null;
 }
 
 function ConnectButton({ stack, stored }: { stack: string; stored?: FollowDetails }) {
