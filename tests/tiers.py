@@ -78,7 +78,7 @@ AREAS = {
     "stack_backups volume_backups volume_recovery",
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "
-    "dashboard_stacks dashboard_templates dashboard_updates",
+    "dashboard_restores dashboard_stacks dashboard_templates dashboard_updates",
     "deployments": "clones conversions dashboard_deployments deploy_snapshots deployments interrupted_restores "
     "rehearsal risks undo",
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",

@@ -80,19 +80,38 @@ export const rollBackService = ({ id, stack, name, rollout }: api.ServiceView): 
   }),
 });
 
-/** Restore in place. `mayBeRepeat` offers to do it again, since the cluster ignores a mere repeat. */
-export const restore = (stack: string, point: api.RestorePointView, mayBeRepeat: boolean): Action => ({
+/** What decides the choices that a restore in place offers. */
+export interface RestoreContext {
+  /** Whether the stack's current deployment is a restore. The cluster ignores a mere repeat. */
+  isRestored: boolean;
+  /** The nodes with data of the stack that are not responding. The cluster gives them up only when it is told to. */
+  silentNodes: string[];
+}
+
+export const restore = (stack: string, point: api.RestorePointView, context: RestoreContext): Action => ({
   ...onStack(stack),
   label: "Restore",
   description: "Replace the data, and run the code of that time. All services restart, and the replaced data is kept.",
   isDestructive: true,
-  fields: mayBeRepeat ? [{ label: "Restore again, if the last restore was to this data", kind: "checkbox" }] : [],
+  fields: [
+    {
+      label: "Restore again, if the last restore was to this data",
+      kind: "checkbox",
+      isShown: () => context.isRestored,
+    },
+    {
+      label: `Give up the data on ${context.silentNodes.join(", ")}`,
+      hint: "Make sure first that the host is off. If it is only cut off, its services still accept writes.",
+      kind: "checkbox",
+      isShown: () => context.silentNodes.length > 0,
+    },
+  ],
   preview: RESTORE,
-  build: (again) => ({
+  build: (again, force) => ({
     method: "POST",
     path: pathOf(stack, "/restore"),
-    body: { id: point.id, again: !!again } satisfies Partial<api.RestoreRequest>,
-    command: `${formatRestore(stack, point)}${again ? " --again" : ""}`,
+    body: { id: point.id, again: !!again, force: !!force } satisfies Partial<api.RestoreRequest>,
+    command: `${formatRestore(stack, point)}${again ? " --again" : ""}${force ? " --force" : ""}`,
   }),
   onDone: showDeployment,
 });

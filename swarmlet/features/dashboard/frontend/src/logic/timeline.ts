@@ -1,5 +1,5 @@
 /** Merges a stack's deployments and its saved data into one list. */
-import type { DeploymentView, RestorePointView } from "../api/schema";
+import type { DeploymentView, RestorePointView, VolumeView } from "../api/schema";
 import { quote } from "./format";
 
 /** A deployment, one snapshot or backup, or the consecutive points in time between two of these. */
@@ -28,6 +28,17 @@ export function buildTimeline(deployments: DeploymentView[], points: RestorePoin
   }
   addPointsAfter(-Infinity);
   return entries;
+}
+
+/** Return the nodes that hold these volumes and are not responding. */
+export function listSilentNodes(volumes: VolumeView[]): string[] {
+  const nodes = new Set<string>();
+  for (const { state, node, copies } of volumes) {
+    // A volume is also unavailable if its node responds and has lost the data.
+    const isResponding = copies.some((copy) => copy.node === node && copy.is_available);
+    if (state === "unavailable" && !isResponding) nodes.add(node);
+  }
+  return [...nodes];
 }
 
 /** Format the command that restores this data. */

@@ -7,7 +7,7 @@ import { Card, Empty, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, Time } from "../components/values";
 import { deploymentUrl, describeDeployment, describeRequester } from "../logic/deployments";
 import { toneOf } from "../logic/health";
-import { buildTimeline } from "../logic/timeline";
+import { buildTimeline, listSilentNodes } from "../logic/timeline";
 import { can } from "../state/cluster";
 import { useApi, type Resource } from "../state/resource";
 import { route } from "../state/route";
@@ -68,6 +68,8 @@ function Timeline({ name, exists, deployments, repository }: TimelineProps) {
   const backups = useApi("/v1/stack-backups").data?.items.find(({ stack }) => stack === name)?.sets ?? [];
   const entries = buildTimeline(deployments, saved.data?.items ?? []);
   const isRestored = deployments.some(({ is_current, data_at }) => is_current && data_at > 0);
+  const volumes = useApi("/v1/volumes").data?.items ?? [];
+  const silentNodes = listSilentNodes(volumes.filter(({ stack }) => stack === name));
   return (
     <>
       <Notice text={saved.error && `The saved data cannot be listed: ${saved.error}`} />
@@ -81,7 +83,7 @@ function Timeline({ name, exists, deployments, repository }: TimelineProps) {
             key={entry.points.at(-1)!.id}
             stack={name}
             points={entry.points}
-            isRestored={isRestored}
+            context={{ isRestored, silentNodes }}
             backups={backups}
           />
         ),

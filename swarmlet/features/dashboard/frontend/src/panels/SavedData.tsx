@@ -1,7 +1,7 @@
 /** A row of the timeline with data that the stack can be restored to. */
 import { useState } from "preact/hooks";
 import { ActionButton } from "../actions/ActionDialog";
-import { restore, restoreBeside } from "../actions/undo";
+import { restore, restoreBeside, type RestoreContext } from "../actions/undo";
 import type { BackupSetView, RestorePointView } from "../api/schema";
 import { Badge } from "../components/values";
 import { judgeSet } from "../logic/backups";
@@ -11,13 +11,12 @@ interface Props {
   stack: string;
   /** One snapshot or backup, or several points in time to choose from. */
   points: RestorePointView[];
-  /** Whether the stack's current deployment is a restore. */
-  isRestored: boolean;
+  context: RestoreContext;
   /** The stack's backups, which have the results of their test restores. */
   backups: BackupSetView[];
 }
 
-export function SavedData({ stack, points, isRestored, backups }: Props) {
+export function SavedData({ stack, points, context, backups }: Props) {
   const [chosenId, setChosenId] = useState("");
   const point = points.find(({ id }) => id === chosenId) ?? points[0]!;
   const backup = backups.find(({ id }) => id === point.id);
@@ -60,7 +59,7 @@ export function SavedData({ stack, points, isRestored, backups }: Props) {
         {!point.unavailable && (
           <>
             <ActionButton action={restoreBeside(stack, point)} />
-            <ActionButton action={restore(stack, point, isRestored)} />
+            <ActionButton action={restore(stack, point, context)} />
           </>
         )}
       </div>

@@ -1,0 +1,55 @@
+"""A restore from the dashboard after a node is lost, in Chromium on two agents with the process runtime."""
+
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from lab.cluster import cluster, eventually
+from lab.dashboard import launch_browser
+from tests.e2e.test_dashboard_forms import open_dashboard
+from tests.system.test_dashboard import button, check_page, visit
+
+pytestmark = [pytest.mark.full, pytest.mark.needs("restic")]
+
+VOLUME = "/v1/volumes/shop_data"
+COMPOSE = """
+services:
+  db: {image: swarmlet-demo:latest, scale: 0, volumes: [data:/data]}
+volumes:
+  data: {x-swarmlet: {backup: {}}}
+"""
+WITHIN_S = 120.0
+
+
+def test_data_of_a_silent_node_is_replaced_only_once_the_user_says_that_it_is_off(tmp_path: Path) -> None:
+    (tmp_path / "rows").write_text("monday")
+    with cluster(2, "process", workers=1) as lab, launch_browser() as browser:
+        lab.start()
+        voter, worker = lab.agents
+        voter.cli("volume", "import", "shop_data", str(tmp_path), "--node", worker.name)
+        lab.deploy("shop", COMPOSE)
+        eventually("it has a backup", lambda: voter.get(VOLUME)["last_backup"], WITHIN_S)
+
+        with open_dashboard(lab, browser, lab.token) as page:
+            dialog = page.get_by_role("dialog")
+            restore = button(page.get_by_role("article", name="Backup").first, "Restore")
+            visit(page, "stacks/shop")
+            restore.click()
+            expect(button(dialog, "Restore")).to_be_enabled()
+            expect(dialog.get_by_role("checkbox")).to_have_count(0)
+            button(dialog, "Cancel").click()
+
+            worker.lose_host()
+            eventually("the node is down", lambda: voter.get(VOLUME)["state"] == "unavailable", WITHIN_S)
+            page.reload()
+            restore.click()
+            expect(dialog).to_contain_text(f"{worker.name} is not responding")
+            expect(button(dialog, "Restore")).to_be_disabled()
+
+            dialog.get_by_label(f"Give up the data on {worker.name}").check()
+            expect(dialog.locator(".command")).to_contain_text("--force")
+            check_page(page)
+            button(dialog, "Restore").click()
+
+            eventually("the volume is back", lambda: voter.get(VOLUME)["node"] == voter.name, WITHIN_S)
