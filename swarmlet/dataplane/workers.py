@@ -3,6 +3,7 @@
 - Only the main process listens on published ports and talks to the agent. It forwards control messages to the workers.
 - It distributes clients round robin, including to itself, by passing file descriptors. It keeps a client that cannot be
   passed at once, and all clients of services with a connection limit, which one process must count.
+- A worker serves a client only after it has applied the control messages that were forwarded before that client.
 - All processes accept relay connections from other nodes on one shared socket.
 - A worker exits with its last connection once the main process is gone or draining. A worker that dies is replaced.
 """
@@ -17,7 +18,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 import msgpack
 import structlog
@@ -49,7 +52,7 @@ TICK_S = 1.0
 REPLY_WAIT_S = 0.2
 SAMPLE_WAIT_S = 2.0
 CLIENTS_PER_BATCH = 64
-PACKED_ADDRESS_BYTES_MAX = 256
+CLIENT_HEADER_BYTES_MAX = 256
 
 log = structlog.get_logger()
 
@@ -61,6 +64,8 @@ class _Worker:
         self.control = control
         self.clients = clients
         """The Unix socket over which the descriptors of accepted clients are passed to the worker."""
+        self.forwarded_count = 0
+        """The number of control messages that `WorkerPool.broadcast` has sent to it."""
         self.report: DataPlaneReport = {}, (), [], ()  # no counters and no problems yet
         self.port_stats: list[PortStats] = []
         self.route_metrics: list[RouteMetrics] = []
@@ -100,6 +105,7 @@ class WorkerPool:
         """Forward a control message to all workers."""
         for worker in self._connected:
             write_message(worker.control, kind, *fields)
+            worker.forwarded_count += 1
 
     def collect_ports(self, reply: Callable[[list[PortStats]], None]) -> None:
         """Collect the ports served by all processes, and pass them to the callback after a short wait for replies."""
@@ -159,8 +165,10 @@ class WorkerPool:
         # The main process serves all clients of a service with a connection limit, since one process must count them.
         if is_main_process_turn or self._plane.proxy.has_connection_limit(published):
             return False
+        worker = self._ready[self._next_index]
+        header = msgpack.packb((worker.forwarded_count, published))
         try:
-            socket.send_fds(self._ready[self._next_index].clients, [msgpack.packb(published)], [client.fileno()])
+            socket.send_fds(worker.clients, [header], [client.fileno()])
         except OSError:
             return False  # the worker's queue is full, or it has just exited
         client.close()
@@ -238,6 +246,74 @@ class WorkerPool:
                 log_forwarded_event(*fields)  # type: ignore[arg-type]
 
 
+class _PassedClient(NamedTuple):
+    """A client that a worker has received from the main process."""
+
+    forwarded_count: int
+    """The number of control messages that the main process had forwarded by then."""
+    published: PublishedAddress
+    connection: socket.socket
+
+
+class _ClientReceiver:
+    """A worker's end of the socket over which clients are passed.
+
+    Control messages arrive over another socket, so a client can overtake the message that has opened its port. Reading
+    then pauses until the worker has caught up. Later clients wait in the socket, and once that is full, the main
+    process serves them itself.
+    """
+
+    def __init__(self, clients: socket.socket, plane: DataPlane) -> None:
+        self._clients = clients
+        self._plane = plane
+        self._loop = asyncio.get_running_loop()
+        self._applied_count: float = 0
+        self._early_client: _PassedClient | None = None
+        self._loop.add_reader(clients, self._receive_batch)
+
+    def on_message_applied(self) -> None:
+        """Count a forwarded control message, and serve the client that has waited for it."""
+        self._applied_count += 1
+        self._resume()
+
+    def on_last_message(self) -> None:
+        """Stop waiting for control messages, because the main process has disconnected."""
+        self._applied_count = inf
+        self._resume()
+
+    def _resume(self) -> None:
+        client = self._early_client
+        if client is None or client.forwarded_count > self._applied_count:
+            return
+        self._early_client = None
+        self._loop.add_reader(self._clients, self._receive_batch)
+        self._plane.proxy.serve_client(client.published, client.connection)
+
+    def _receive_batch(self) -> None:
+        for _ in range(CLIENTS_PER_BATCH):
+            try:
+                header, descriptors, _, _ = socket.recv_fds(
+                    self._clients, CLIENT_HEADER_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC
+                )
+            except BlockingIOError:
+                return
+            if not header:  # the main process has closed the socket
+                self._loop.remove_reader(self._clients)
+                return
+            if not descriptors:  # the kernel has dropped it, because this process has too many open files
+                continue
+
+            forwarded_count, address = msgpack.unpackb(header)
+            published = PublishedAddress(*address)
+            connection = socket.socket(fileno=descriptors[0])
+            connection.setblocking(False)
+            if forwarded_count > self._applied_count:
+                self._early_client = _PassedClient(forwarded_count, published, connection)
+                self._loop.remove_reader(self._clients)
+                return
+            self._plane.proxy.serve_client(published, connection)
+
+
 async def run_worker(directory: Path, start: StartupState) -> None:
     """Run a worker process until it has drained."""
     inherited_descriptors = start.helps  # of the two sockets that lead to the main process
@@ -261,9 +337,9 @@ async def run_worker(directory: Path, start: StartupState) -> None:
     # For a worker, the main process plays the agent's role. The worker drains as soon as that connection ends.
     lifecycle = DataPlaneLifecycle(agent_timeout_s=0.0, now=time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, main_process.close)
-    loop.add_reader(clients, _receive_clients, clients, plane)
+    client_receiver = _ClientReceiver(clients, plane)
     write_message(main_process, ControlKind.SETUP, start.setup, os.getpid())
-    receiver = asyncio.create_task(_receive_messages(reader, main_process, plane))
+    receiver = asyncio.create_task(_receive_messages(reader, main_process, plane, client_receiver))
 
     # Report changes to the main process until the worker has drained.
     reported = None
@@ -290,7 +366,9 @@ async def run_worker(directory: Path, start: StartupState) -> None:
     await plane.close()
 
 
-async def _receive_messages(reader: asyncio.StreamReader, main_process: asyncio.StreamWriter, plane: DataPlane) -> None:
+async def _receive_messages(
+    reader: asyncio.StreamReader, main_process: asyncio.StreamWriter, plane: DataPlane, clients: _ClientReceiver
+) -> None:
     """Handle the main process's control messages until it disconnects."""
     async for kind, fields in read_messages(reader):
         if kind == ControlKind.PORT_STATS_REQUEST:
@@ -300,21 +378,5 @@ async def _receive_messages(reader: asyncio.StreamReader, main_process: asyncio.
             write_message(main_process, ControlKind.QUERY_RESULT, request_number, plane.list_sampled_urls(*query))
         else:
             plane.apply_message(kind, fields)
-
-
-def _receive_clients(clients: socket.socket, plane: DataPlane) -> None:
-    """Receive a batch of client sockets from the main process, each with the address that it connected to."""
-    for _ in range(CLIENTS_PER_BATCH):
-        try:
-            packed_address, descriptors, _, _ = socket.recv_fds(
-                clients, PACKED_ADDRESS_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC
-            )
-        except BlockingIOError:
-            return
-        if not packed_address:  # the main process has closed the socket
-            asyncio.get_running_loop().remove_reader(clients)
-            return
-        for descriptor in descriptors:
-            client = socket.socket(fileno=descriptor)
-            client.setblocking(False)
-            plane.proxy.serve_client(PublishedAddress(*msgpack.unpackb(packed_address)), client)
+            clients.on_message_applied()
+    clients.on_last_message()

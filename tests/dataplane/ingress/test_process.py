@@ -1,6 +1,8 @@
 """Tests for the ingress in real data plane processes, with the test acting as the agent."""
 
 import asyncio
+import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from swarmlet.dataplane.protocol.messages import ControlKind, write_message
 from swarmlet.dataplane.protocol.table import Route, RoutingUpdate, StateVersion, backend_route_key
 from tests.dataplane.dataplane_host import DataPlaneHost, wait_for_message
 from tests.dataplane.ingress.ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, told
+from tests.dataplane.test_helpers import helped
 from tests.network.network_builders import DEADLINE_S, WEB, an_endpoint, until
 
 STAMP = StateVersion(("log", 1, ""), 1)
@@ -142,6 +145,23 @@ async def test_helper_processes_serve_requests_and_metrics_are_summed(host: Data
             (served,) = await wait_for_message(output, ControlKind.INGRESS_METRICS, HOST)
             counted = RouteMetrics(*served[0]).by_status[1]
         assert counted == 8
+
+
+async def test_helper_that_lags_applies_a_rule_before_it_serves_the_rule_s_clients(host: DataPlaneHost) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
+    host.start()
+    async with a_service() as web, host.agent() as (agent, output), asyncio.timeout(3 * DEADLINE_S):
+        helper = await helped(output)
+        os.kill(helper, signal.SIGSTOP)
+        tell(agent, an_endpoint("a", web.address))
+        await wait_for_message(output, ControlKind.REPORT, "'ports': 1")
+        requests = [asyncio.create_task(ask(host.setup.http_port)) for _ in range(8)]
+        await until(lambda: sum(request.done() for request in requests) == 4)  # the main process's share
+
+        os.kill(helper, signal.SIGCONT)
+
+        assert [answer[-2:] for answer in await asyncio.gather(*requests)] == [b"ok"] * 8
+        assert [(await ask(host.setup.http_port))[-2:] for _ in range(2)] == [b"ok"] * 2
 
 
 async def test_each_process_reports_its_requests_to_a_canary(host: DataPlaneHost) -> None:
