@@ -253,7 +253,8 @@ async def test_layers_without_an_image_are_removed_after_a_cut(host: Host, monke
 
     with monkeypatch.context() as patch, pytest.raises(ContainerRuntimeError):
         patch.setattr(host.source, "_read", read_until_cut)
-        await host.pull(host.publish(a_layer("libraries"), a_layer("assets"), last_layer))
+        # One attempt only: the failing disk may crash Podman, which cannot start again before the reboot.
+        await host.runtime.ensure_image(host.source, host.publish(a_layer("libraries"), a_layer("assets"), last_layer))
     await host.reboot()
     assert (host.storage / "overlay" / host.layer_of("libraries") / "diff/libraries").read_bytes() == b""
 
