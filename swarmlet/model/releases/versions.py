@@ -44,7 +44,7 @@ BACKUP_FORMAT: Final = 3
 
 FIRST_LEVEL: Final = 1
 """Assumed for a member that has not announced its level yet."""
-SUPPORTED_LEVEL: Final = 1
+SUPPORTED_LEVEL: Final = 2
 """The feature level that this release supports."""
 
 
