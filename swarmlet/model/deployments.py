@@ -133,6 +133,10 @@ class RiskKind(StrEnum):
     DOWNGRADES = "downgrades"
     """Its files name an older image than an update has deployed."""
     CONVERTS_DATA = "converts-data"
+    REMOVES_SERVICES = "removes-services"
+    """Its files lack services that run, as after a forgotten `--profile` or `-f`."""
+    OTHER_PROJECT = "other-project"
+    """Its files belong to another project that has the same name."""
 
     # Found by a rehearsal.
     LOSES_DATA = "loses-data"

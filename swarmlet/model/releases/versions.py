@@ -72,7 +72,10 @@ class VersionedFeature(Struct, frozen=True):
     """For an existing field, a test for the values that older releases reject. None if the field itself is new."""
 
 
-VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {}
+VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
+    "RiskKind.other-project": VersionedFeature(2, "a deploy that replaces another project"),
+    "RiskKind.removes-services": VersionedFeature(2, "a deploy that removes running services"),
+}
 """Keyed by 'Model.field' or 'Enum.value'.
 
 New kinds, and models reachable only through new fields, need no entry, because older releases never decode them.
