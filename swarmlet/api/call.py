@@ -6,7 +6,7 @@ against every state that a handler reads through `read_snapshot` or `catch_up`, 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, NoReturn
 
 from aiohttp import web
@@ -16,12 +16,13 @@ from typing_extensions import TypeVar
 from swarmlet.api.agent_context import AGENT, ClusterSnapshot
 from swarmlet.api.authorization import catch_up_with_leader, check_path_owner, principal_of
 from swarmlet.api.endpoint import DryRun, Endpoint
-from swarmlet.api.queries import Consistency, ReadQuery
+from swarmlet.api.queries import Consistency, LossQuery, ReadQuery
 from swarmlet.api.schema import DRY_RUN_PREFIX, WriteReply
 from swarmlet.api.schema.stacks import PlanView, RiskView, SentPathView
 from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change
 from swarmlet.cluster.store import check_transaction
 from swarmlet.model.access import Principal
+from swarmlet.model.losses import Loss, check_losses
 from swarmlet.model.references import deduplicate_templates
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -69,6 +70,8 @@ class Call(Generic[BodyT_co, QueryT_co]):
         """The store revision that the request last read or created. It is sent in a response header."""
         self.committed = Transaction((), ())
         """The transaction that `commit` committed last."""
+        self.losses: list[Loss] | None = None
+        """What the request discards. None until the handler has called `declare_losses`."""
 
     @cached_property
     def body(self) -> BodyT_co:
@@ -126,6 +129,30 @@ class Call(Generic[BodyT_co, QueryT_co]):
         """Record this read in the audit log, because its response holds credentials."""
         self.request[REVEALS_CREDENTIALS] = True
 
+    def declare_losses(self, losses: Iterable[Loss], *, is_forced: bool = False) -> None:
+        """State what the request discards, for its plan or its reply. A later call replaces the list.
+
+        Call it in the `build` function of `commit`, after the other checks, so that the losses and the transaction
+        come from the same state.
+
+        Args:
+            is_forced: Whether the body gives up only copies, as the query parameter `force` does.
+
+        Raises:
+            LossRefused: If the caller has not accepted the losses. A dry run is refused in the same way.
+        """
+        if not self.endpoint.destroys:
+            raise EndpointMisuse(f"{self.endpoint.route} does not declare that it destroys")
+        consent = LossQuery.parse(self.request.query)
+        self.losses = list(losses)
+        check_losses(self.losses, is_forced=is_forced or consent.force, confirmed=consent.confirmed)
+
+    def get_declared_losses(self) -> list[Loss]:
+        """Return the request's losses. Raises `EndpointMisuse` if a destructive handler has declared none."""
+        if self.endpoint.destroys and self.losses is None:
+            raise EndpointMisuse(f"{self.endpoint.route} has not declared its losses")
+        return self.losses or []
+
     async def commit(self, build: BuildTransaction) -> WriteReply:
         """Commit the transaction that `build` derives from the state. A dry run ends here, with its plan."""
 
@@ -135,7 +162,11 @@ class Call(Generic[BodyT_co, QueryT_co]):
 
         if self.is_dry_run:
             await self.end_with_plan(await preview_change(self.agent, build_authorized))  # always raises `DryRunEnded`
-        on_submit = partial(note_for_audit, self.request)
+
+        def on_submit(transaction: Transaction) -> None:
+            self.get_declared_losses()  # nothing is destroyed without that check
+            note_for_audit(self.request, transaction)
+
         self.revision, self.committed = await commit_change(self.agent, build_authorized, on_submit)
         return WriteReply(revision=self.revision)
 

@@ -93,6 +93,11 @@ class Endpoint(Struct, Generic[BodyT, QueryT, ReplyT_co], frozen=True):
     reply: type[ReplyT_co] = WriteReply  # type: ignore[assignment]
     """A model, a `list[Model]` that is sent as a `Listing`, the model of a stream's lines, or `bytes`."""
     dry_run: DryRun | None = None
+    destroys: bool = False
+    """The handler must call `Call.declare_losses` before it changes anything, and the reply is a `LossReport`.
+
+    Such an endpoint has a dry run, and also takes the parameters of `queries.LossQuery`.
+    """
     shown_by: str = ""
     """The command that shows the outcome, with path parameters. Set it if the request is unsafe to repeat."""
     timeout_s: float | None = TIMEOUT_S

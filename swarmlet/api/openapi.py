@@ -14,7 +14,7 @@ from pydantic.json_schema import models_json_schema
 
 import swarmlet
 from swarmlet.api.endpoint import PATH_PARAMETER, DryRun
-from swarmlet.api.queries import Query, ReadQuery
+from swarmlet.api.queries import LossQuery, Query, ReadQuery
 from swarmlet.api.routes import Route, get_reply_model
 from swarmlet.api.schema import BYTES, JSON, JSON_LINES, PROBLEM_TYPE, Problem
 from swarmlet.api.schema.stacks import PlanView
@@ -80,6 +80,8 @@ def _build_operation(route: Route, path: str, references: References) -> Json:
     ]
     # Reads and dry runs also accept the `consistency` parameter of `ReadQuery`.
     query_models: list[type[Query] | None] = [endpoint.query, ReadQuery if route.is_view or is_dry_run else None]
+    if endpoint.destroys:
+        query_models.append(LossQuery)
     schemas_by_name: dict[str, Json] = {}
     for model in query_models:
         if model:

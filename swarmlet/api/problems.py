@@ -18,6 +18,7 @@ from swarmlet.cluster.store.limits import InvalidKey, StoreFull, TransactionRefu
 from swarmlet.cluster.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.errors import ErrorWithStatus, SwarmletError
 from swarmlet.model.ids import NodeId
+from swarmlet.model.losses import LossRefused, OnlyCopyRefused
 from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
 from swarmlet.workloads.admission import AdmissionError, RefusalKind
 
@@ -113,6 +114,9 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
             problem = Problem(title="Bad request", status=422, detail=_first_validation_error(error))
         case AdmissionError():
             problem = _problem_from_refusals(error)
+        case LossRefused():
+            problem_type = ProblemType.ONLY_COPY if isinstance(error, OnlyCopyRefused) else ProblemType.LOSSES_CHANGED
+            problem = Problem(type=problem_type, title="Conflict", status=409, detail=str(error), lost=error.losses)
         case ErrorWithStatus():
             problem = Problem(title=error.title, status=error.status, detail=str(error))
         case SwarmletError():
@@ -153,6 +157,7 @@ def _problem_from_refusals(refused: AdmissionError) -> Problem:
         views[0],
         type=ProblemType.OTHER,
         safe_to_retry=None,
+        lost=None,
         title=title,
         status=status,
         detail=str(refused),

@@ -81,6 +81,15 @@ class ReadQuery(Query):
     consistency: Annotated[Consistency | None, query_validator(_parse_consistency)] = None
 
 
+class LossQuery(Query):
+    """The query parameters by which the caller of a destructive endpoint accepts its losses."""
+
+    force: Flag = False
+    """Go ahead even if that loses the only copy of something."""
+    confirmed: str = ""
+    """The fingerprint of a dry run's losses. The request is refused if it would now lose something else."""
+
+
 class StackQuery(Query):
     """The query parameter that filters a listing by stack."""
 

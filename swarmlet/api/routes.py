@@ -19,7 +19,7 @@ from swarmlet.api.authorization import ByVoter, requires
 from swarmlet.api.call import Call, DryRunEnded, EndpointMisuse
 from swarmlet.api.endpoint import BodyT, DryRun, Endpoint, QueryT, ReplyT
 from swarmlet.api.responses import json_response
-from swarmlet.api.schema import Listing
+from swarmlet.api.schema import Listing, LossReport
 from swarmlet.api.session_upgrade import check_upgrade
 
 Handler = Callable[[Call[BodyT, QueryT]], Awaitable[ReplyT | web.StreamResponse]]
@@ -123,6 +123,7 @@ async def _serve(route: Route, request: web.Request) -> web.StreamResponse:
     try:
         reply = await route.handler(call)
     except DryRunEnded as ended:  # a dry run leaves its handler this way, at the point where it would commit
+        ended.plan.lost = call.get_declared_losses()
         return json_response(ended.plan, ended.plan.revision)
     if call.is_dry_run and endpoint.dry_run is DryRun.PLAN:
         raise EndpointMisuse(f"the dry run of {endpoint.route} ended without a plan")
@@ -145,4 +146,8 @@ def _encode(call: Call, reply: Any) -> web.Response:
         listing = get_reply_model(endpoint)
         assert listing is not None, "the type checker has compared the reply with the endpoint"
         reply = listing(revision=revision, items=reply)
+    if endpoint.destroys:
+        if not isinstance(reply, LossReport):
+            raise EndpointMisuse(f"the reply of {endpoint.route} has no place for its losses")
+        reply.lost = call.get_declared_losses()
     return json_response(reply, revision)

@@ -13,6 +13,7 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.raft.leader_calls import NoLeader
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.errors import SwarmletError
+from swarmlet.model.losses import LossRefused
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -109,7 +110,7 @@ async def _build(agent: AgentContext, build: BuildTransaction) -> Transaction:
 
     try:
         return await build_from_replica()
-    except AdmissionError:
+    except (AdmissionError, LossRefused):
         # Without a leader, decide from local state. A refusal is safe: nothing was written.
         with suppress(NoLeader, RemoteError):
             await agent.consensus.read_barrier()

@@ -4,6 +4,7 @@ import typer
 from typing_extensions import override
 
 from swarmlet.api.endpoint import BodyT, DryRun, Endpoint, QueryT, ReplyT
+from swarmlet.api.queries import LossQuery
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.output import heartbeat
 from swarmlet.client import ApiClient
@@ -20,14 +21,15 @@ class _DryRunClient(ApiClient):
         body: BodyT | bytes | None = None,
         query: QueryT | None = None,
         dry_run: bool = False,
+        consent: LossQuery | None = None,
     ) -> ReplyT:
         if endpoint.method == "GET":
             return super().call(endpoint, *path, query=query)
         if endpoint.dry_run is DryRun.REPLY:
-            return super().call(endpoint, *path, body=body, query=query, dry_run=True)
+            return super().call(endpoint, *path, body=body, query=query, dry_run=True, consent=consent)
         from swarmlet.cli.plan_output import print_plan
 
-        print_plan(self.plan(endpoint, *path, body=body, query=query))
+        print_plan(self.plan(endpoint, *path, body=body, query=query, consent=consent))
         raise typer.Exit
 
 

@@ -99,6 +99,8 @@ def print_error(error: SwarmletError) -> None:
     refusals = (problem.refusals or []) if problem else []
     # A `ComposeError` lists further errors in `others`. The class is too slow to import for an `isinstance` check.
     message = "\n".join(map(str, (error, *getattr(error, "others", ()))))
+    # A refused or unconfirmed destructive command says what it would have lost.
+    losses = (problem.lost or []) if problem else getattr(error, "losses", [])
     kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
 
     # Append a generic hint, unless the message already suggests a swarmlet command.
@@ -111,8 +113,15 @@ def print_error(error: SwarmletError) -> None:
 
     if OUTPUT_FORMAT.get() in (OutputFormat.JSON, OutputFormat.YAML):
         data = [refusal.model_dump(exclude_none=True) for refusal in refusals]
-        print(json.dumps({"error": message, "kind": kind, "refusals": data}), file=sys.stderr)
+        document: dict[str, object] = {"error": message, "kind": kind, "refusals": data}
+        if losses:
+            document["lost"] = [loss.model_dump() for loss in losses]
+        print(json.dumps(document), file=sys.stderr)
         return
+    if losses:
+        from swarmlet.cli.losses import format_losses
+
+        print(*format_losses(losses), sep="\n", file=sys.stderr)
     lines = [refusal.detail for refusal in refusals] or message.split("\n")
     for line in lines:
         print(f"swarmlet: {escape_unprintable(line)}", file=sys.stderr)

@@ -1,7 +1,6 @@
 """Options shared by many commands: `--context`, `--dry-run` and `--yes`.
 
-Destructive commands ask for confirmation only on a terminal, so cron, CI and pipes need no `--yes`. The
-exception is commands that lose a volume's data (see `confirm_data_loss`).
+`confirm` is for questions that a script may skip. Destructive commands use `losses` instead, which needs `--yes` there.
 """
 
 import sys

@@ -12,6 +12,7 @@ from swarmlet.api.schema.stacks import PlanView, RiskView, SentPathView, Service
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.listing import show_table
+from swarmlet.cli.losses import print_losses
 from swarmlet.cli.output import format_age, format_count, format_time, is_idle_scheduled_job, print_if_machine_readable
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.bundles import PathKind
@@ -44,6 +45,7 @@ def print_plan(view: PlanView) -> PlanView:
     if not print_if_machine_readable(view):
         for warning in view.warnings:
             print(f"warning: {warning}", file=sys.stderr)
+        print_losses(view.lost)
         _print_plan_table(view)
         for line in format_risks(view.risks):
             print(line)

@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from swarmlet.api.endpoint import TIMEOUT_S, BodyT, Endpoint, QueryT, ReplyT
+from swarmlet.api.queries import LossQuery
 from swarmlet.api.schema import JSON_LINES
 from swarmlet.client.calls import ApiRequest, build_request, parse_reply, parse_response, split_lines
 from swarmlet.client.errors import NotAnAgentError
@@ -57,12 +58,13 @@ class ApiClient(BaseApiClient):
         body: BodyT | bytes | None = None,
         query: QueryT | None = None,
         dry_run: bool = False,
+        consent: LossQuery | None = None,
     ) -> ReplyT:
         """Send a request and return its reply. `dry_run` is for endpoints with `DryRun.REPLY`; others have `plan`.
 
         Raises `ApiError`, `NoAgentError`, `ConnectionLostError`, `OutcomeUnknown` or `NotAnAgentError`.
         """
-        address, content = self.send(build_request(endpoint, path, body, query, dry_run=dry_run))
+        address, content = self.send(build_request(endpoint, path, body, query, dry_run=dry_run, consent=consent))
         return parse_reply(endpoint, content, address)
 
     def plan(
@@ -71,11 +73,12 @@ class ApiClient(BaseApiClient):
         *path: str,
         body: BodyT | bytes | None = None,
         query: QueryT | None = None,
+        consent: LossQuery | None = None,
     ) -> "PlanView":
         """Return the effects that `call` would have, without changing anything."""
         from swarmlet.api.schema.stacks import PlanView
 
-        address, content = self.send(build_request(endpoint, path, body, query, dry_run=True))
+        address, content = self.send(build_request(endpoint, path, body, query, dry_run=True, consent=consent))
         return parse_response(PlanView, content, address)
 
     def stream(

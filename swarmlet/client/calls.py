@@ -7,6 +7,7 @@ from urllib.parse import quote, urlencode
 from pydantic import BaseModel, ValidationError
 
 from swarmlet.api.endpoint import PATH_PARAMETER, TIMEOUT_S, Endpoint, ReplyT
+from swarmlet.api.queries import LossQuery
 from swarmlet.api.schema import JSON, Listing
 from swarmlet.client.errors import NotAnAgentError
 from swarmlet.errors import ActionFailed
@@ -46,12 +47,14 @@ def build_request(
     query: Any = None,
     *,
     dry_run: bool = False,
+    consent: LossQuery | None = None,
 ) -> ApiRequest:
     """Build the request to an endpoint, or to its dry run.
 
     Args:
         path: The values of the path's parameters, in order.
         body: The endpoint's body model, or bytes of the first media type that it consumes.
+        consent: The losses that the caller accepts, if the endpoint destroys.
 
     Raises:
         ActionFailed: If the endpoint has no dry run, or the body is not valid text.
@@ -63,10 +66,14 @@ def build_request(
     content, headers = _encode_body(endpoint, body)
     # A request that is unsafe to retry names the command that shows its outcome. A dry run is always safe.
     outcome_command = "" if dry_run else endpoint.shown_by.format_map(parameters)
+    query_values: dict[str, QueryValue] = {}
+    for group in (query, consent):
+        if group is not None:
+            query_values |= group.model_dump(by_alias=True, exclude_defaults=True)
     return ApiRequest(
         method=endpoint.method,
         path=(endpoint.dry_run_path if dry_run else endpoint.path).format_map(quoted),
-        query=query.model_dump(by_alias=True, exclude_defaults=True) if query else {},
+        query=query_values,
         content=content,
         headers=headers,
         shown_by=outcome_command or None,

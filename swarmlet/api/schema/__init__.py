@@ -7,6 +7,7 @@ from typing import Any, Generic, Self, TypeVar
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from swarmlet.model.frozen import CheckedModel
+from swarmlet.model.losses import Loss
 
 ROOTS_PATH = "/v1/access/roots"
 
@@ -55,8 +56,9 @@ class ApiModel(CheckedModel):
                 name for name in _candidate_fields(cls, source_type) if name not in given and hasattr(source, name)
             )
             given |= {name: getattr(source, name) for name in missing}
-        if len(given) < len(fields) and all(source is not None for source in sources):
-            raise TypeError(f"no source has these fields of {cls.__name__}: {', '.join(fields - given.keys())}")
+        unfilled = fields - given.keys() - LossReport.model_fields.keys()  # the server adds the losses to a reply
+        if unfilled and all(source is not None for source in sources):
+            raise TypeError(f"no source has these fields of {cls.__name__}: {', '.join(unfilled)}")
         return cls(**given)
 
 
@@ -97,7 +99,14 @@ class Listing(ApiModel, Generic[T]):
     items: list[T]
 
 
-class WriteReply(ApiModel):
+class LossReport(ApiModel):
+    """The base class of the replies and plans of requests that can lose something."""
+
+    lost: list[Loss] = Field(default_factory=list, exclude_if=lambda losses: not losses)
+    """What a destructive request has discarded, or what it would discard. Absent if that is nothing."""
+
+
+class WriteReply(LossReport):
     """The store revision after a write."""
 
     revision: int
@@ -144,6 +153,8 @@ class ProblemType(StrEnum):
     OTHER = "about:blank"
     UNKNOWN_ROUTE = "urn:swarmlet:unknown-route"
     NO_LOG_YET = "urn:swarmlet:no-log-yet"
+    ONLY_COPY = "urn:swarmlet:only-copy"
+    LOSSES_CHANGED = "urn:swarmlet:losses-changed"
 
 
 class Problem(ApiModel):
@@ -161,6 +172,8 @@ class Problem(ApiModel):
     """True with status 503 if the request certainly had no effect and can be retried on any node."""
     refusals: list[RefusalView] | None = None
     """All reasons why a change was rejected. The status and location are those of the first."""
+    lost: list[Loss] | None = None
+    """What a destructive request would discard, if it was rejected because of that."""
 
     @property
     def is_unknown_route(self) -> bool:

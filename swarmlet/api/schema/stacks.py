@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, EncryptedSecretValue, RequestModel, WriteReply
+from swarmlet.api.schema import ApiModel, EncryptedSecretValue, LossReport, RequestModel, WriteReply
 from swarmlet.api.schema.services import FieldChangeView, PortView, ServiceState, ServiceView
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
@@ -306,7 +306,7 @@ class RelativeMountView(ApiModel):
     """The volume that stands for a data directory; empty for configuration, which is sent with each deploy."""
 
 
-class PlanView(ApiModel):
+class PlanView(LossReport):
     """The simulated effects of a change: the response to a dry run."""
 
     stack: str

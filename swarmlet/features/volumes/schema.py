@@ -2,13 +2,13 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 from swarmlet.features.volumes.backup_schema import BackupView
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.volumes import VOLUME_COPIES_MAX, Delivery
 
 
-class VolumeOperationView(ApiModel):
+class VolumeOperationView(LossReport):
     """A move, failover, restore, snapshot or deletion, and its progress."""
 
     id: str
