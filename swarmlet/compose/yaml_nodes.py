@@ -55,6 +55,14 @@ class MergeTag(StrEnum):
     """The value replaces the earlier one instead of being merged into it."""
 
 
+class EmptyVariable(Struct, frozen=True):
+    """A variable that has added nothing to a value, because it is empty or not set."""
+
+    name: str
+    is_optional: bool
+    """Whether the file provides for that, as with `${NAME:-}` or `${NAME:+text}`."""
+
+
 class Scalar(Struct, frozen=True):
     """A YAML scalar with its original text and source location."""
 
@@ -64,6 +72,7 @@ class Scalar(Struct, frozen=True):
     plain: bool
     """True if the scalar is unquoted and not interpolated, so that its text determines its type."""
     tag: MergeTag = MergeTag.MERGE
+    empty_variables: tuple[EmptyVariable, ...] = ()
 
     @property
     def kind(self) -> YamlKind:

@@ -16,7 +16,7 @@ from typing import cast
 from msgspec import Struct
 
 from swarmlet.compose.parse_context import InputKind, MissingInput, ParseBudget, ParseDiagnostics, compose_error_at
-from swarmlet.compose.yaml_nodes import Node, Scalar, map_children
+from swarmlet.compose.yaml_nodes import EmptyVariable, Node, Scalar, map_children
 from swarmlet.errors import SwarmletError, quote_for_message
 
 NESTING_MAX = 16
@@ -174,12 +174,31 @@ def interpolate(
     text = node.text
     if "$" not in text:
         return node
+    empty_variables: tuple[EmptyVariable, ...] = ()
     try:
+        template = parse_template(text)
         text = render_template(
-            parse_template(text), variables, lambda name: diagnostics.warn_unset_variable(node.place, name, node.path)
+            template, variables, lambda name: diagnostics.warn_unset_variable(node.place, name, node.path)
         )
+        empty_variables = tuple(dict.fromkeys(_find_empty_variables(template, variables)))
     except TemplateError as error:
         diagnostics.report_root_cause(compose_error_at(node, str(error), error.missing))
     with diagnostics.collect_errors():
         text_budget.consume(len(text), node.place, node.path)
-    return Scalar(node.place, node.path, text, plain=False, tag=node.tag)
+    return Scalar(node.place, node.path, text, plain=False, tag=node.tag, empty_variables=empty_variables)
+
+
+def _find_empty_variables(template: Template, variables: Mapping[str, str]) -> Iterator[EmptyVariable]:
+    """Yield the variables that add nothing to a template which has been rendered without an error."""
+    for reference in template:
+        if isinstance(reference, str):
+            continue
+        value = variables.get(reference.name)
+        is_set = bool(value) if reference.operator.startswith(":") else value is not None
+        operator = reference.operator.removeprefix(":")
+        uses_operand = (operator == "+" and is_set) or (operator == "-" and not is_set)
+        if uses_operand and reference.operand:
+            yield from _find_empty_variables(reference.operand, variables)
+        elif not value:
+            has_empty_default = operator == "-" and not reference.operand
+            yield EmptyVariable(reference.name, is_optional=has_empty_default or operator == "+")
