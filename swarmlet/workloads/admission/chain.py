@@ -42,6 +42,7 @@ RULES: tuple[Rule, ...] = (
     secrets.check_secret_access,
     *volumes.SELF_CONTAINED_RULES,
     volumes.check_existing_volumes,
+    volumes.check_declared_protection,
     volumes.check_other_stacks_writers,
     ports.check_port_conflicts,
     ports.check_reserved_ports,

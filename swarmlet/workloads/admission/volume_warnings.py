@@ -1,4 +1,4 @@
-"""Warnings about an admitted change: protection that has no effect, and rollouts forced to stop-first."""
+"""Warnings about an admitted change: leases with too few voters, and rollouts forced to stop-first."""
 
 from collections.abc import Iterable, Iterator
 
@@ -28,7 +28,6 @@ def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) 
 
     warnings: list[str] = []
     for id_, new in new_services.items():
-        warnings += _protection_warnings(after, new)
         warnings += single_voter_warnings(after, [new])
         previous = old_services.get(id_)
         if previous is None or previous.revision != new.revision or previous.spec.rollout != new.spec.rollout:
@@ -56,18 +55,6 @@ def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> l
                 "replicated volume stops on every node without a quorum. Failover takes three voters"
             )
     return warnings
-
-
-def _protection_warnings(state: ClusterState, service: Service) -> Iterator[str]:
-    """Warn about backup or replication settings that have no effect, because the cluster does not manage the volume."""
-    # Only volumes that the cluster manages have claims. The first replica stands for all.
-    managed_sources = {claim.mount.source for claim in claims_of(state, service, 1)}
-    for source, options in service.spec.volume_options.items():
-        if source not in managed_sources and (options.backup or options.replicas > 1):
-            yield (
-                f"the volume {source} is NOT backed up or replicated, because {service.id} has 'pin_to_data: false': "
-                "remove that setting to keep its data"
-            )
 
 
 def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[str]:

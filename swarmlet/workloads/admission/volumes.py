@@ -270,6 +270,28 @@ def _conflicts_with_tmpfs_volume(state: ClusterState, mount: Mount) -> bool:
     return False
 
 
+def check_declared_protection(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
+    """Reject a deploy that asks for backups or replicas of a volume which the cluster would not manage."""
+    if review.change.deployed_stack is None:
+        return
+    pinned_sources = set[str]()
+    for spec in review.change.services.values():
+        if spec.pin_to_data:
+            pinned_sources.update(mount.source for mount in _written_mounts(spec))
+
+    for id_, spec in _services_to_check(review):
+        for mount in filter(_is_own_written_volume, spec.template.mounts):
+            options = spec.volume_options.get(mount.source)
+            is_protected = options is not None and (options.backup is not None or options.replicas > 1)
+            is_managed = spec.pin_to_data or mount.source in pinned_sources or mount.source in review.state.volumes
+            if is_protected and not is_managed:
+                message = (
+                    f"the volume {mount.source} would not be backed up or replicated, because '{id_}' has "
+                    "'pin_to_data: false': remove that setting, or the volume's 'backup' and 'replicas'"
+                )
+                yield AdmissionRefusal("volume-mode", SERVICES + id_, message, key="x-swarmlet.pin_to_data")
+
+
 def check_other_stacks_writers(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a stack that begins to write to a volume which another stack also declares as its own.
 

@@ -331,12 +331,13 @@ def test_second_stack_may_read_a_volume_or_declare_it_external(second: StackSpec
 
 
 @pytest.mark.parametrize("setting", ["backup: {}", "replicas: 2"])
-def test_protection_that_an_unpinned_volume_would_not_get_is_announced(setting: str) -> None:
+def test_protection_that_an_unpinned_volume_would_not_get_is_refused(setting: str) -> None:
     unpinned, data = "x-swarmlet: {pin_to_data: false}", f"{{x-swarmlet: {{{setting}}}}}"
 
-    (warning,) = warnings_of(FakeCluster.of("n1"), a_stack(MOUNT, unpinned, data=data))
+    with pytest.raises(AdmissionError, match="shop_data would not be backed up or replicated"):
+        FakeCluster.of("n1").deploy(a_stack(MOUNT, unpinned, data=data))
 
-    assert "shop_data is NOT backed up or replicated" in warning
+    assert warnings_of(with_volume("shop_data"), a_stack(MOUNT, unpinned, data=data)) == []
     assert warnings_of(FakeCluster.of("n1"), a_stack(MOUNT, unpinned, data=data, other=MOUNT)) == []
 
 
