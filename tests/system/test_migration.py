@@ -262,12 +262,15 @@ def test_a_stateless_stack_keeps_running_and_takes_its_files_and_cached_platform
     (project.directory / "pages/sub").mkdir(parents=True)
     (project.directory / "pages/sub/a.txt").write_text("a page")
     web = {"image": "docker.io/library/multi:1", "ports": ["8080:8080"], "volumes": ["./pages:/www/pages:ro"]}
-    (project.directory / "compose.yaml").write_text(json.dumps({"services": {"web": web}}))
+    report = {"image": web["image"], "command": ["true"], "x-swarmlet": {"job": {"schedule": "@daily"}}}
+    (project.directory / "compose.yaml").write_text(json.dumps({"services": {"web": web, "report": report}}))
     move = Move(project, kubernetes, 8080)
 
     move.overtake(at="pushing")
 
     assert move.kubectl("get", "deployments", "--output=name"), "the superseded command deleted nothing"
+    assert move.kubectl("get", "cronjobs", "--output=name").split() == ["cronjob.batch/report"]
+    assert [job["is_stopped"] for job in move.agent.get("/v1/jobs")["items"]] == [True], "it does not run on both sides"
     for address in (move.source, move.target()):
         assert eventually("it responds", partial(fetch_body, *address, "/pages/sub/a.txt"), DEADLINE_S) == "a page"
     move.kubectl("delete", "namespace", move.namespace, "--wait=false")

@@ -20,6 +20,7 @@ from swarmlet.features.kubernetes.commands.migration.core.plan import (
     Record,
     choose_copy_action,
     choose_lock,
+    describe_plan,
     find_ingress_problems,
     find_problems,
     is_source_unchanged,
@@ -166,6 +167,15 @@ def test_a_service_that_cannot_become_ready_is_refused_before_the_lock(fields: d
 
     assert message in problem
     assert list(find_problems(a_plan(lock=str(LOCK))._replace(services=services), CLASSES)) == []
+
+
+def test_a_schedule_stops_in_swarmlet_before_it_begins_in_kubernetes() -> None:
+    plan = a_plan()._replace(scheduled_jobs=["report"])
+    plan.export.documents.append({"kind": "CronJob", "metadata": {"name": "report"}})
+    resumed = plan._replace(record=Record(id="m", is_committed=True))
+
+    assert "stop the schedule of report in swarmlet" in describe_plan(plan)
+    assert list(describe_plan(resumed)) == ["stop the schedule of report in swarmlet", "apply cronjob/report"]
 
 
 def test_an_omitted_dependency_is_refused() -> None:

@@ -103,7 +103,7 @@ def migrate(
         else:
             confirm_data_loss(steps, f"Migrate {stack} to {destination}?", yes)
             migration.run()
-            still_running = "Services and jobs without volumes still run on swarmlet"
+            still_running = "Services without volumes still run on swarmlet"
             advice = f"send clients to Kubernetes, then run 'swarmlet rm {stack}', which keeps the volumes"
             print_result(result, [f"{stack}: ready in {destination}", f"{still_running}: {advice}."])
     except (SwarmletError, KeyboardInterrupt):
@@ -134,5 +134,5 @@ def unlock(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False, y
         raise ActionFailed("NotLocked", f"{stack} has no locked volume: see 'swarmlet volume ls'")
     print_result(
         client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock="")),
-        f"{stack}: unlocked; see 'swarmlet ps {stack}'",
+        f"{stack}: unlocked. To resume its scheduled jobs, run 'swarmlet start {stack}'.",
     )

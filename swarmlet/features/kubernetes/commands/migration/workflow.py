@@ -3,7 +3,7 @@
 1. While the source runs: copy the images and secrets, bind the claims, and try the copy and the workloads' pods.
 2. Lock the source's volumes, which stops their tasks, and copy them.
 3. Start the workloads in the order of `depends_on`, without their entry points (the objects that admit clients).
-4. Commit, then apply the entry points.
+4. Commit, stop the source's schedules, and apply the entry points.
 
 A failure before the commit stops the workloads and unlocks the source. After the commit, there is no rollback.
 The record and the lock change only by compare-and-swap. Once a second `migrate` has taken over, the first can
@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from swarmlet.api.common_endpoints import LIST_SERVICES
 from swarmlet.api.queries import StackQuery
+from swarmlet.api.schema.stacks import ServiceSelection
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
@@ -48,6 +49,7 @@ from swarmlet.features.kubernetes.endpoints import EXPORT_KUBERNETES, ExportQuer
 from swarmlet.features.projects.commands.bundle_transfers import download_bundle
 from swarmlet.features.secrets.client import reveal_secret
 from swarmlet.features.secrets.endpoints import CONFIGS, SECRETS
+from swarmlet.features.stacks.endpoints import LIST_JOBS, STOP_STACK
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeLockRequest
 from swarmlet.model.frozen import FieldOf
@@ -109,6 +111,10 @@ class Migration:
 
         # Only a committed migration admits clients, through Ingresses, published Services and the like.
         if not self._record.is_complete:
+            # A lock stops only the jobs that have volumes. The others would do their work on both sides.
+            if self.plan.scheduled_jobs:
+                selection = ServiceSelection(services=list(self.plan.scheduled_jobs))
+                retry(lambda: self._client.call(STOP_STACK, self._stack, body=selection))
             self._apply_unless_foreign(filter(objects.is_entry_point, self._documents))
             self._update_record(is_complete=True)
 
@@ -140,7 +146,9 @@ class Migration:
         ]
 
         services = source.call(LIST_SERVICES, query=StackQuery(stack=self._stack))
-        plan = Plan(export, volumes, self._options.skipped_volumes, record, existing, services)
+        jobs = source.call(LIST_JOBS, query=StackQuery(stack=self._stack))
+        scheduled_jobs = [job.name for job in jobs if job.schedule and not job.is_stopped]
+        plan = Plan(export, volumes, self._options.skipped_volumes, record, existing, services, scheduled_jobs)
         has_claims = any(document["kind"] == CLAIM for document in export.documents)
         storage_classes = kubectl.get("storageclasses") if has_claims else []
         problems = list(find_problems(plan, storage_classes))

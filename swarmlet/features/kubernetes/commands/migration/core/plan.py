@@ -101,6 +101,8 @@ class Plan(NamedTuple):
     """The exported objects that the namespace already has, by `name_of`."""
     services: Sequence[ServiceView]
     """The stack's services in swarmlet."""
+    scheduled_jobs: Sequence[str] = ()
+    """The names of the jobs that swarmlet still starts on a schedule."""
 
     @property
     def current_lock(self) -> str:
@@ -303,8 +305,10 @@ def is_source_unchanged(plan: Plan, lock: Lock, export: ExportView, volumes: Seq
 def describe_plan(plan: Plan) -> Iterator[str]:
     """Yield one line for each remaining step of the migration, for the user to confirm."""
     export = plan.export
+    schedule_steps = [f"stop the schedule of {name} in swarmlet" for name in plan.scheduled_jobs]
     if plan.record.is_committed:
         if not plan.record.is_complete:
+            yield from schedule_steps
             for document in filter(is_entry_point, export.documents):
                 yield f"apply {name_of(document)}"
         return
@@ -330,5 +334,6 @@ def describe_plan(plan: Plan) -> Iterator[str]:
         dependencies = dependencies_by_name.get(name, ())
         conditions = [f"{entry.workload} {CONDITION_PHRASES[entry.condition]}" for entry in dependencies]
         yield f"apply {name} once {' and '.join(conditions)}" if conditions else f"apply {name}"
+    yield from schedule_steps
     for note in export.notes:
         yield f"{note.severity}: {note}"
