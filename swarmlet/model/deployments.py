@@ -17,7 +17,7 @@ from pydantic import Field
 
 from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
-from swarmlet.model.ids import RevisionHash, StackName, VolumeId
+from swarmlet.model.ids import NodeId, RevisionHash, StackName, VolumeId
 from swarmlet.model.maintenance_window import parse_window
 from swarmlet.model.rehearsals import RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import Ciphertext
@@ -204,6 +204,33 @@ class SnapshotRef(FrozenModel):
     name: PublicName
 
 
+class WatchStep(StrEnum):
+    """The steps of a `TrafficWatch`, in order. In those that end in `-ing`, the leader awaits the nodes' answers."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    CHECKING = "checking"
+    """The deployment has failed, and its tasks still run."""
+    CHECKED = "checked"
+    CONFIRMING = "confirming"
+    """The restore is about to replace the data, and all tasks have stopped."""
+    CONFIRMED = "confirmed"
+    ENDED = "ended"
+    """A restore could lose something, or that cannot be ruled out."""
+
+
+class TrafficWatch(FrozenModel):
+    """The measurement that shows whether returning to a deployment's snapshot would lose anything."""
+
+    step: WatchStep
+    since: float
+    """When the step began."""
+    nodes: tuple[NodeId, ...] = ()
+    """The nodes that have recorded the stack's traffic since before the snapshot."""
+    finding: EncryptedText = ""
+    """Why it has ended, as a clause."""
+
+
 class RestorePointKind(StrEnum):
     """The way in which a stack's data was saved."""
 
@@ -287,7 +314,7 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     adjusted: tuple[PublicName, ...] = ()
     """The other services that must become healthy: those that it scales, starts, reconfigures or retries."""
     database_servers: tuple[PublicName, ...] = ()
-    """The services that run a known database server, whose data changes only when a client asks for that."""
+    """The services that are named like a database server. Only an examination shows that they are one."""
     completed: tuple[PublicName, ...] = ()
     """The services that have run to completion, which a rollback to this deployment does not run again."""
     snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
@@ -299,7 +326,9 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     is_quiescent: bool = False
     """Whether nothing could change the data from its snapshot on, except for this deployment's own tasks."""
     next_generations: dict[PublicName, int] = Field(default_factory=dict)
-    """If it is quiescent: the `Task.generation` of the first new task in each slot, by `STACK.SERVICE.SLOT`."""
+    """Only release 0.1.0 uses it."""
+    watch: TrafficWatch | None = None
+    """None if its stack's traffic is not measured. The cluster then never restores its snapshot unasked."""
     operations: tuple[PublicName, ...] = ()
     """The volume operations of its snapshot, conversion or restore, while they run."""
     rolled_back_by: int = 0

@@ -73,6 +73,7 @@ class VersionedFeature(Struct, frozen=True):
 
 
 VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
+    "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
     "RiskKind.other-project": VersionedFeature(2, "a deploy that replaces another project"),
     "RiskKind.removes-services": VersionedFeature(2, "a deploy that removes running services"),
