@@ -247,6 +247,8 @@ class ComposeInputs:
     """The Compose files in merge order."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The values for `${…}` interpolation."""
+    indirect_variables: Mapping[str, bool] = field(default_factory=dict)
+    """The variables that the client has used itself, and whether each has a value. The parser ignores them."""
     files: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The text of env files, label files and other Compose files, by path."""
     contents: Mapping[str, str] = field(default_factory=dict, repr=False)

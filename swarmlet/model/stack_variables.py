@@ -1,5 +1,7 @@
 """Variables that are stored for the deploys of a stack. They may exist before the stack, and are deleted with it."""
 
+from pydantic import Field
+
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import StackName
 from swarmlet.model.secrets import Ciphertext
@@ -17,3 +19,8 @@ class StackVariables(StoredModel, key=STACK_VARIABLES + "{stack}"):
     """A JSON object. It lacks the names whose values were lost in a restore without secrets."""
     changed_at: float
     """The Unix time at which a variable was last added, changed or removed. Key rotation does not affect it."""
+    unset_names: tuple[PublicName, ...] = ()
+    """The variables whose values were deleted after a deploy, oldest first. A deployment's source does not show that it
+    has used a stored value, so these names keep the next deploy from falling back to a default."""
+    waivers: dict[PublicName, int] = Field(default_factory=dict)
+    """The variables that a deploy may go without, each with the number of the deployment that it must follow."""

@@ -79,6 +79,9 @@ class DeployRequest(DeploymentIntent):
     overrides: list[ComposeFileText] = Field(default_factory=list)
     """More Compose files, merged into the first in order."""
     variables: dict[str, str] = Field(default_factory=dict, repr=False)
+    indirect_variables: dict[str, bool] = Field(default_factory=dict, max_length=10_000)
+    """The variables that the client has used itself, in `.env`, builds and encrypted secrets, and whether each has a
+    value. A deploy is refused if one has lost its value."""
     files: dict[str, str] = Field(default_factory=dict, repr=False)
     """Referenced text files (env files, label files, other Compose files), by path relative to `folder`."""
     contents: dict[str, str] = Field(default_factory=dict, repr=False)
@@ -238,6 +241,8 @@ class VariablesChange(RequestModel):
     """The text of an env file, whose variables are set too. `values` takes precedence."""
     env_file_replaces: bool = False
     """Whether that file may change a stored value. Otherwise such a request is refused."""
+    use_default: list[str] = Field(default_factory=list, max_length=1_000)
+    """The next deploy may go without a value for these variables. An empty string in `values` allows that too."""
 
 
 class VariablesReply(WriteReply):

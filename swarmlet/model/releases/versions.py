@@ -75,6 +75,8 @@ class VersionedFeature(Struct, frozen=True):
 VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
+    "StackVariables.unset_names": VersionedFeature(2, "unset variables", instead=DowngradeAction.DEFAULT),
+    "StackVariables.waivers": VersionedFeature(2, "a variable's return to its default"),
     "RiskKind.other-project": VersionedFeature(2, "a deploy that replaces another project"),
     "RiskKind.removes-services": VersionedFeature(2, "a deploy that removes running services"),
 }

@@ -55,6 +55,8 @@ class ProjectInputs(FrozenModel):
     """The file or the environment variable that each secret and config was read from, by its id."""
     image_places: dict[str, TextPlace] = Field(default_factory=dict)
     """Where each service's `image` is written, so that an update can change its version."""
+    indirect_variables: tuple[str, ...] = ()
+    """The variables that had a value which `StackSource.variables` lacks: see `DeployRequest.indirect_variables`."""
     # The remaining fields are copies of the `DeployRequest` fields with the same names.
     folder: str = ""
     executables: dict[str, bool] = Field(default_factory=dict)
