@@ -464,7 +464,7 @@ class StackUpdate:
             )
             warnings += [f"{id_}: {problem}" for problem in problems if problem]
         warnings += _describe_middleware_conflicts(snapshot.state, stack)
-        warnings += vulnerability_warnings(snapshot.state, stack, snapshot.now)
+        warnings += vulnerability_warnings(self.effects.before.state, snapshot.state, stack, snapshot.now)
         warnings += notices.expiring_exception_warnings(snapshot.state, stack, snapshot.now)
         return warnings
 

@@ -190,10 +190,13 @@ def check_image(
     yield AdmissionRefusal(f"policy:{VULNERABILITIES}", SERVICES + id_, message, key="image")
 
 
-def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) -> Iterator[str]:
+def vulnerability_warnings(before: ClusterState, state: ClusterState, stack: StackName, now: float) -> Iterator[str]:
     """Yield a deploy's warnings about those of the stack's images that are in the cluster's registry.
 
     Services whose images lack a verdict for the same reason share one warning.
+
+    Args:
+        state: The cluster after the deploy.
     """
     if not state.image_manifests or get_vulnerability_policy(state, stack).action is VulnerabilityAction.IGNORE:
         return
@@ -206,6 +209,9 @@ def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) ->
             continue
         if names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
             yield f"{id_}: its image has {format_name_list(names)}: see 'swarmlet image scan {id_}'"
+        # Every new image lacks a verdict at first, so repeating that would teach users to ignore warnings.
+        if id_ in before.services:
+            continue
         if assessment.status is ScanStatus.UNKNOWN:
             services_by_problem[f"vulnerabilities are unknown, as {assessment.reason}"].append(id_)
         elif assessment.status is ScanStatus.PENDING:

@@ -131,9 +131,21 @@ def test_default_policy_admits_and_warns() -> None:
 
     cluster.deploy(parse_app(f"image: {NEW}").spec)
 
-    assert list(vulnerability_warnings(cluster.state, StackName("web"), cluster.now)) == [
+    assert list(vulnerability_warnings(cluster.state, cluster.state, StackName("web"), cluster.now)) == [
         "web.app: its image has CVE-2019-10906: see 'swarmlet image scan web.app'"
     ]
+
+
+def test_only_a_service_s_first_deploy_says_that_its_image_has_no_verdict() -> None:
+    cluster = a_scanning_cluster("warn")
+    empty = cluster.state.copy()
+    cluster.deploy(parse_app(f"image: {OLD}").spec)
+    first = cluster.state.copy()
+    cluster.deploy(parse_app(f"image: {NEW}").spec)
+
+    (warning,) = vulnerability_warnings(empty, first, StackName("web"), cluster.now)
+    assert "not scanned for vulnerabilities yet" in warning
+    assert list(vulnerability_warnings(first, cluster.state, StackName("web"), cluster.now)) == []
 
 
 def test_only_new_findings_without_an_exception_alert() -> None:
