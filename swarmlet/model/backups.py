@@ -30,6 +30,10 @@ BACKUP_REPOSITORIES = "backup-repositories/"
 VOLUME_BACKUPS = "volume-backups/"
 RESTORE_TESTS = "restore-tests/"
 DEFAULT_REPOSITORY = "default"
+AUTOMATIC_SETTING = "backups.automatic"
+"""The cluster setting that lets the leader back up stacks to the other nodes without being asked."""
+HOURLY_LEVEL = 2
+"""The feature level of automatic repositories and interim backups."""
 NODES_URL = "nodes"
 """The URL of a repository that is stored on the cluster's own nodes."""
 REPOSITORIES_DIR = "_backups"
@@ -111,6 +115,8 @@ class BackupPolicy(FrozenModel):
     """The settings that a Compose file declares under a volume's `x-swarmlet.backup` key."""
 
     schedule: PublicSetting = "@daily"
+    is_hourly: bool = False
+    """The file gives no `schedule`, so interim backups are also taken every hour."""
     time_zone: PublicSetting = "UTC"
     repository: PublicName = DEFAULT_REPOSITORY
     method: BackupMethod = BackupMethod.AUTO
@@ -168,6 +174,10 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
 
     This cluster only restores from it, until it takes the repository over.
     """
+    is_automatic: bool = False
+    """The leader has created it on the nodes, and no administrator has chosen it. It gets a share of each disk."""
+    former_name: PublicName = ""
+    """Its name until another destination replaced it. The nodes still keep its files under that name."""
     state_outdated_at: float = 0.0
     """Since when the repository has volume backups that its newest copy of the cluster state does not list.
 
@@ -198,6 +208,8 @@ class Manifest(FrozenModel):
         default=(), max_length=DATABASE_IDS_MAX
     )
     """The digests of the identifiers that the databases among the files got when they were initialized."""
+    unlogged_table_count: int = Field(default=0, ge=0, lt=2**63)
+    """The number of PostgreSQL's unlogged tables that may have rows, and that a start on these files empties."""
 
 
 class RestoreTest(FrozenModel):
@@ -222,6 +234,10 @@ class Backup(FrozenModel):
     set_size: int = Field(default=1, ge=1, le=10_000)
     is_standalone: bool = False
     """No service of its stack mounted the volume, so this is not a backup of the stack."""
+    is_interim: bool = False
+    """It was taken between two scheduled backups. It is not tested, and the stack's `keep` does not count it."""
+    is_unasked: bool = False
+    """Neither a user nor a `backup` key has asked for it, and it went to an automatic repository."""
     created_at: float = Field(ge=0, lt=2**34)
     method: BackupMethod
     manifest: Manifest
@@ -276,6 +292,8 @@ class BackupRequest(FrozenModel):
     """Follow the backup with a test restore."""
     avoids_dump: bool = False
     """Back up the files instead of a database dump, because an automatic dump has failed."""
+    is_interim: bool = False
+    """That dump was an interim backup."""
 
 
 class BackupRun(FrozenModel):
@@ -285,6 +303,8 @@ class BackupRun(FrozenModel):
     set_size: int = 1
     """The number of parts."""
     is_standalone: bool = False
+    is_interim: bool = False
+    is_unasked: bool = False
     started_at: float
     taken_at: float = 0.0
     """When the snapshots were complete; 0 until then, and for a run that has only dumps."""
@@ -371,8 +391,12 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     """When the stack's last scheduled backup was first attempted."""
     retries_left: int = 0
     finished_at: float = 0.0
+    duration_s: float = 0.0
+    """How long the last successful run took."""
     error: EncryptedText = ""
     """Why the last attempt failed."""
+    obstacle: EncryptedText = ""
+    """Why a backup that is due, and that nobody has asked for, cannot begin."""
     copy_error: EncryptedText = ""
     """Why the newest backup has fewer copies than planned."""
     dump_error: EncryptedText = ""

@@ -73,6 +73,17 @@ class VersionedFeature(Struct, frozen=True):
 
 
 VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
+    "Backup.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
+    "Backup.is_unasked": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
+    "BackupPolicy.is_hourly": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
+    "BackupRepository.former_name": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
+    "BackupRepository.is_automatic": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
+    "BackupRequest.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
+    "BackupRun.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
+    "BackupRun.is_unasked": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
+    "Manifest.unlogged_table_count": VersionedFeature(2, "unlogged tables", instead=DowngradeAction.DEFAULT),
+    "VolumeBackups.duration_s": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
+    "VolumeBackups.obstacle": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
     "StackVariables.unset_names": VersionedFeature(2, "unset variables", instead=DowngradeAction.DEFAULT),
