@@ -139,6 +139,19 @@ class RiskKind(StrEnum):
     """Its files lack services that run, as after a forgotten `--profile` or `-f`."""
     OTHER_PROJECT = "other-project"
     """Its files belong to another project that has the same name."""
+    CHANGES_PASSWORD = "changes-password"
+    """A database is already initialized, and so ignores the new password that its clients may get."""
+    STARTS_EMPTY = "starts-empty"
+    """A new volume has the name of a removed one that has backups."""
+
+    # It undoes someone's decision.
+    REPEATS_UNDONE = "repeats-undone"
+    """A restore has undone this release."""
+    REPLACES_EDIT = "replaces-edit"
+    REVERTS_SECRET = "reverts-secret"
+    """It brings back a value that a rotation has replaced."""
+    SUPERSEDES = "supersedes"
+    """It drops a waiting deployment whose changes it may lack."""
 
     # Found by a rehearsal.
     LOSES_DATA = "loses-data"
@@ -148,6 +161,8 @@ class RiskKind(StrEnum):
     UNSAFE_ROLLBACK = "unsafe-rollback"
     """The current release fails on the data that the new one leaves."""
     NOT_REHEARSED = "not-rehearsed"
+    FAILED_REHEARSAL = "failed-rehearsal"
+    """The release has failed in the rehearsal of another deployment."""
 
 
 class Risk(FrozenModel):
@@ -296,6 +311,8 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     risks: tuple[Risk, ...] = ()
     approvals: tuple[Approval, ...] = ()
     rehearsal: Rehearsal | None = None
+    is_known_to_break_old_code: bool = False
+    """Whether the rehearsal of another deployment has found a rollback from this release unsafe."""
     reserved_images: tuple[PublicLocation, ...] = ()
     """The images and uploads that the registry must keep while the deployment waits, as `NAME@DIGEST`."""
 
@@ -363,7 +380,9 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
 
     @property
     def breaks_old_code(self) -> bool:
-        """Whether its rehearsal has shown that the earlier release fails on the data that this one leaves."""
+        """Whether a rehearsal has shown that the earlier release fails on the data that this one leaves."""
+        if self.is_known_to_break_old_code:
+            return True
         return self.binding_report is not None and self.binding_report.rollback is RollbackVerdict.UNSAFE
 
     @property

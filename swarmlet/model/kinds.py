@@ -69,6 +69,7 @@ from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun
 from swarmlet.model.settings import SETTINGS, Setting
 from swarmlet.model.spec import ServiceSpec, TaskTemplate, get_autoscale_settings
+from swarmlet.model.stack_memory import MEMORY_LEVEL, STACK_MEMORIES, StackMemory
 from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
 from swarmlet.model.updates import REPOSITORY_WATCHES, STACK_UPDATES, RepositoryWatch, StackUpdates
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
@@ -210,6 +211,7 @@ KINDS: Mapping[str, ObjectKind] = {
             is_user_data=True,
         ),
         ObjectKind(STACK_VARIABLES, StackVariables, encrypted="values", stack=OF_STACK, is_user_data=True),
+        ObjectKind(STACK_MEMORIES, StackMemory, since=MEMORY_LEVEL, stack=OF_STACK),
         ObjectKind(CLONES, Clone, stack=StackField("name"), is_user_data=True),
         ObjectKind(GIT_SOURCES, GitSource, encrypted="token", stack=OF_STACK, is_user_data=True),
         ObjectKind(GIT_KEYS, GitKeys, encrypted="private", stack=OF_STACK, is_user_data=True),

@@ -90,6 +90,14 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "StackVariables.waivers": VersionedFeature(2, "a variable's return to its default"),
     "RiskKind.other-project": VersionedFeature(2, "a deploy that replaces another project"),
     "RiskKind.removes-services": VersionedFeature(2, "a deploy that removes running services"),
+    "RiskKind.repeats-undone": VersionedFeature(2, "a deploy that repeats an undone release"),
+    "RiskKind.replaces-edit": VersionedFeature(2, "a deploy that replaces an edit"),
+    "RiskKind.reverts-secret": VersionedFeature(2, "a deploy that reverts a rotated secret"),
+    "RiskKind.starts-empty": VersionedFeature(2, "a new volume with the name of one that has backups"),
+    "RiskKind.supersedes": VersionedFeature(2, "a deploy that supersedes another's waiting deployment"),
+    "RiskKind.changes-password": VersionedFeature(2, "a deploy that changes a database's password"),
+    "RiskKind.failed-rehearsal": VersionedFeature(2, "a deploy of a release that has failed its rehearsal"),
+    "Deployment.is_known_to_break_old_code": VersionedFeature(2, "the verdict of an earlier rehearsal"),
 }
 """Keyed by 'Model.field' or 'Enum.value'.
 
