@@ -170,6 +170,10 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The result of the last merge of a project directory into this volume."""
     is_external: bool = False
     """The volume was last declared `external`, or was created by hand and never declared. `volume prune` keeps it."""
+    is_adopted: bool = False
+    """Its data was copied from elsewhere, and belongs to its services. A deploy delivers only what Git has."""
+    host_names: dict[PublicName, PublicLocation] = Field(default_factory=dict)
+    """The host names under which replicas wrote to it before its adoption, by the names that they would have now."""
 
     @property
     def ref(self) -> VolumeRef:

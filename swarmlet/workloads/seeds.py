@@ -8,6 +8,21 @@ from swarmlet.model.objects import TEMPLATES, Task
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretValue, secret_id
 from swarmlet.model.spec import Mount
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volumes import Volume
+
+ADOPTION_MESSAGE = "adopted from Docker"
+"""The message of an adoption's deployment. Stored deployments have it, so it must not be reworded."""
+
+
+def is_adopted(state: ClusterState, volume: Volume) -> bool:
+    """Return whether a volume's files belong to its services, so that the directory they came from is an old copy."""
+    if volume.is_adopted:
+        return True
+    # Below feature level 2, only the history records an adoption. The next deploy marks the volume.
+    for stored in state.deployments.get(volume.stack, {}).values():
+        if stored.value.message == ADOPTION_MESSAGE and volume.created_at <= stored.value.created_at:
+            return True
+    return False
 
 
 def list_bundle_versions(state: ClusterState, name: str) -> dict[str, SecretValue]:

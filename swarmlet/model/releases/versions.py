@@ -73,6 +73,8 @@ class VersionedFeature(Struct, frozen=True):
 
 
 VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
+    "Volume.host_names": VersionedFeature(2, "adopted host names", instead=DowngradeAction.DEFAULT),
+    "Volume.is_adopted": VersionedFeature(2, "adopted volumes", instead=DowngradeAction.DEFAULT),
     "Backup.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "Backup.is_unasked": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
     "BackupPolicy.is_hourly": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
