@@ -247,8 +247,6 @@ class ComposeInputs:
     """The Compose files in merge order."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The values for `${…}` interpolation."""
-    indirect_variables: Mapping[str, bool] = field(default_factory=dict)
-    """The variables that the client has used itself, and whether each has a value. The parser ignores them."""
     files: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The text of env files, label files and other Compose files, by path."""
     contents: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -277,6 +275,8 @@ class ComposeInputs:
     """
     encrypted_sizes: Mapping[str, int] = field(default_factory=dict)
     """Sizes of the configs and secrets that are sent encrypted, by id. They are parsed as that many zero bytes."""
+    indirect_variables: Mapping[str, bool] = field(default_factory=dict)
+    """The variables that the client has used itself, and whether each has a value. The parser ignores them."""
 
 
 @dataclass(frozen=True, slots=True)
