@@ -210,7 +210,7 @@ def vulnerability_warnings(before: ClusterState, state: ClusterState, stack: Sta
         if names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
             yield f"{id_}: its image has {format_name_list(names)}: see 'swarmlet image scan {id_}'"
         # Every new image lacks a verdict at first, so repeating that would teach users to ignore warnings.
-        if id_ in before.services:
+        if stack in before.stacks:
             continue
         if assessment.status is ScanStatus.UNKNOWN:
             services_by_problem[f"vulnerabilities are unknown, as {assessment.reason}"].append(id_)

@@ -136,7 +136,7 @@ def test_default_policy_admits_and_warns() -> None:
     ]
 
 
-def test_only_a_service_s_first_deploy_says_that_its_image_has_no_verdict() -> None:
+def test_only_a_stack_s_first_deploy_says_that_an_image_has_no_verdict() -> None:
     cluster = a_scanning_cluster("warn")
     empty = cluster.state.copy()
     cluster.deploy(parse_app(f"image: {OLD}").spec)
