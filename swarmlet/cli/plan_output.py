@@ -101,6 +101,10 @@ def _format_removed_files(path: SentPathView) -> Iterator[str]:
     if path.untracked_count:
         names = format_name_list(path.untracked, total_count=path.untracked_count)
         yield f"    Git cannot bring back {path.untracked_count} of them: {names}"
+    if path.overwritten_count:
+        amount = format_count(path.overwritten_count, "file")
+        names = format_name_list(path.overwritten, total_count=path.overwritten_count)
+        yield f"  {path.path}: OVERWRITES {amount} that Git cannot bring back: {names}"
     if path.kept_count:
         amount = format_count(path.kept_count, "file")
         names = format_name_list(path.kept, total_count=path.kept_count)
@@ -237,7 +241,9 @@ def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
     """Describe which files of a local directory the deploy copies into its volume, to end a line about the volume."""
     amount = f"{path.path} ({format_count(path.file_count, 'file')}, {format_size(path.size_bytes)})"
     if path.problem:
-        return f"gets nothing from {path.path}, which cannot be sent"
+        return f"gets nothing from {path.path}, which {path.problem}"
+    if path.is_adopted:
+        return f"belongs to its services, and gets only the files of {path.path} that Git has"
     if not path.file_count and (is_new_volume or not path.is_changed):
         lack = "does not exist" if path.kind is PathKind.MISSING else "has no files"
         return f"{'EMPTY' if is_new_volume else 'gets nothing'}, because {path.path} {lack} here"

@@ -341,6 +341,8 @@ class RelativePath:
     service: str
     target: str
     """`service` and `target` identify the first mount of the path, for messages."""
+    committed: Bundle
+    """For a volume, the part of `bundle` that Git has. It is sent instead if the volume was adopted."""
 
     def format_import_command(self, stack: str) -> str:
         """Return the command that fills the volume of a directory that a deploy cannot send."""

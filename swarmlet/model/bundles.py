@@ -28,6 +28,10 @@ BUNDLE_NAME_MARK = ":path~"
 """A bundle is stored as a config named after its stack and this mark. Users' names cannot contain `~`."""
 SINGLE_FILE = "file"
 """A single mounted file is bundled as a directory that contains the file under this name."""
+COMMITTED_ROLE = "committed"
+"""Begins the `BundleRequest.key` for the part of a directory that Git has."""
+EMPTY_FILE = f"file:{hashlib.sha256().hexdigest()}"
+"""The `Entry.signature` of a file without content."""
 
 # The prefixes of `Entry.signature`. For a file the SHA-256 of its content follows, and for a link its target.
 DIRECTORY = "directory"
@@ -81,17 +85,25 @@ class BundleRequest(NamedTuple):
     """Whether the path provides the initial content of a writable volume, rather than being mounted read-only."""
     excluded: tuple[str, ...] = ()
     """Relative paths below `path` that are volumes of their own."""
+    is_committed_only: bool = False
+    """Whether only the files that Git has are wanted, as for an adopted volume."""
+
+    @property
+    def only_committed(self) -> "BundleRequest":
+        """The request for the part of this seed that Git has."""
+        return self._replace(is_committed_only=True)
 
     @property
     def key(self) -> str:
         """The request as a mapping key. No path contains NUL."""
-        return "\0".join(("seed" if self.is_seed else "config", self.path, *self.excluded))
+        seed_role = COMMITTED_ROLE if self.is_committed_only else "seed"
+        return "\0".join((seed_role if self.is_seed else "config", self.path, *self.excluded))
 
     @classmethod
     def from_key(cls, key: str) -> "BundleRequest":
         """Parse a `key`."""
         role, path, *excluded = key.split("\0")
-        return cls(path, role == "seed", tuple(excluded))
+        return cls(path, role in ("seed", COMMITTED_ROLE), tuple(excluded), role == COMMITTED_ROLE)
 
 
 class Entry(Struct, frozen=True, array_like=True):
@@ -110,7 +122,7 @@ class Entry(Struct, frozen=True, array_like=True):
     is_database: bool = False
     """The file belongs to a database, whose files must never be mixed with those of another copy of it."""
     is_tracked: bool = False
-    """Git tracks the file, or a file below the directory."""
+    """Git has the file with this content, or tracks a file below the directory."""
 
     @property
     def identity(self) -> str:
@@ -120,7 +132,12 @@ class Entry(Struct, frozen=True, array_like=True):
     @property
     def short_hash(self) -> str:
         """The hash of `identity` in an `Outline`."""
-        return hashlib.sha256(self.identity.encode()).hexdigest()[:SHORT_HASH_CHARACTERS]
+        return _shorten_hash(self.identity)
+
+    @property
+    def content_hash(self) -> str:
+        """The hash of the path and the signature in an `Outline`."""
+        return hash_content(self.path, self.signature)
 
     @property
     def disk_bytes(self) -> int:
@@ -147,19 +164,23 @@ class Listing(Struct, frozen=True):
 
 
 class Outline(FrozenModel):
-    """What an agent must know of a listing that is not uploaded yet, to tell which files its deploy would delete."""
+    """What an agent must know of a listing that is not uploaded yet, to tell which files its deploy would destroy."""
 
     origin_kind: OriginKind
     directory: str = Field(max_length=64)
     """These two are the listing's `BundleOrigin`."""
     hashes: str = Field(max_length=ENTRIES_MAX * SHORT_HASH_CHARACTERS, repr=False)
     """The concatenated `Entry.short_hash` of all entries."""
+    content_hashes: str = Field(default="", max_length=ENTRIES_MAX * SHORT_HASH_CHARACTERS, repr=False)
+    """The same for `Entry.content_hash`. Empty from a client of the first release."""
 
     @classmethod
     def from_listing(cls, listing: Listing) -> Self:
         """Return the outline of a listing."""
         hashes = "".join(entry.short_hash for entry in listing.entries)
-        return cls(origin_kind=listing.origin.kind, directory=listing.origin.directory, hashes=hashes)
+        content_hashes = "".join(entry.content_hash for entry in listing.entries)
+        origin = listing.origin
+        return cls(origin_kind=origin.kind, directory=origin.directory, hashes=hashes, content_hashes=content_hashes)
 
     @property
     def origin(self) -> BundleOrigin:
@@ -168,8 +189,11 @@ class Outline(FrozenModel):
 
     def unpack_hashes(self) -> set[str]:
         """Return the short hashes of the listing's entries."""
-        starts = range(0, len(self.hashes), SHORT_HASH_CHARACTERS)
-        return {self.hashes[start : start + SHORT_HASH_CHARACTERS] for start in starts}
+        return _split_hashes(self.hashes)
+
+    def unpack_content_hashes(self) -> set[str]:
+        """Return the content hashes of the listing's entries."""
+        return _split_hashes(self.content_hashes)
 
 
 class Chunk(FrozenModel):
@@ -228,6 +252,11 @@ class Bundle(FrozenModel):
         return self.model_copy(update={"index": None, "outline": None})
 
 
+def hash_content(path: str, signature: str) -> str:
+    """Return the `Entry.content_hash` of an entry with this path and signature."""
+    return _shorten_hash(f"{path}\0{signature}")
+
+
 def bundle_repository(stack: str) -> str:
     """Return the repository that holds the chunks of a stack's bundles."""
     return f"{CLUSTER_REGISTRY}/{stack}/swarmlet/relative-paths"
@@ -237,3 +266,12 @@ def is_bundle_repository(repository: str) -> bool:
     """Return whether a repository holds bundles rather than images."""
     stack = repository.removeprefix(f"{CLUSTER_REGISTRY}/").partition("/")[0]
     return repository == bundle_repository(stack)
+
+
+def _shorten_hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:SHORT_HASH_CHARACTERS]
+
+
+def _split_hashes(hashes: str) -> set[str]:
+    starts = range(0, len(hashes), SHORT_HASH_CHARACTERS)
+    return {hashes[start : start + SHORT_HASH_CHARACTERS] for start in starts}

@@ -4,6 +4,8 @@ A seed is a bundle of files (`model.bundles`), stored like a config of its stack
 version is kept while a task template refers to it, or while it is the last version that its volume has received.
 """
 
+from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import TEMPLATES, Task
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretValue, secret_id
 from swarmlet.model.spec import Mount
@@ -51,6 +53,20 @@ def find_desired_seed(state: ClusterState, name: str) -> SecretValue | None:
 
     candidates = [versions[id_] for id_ in rolled_back_ids if id_ in versions]
     return max(candidates, key=lambda value: value.version, default=versions.get(current_id))
+
+
+def find_failed_seeds(state: ClusterState, stack: StackName) -> set[str]:
+    """Return the ids of the seed versions whose deployments have all failed, or are about to."""
+    failed_ids = set[str]()
+    other_ids = set[str]()
+    for deployment in state.list_activated_deployments(stack):
+        # A service's rollout is reverted before its deployment learns of that.
+        is_failing = deployment.status.is_failure or deployment.status.is_rolling_out
+        was_healthy = any(change.status is DeploymentStatus.HEALTHY for change in deployment.timeline)
+        version_ids = failed_ids if is_failing and not was_healthy else other_ids
+        for spec in deployment.services.values():
+            version_ids.update(mount.seed_value for mount in spec.template.mounts)
+    return failed_ids - other_ids
 
 
 def may_deliver(state: ClusterState, task: Task, mount: Mount, version_id: str) -> bool:

@@ -179,6 +179,11 @@ class SentPathView(ApiModel):
     kept_count: int = 0
     kept: list[str] = Field(default_factory=list)
     """The first ten files that the deploy lacks, but that stay in the volume because another source delivered them."""
+    overwritten_count: int = 0
+    overwritten: list[str] = Field(default_factory=list)
+    """The first ten files whose content Git lacks, and that are emptied or replaced by another source's file."""
+    is_adopted: bool = False
+    """The volume belongs to its services. It gets only the files that Git has, and the other fields describe those."""
 
 
 class RiskView(ApiModel):

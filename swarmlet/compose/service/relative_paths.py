@@ -216,18 +216,20 @@ class RelativePaths:
         is_described = bundle is not None and (request.is_seed or bundle.fingerprint or bundle.problem)
         if bundle is None or (context.deploying and not is_described):
             raise compose_error_at(parsed.node, f"the content of {path} was not sent: use 'swarmlet deploy'")
+        committed = context.inputs.bundles.get(request.only_committed.key, Bundle()) if request.is_seed else Bundle()
+        excess = Bundle(problem=f"exceeds the {format_size(STACK_BUNDLES_BYTES_MAX)} for all relative paths together")
         if bundle.disk_bytes > self._bytes_left:
-            bundle = Bundle(
-                problem=f"exceeds the {format_size(STACK_BUNDLES_BYTES_MAX)} for all relative paths together"
-            )
-        self._bytes_left -= bundle.disk_bytes
+            bundle = excess
+        if committed.disk_bytes > self._bytes_left:
+            committed = excess
+        self._bytes_left -= max(bundle.disk_bytes, committed.disk_bytes)  # only one of them is sent
 
         writers = [use for use in self._mounts_by_path[path] if not use.mount.read_only]
         # If the mounts say neither `:ro` nor `:rw`, the choice between volume and configuration was a guess.
         is_guessed = bool(writers) and not any(use.is_declared_writable for use in writers)
         kind = self._file_types[path] or PathKind.MISSING
         volume = f"{context.stack}_{_name_from_path(path)}"
-        relative_path = RelativePath(request, kind, bundle, volume, is_guessed, service, parsed.mount.target)
+        relative_path = RelativePath(request, kind, bundle, volume, is_guessed, service, parsed.mount.target, committed)
         return context.relative_paths.setdefault(name, relative_path)
 
     def _config_name(self, path: str) -> str:

@@ -29,6 +29,7 @@ from swarmlet.model.bundles import DIRECTORY, BundleIndex
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.secrets import SECRET_VALUES
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
+from swarmlet.workloads.seeds import is_adopted
 
 WATCH_START_TIMEOUT_S = 120.0
 WATCH_END_TIMEOUT_S = 15.0
@@ -147,10 +148,12 @@ class Profiler:
         if seed is None or seed.value.bundle is None or is_bundle_lost(state, seed.value.bundle):
             return {}  # so every file counts as data
         index = BundleIndex.model_validate_json(self._vault.load_envelope(state, seed.value).decrypt())
+        belongs_to_services = is_adopted(state, volume)
         signatures = {}
         for entry in (await self._bundles.read_listing(index)).entries:
-            # A database is delivered only once, and is data from then on.
-            if entry.signature != DIRECTORY and not entry.is_database:
+            # A database is delivered only once, and is data from then on. So are the files of an adopted volume.
+            is_data = entry.is_database or (belongs_to_services and not entry.is_tracked)
+            if entry.signature != DIRECTORY and not is_data:
                 signatures[entry.path] = entry.signature
         return signatures
 

@@ -34,6 +34,7 @@ from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S
 from swarmlet.model.bundles import Bundle
 from swarmlet.model.deployments import RiskKind
 from swarmlet.model.image_reference import ImageReference, qualify_as_docker
+from swarmlet.workloads.seeds import ADOPTION_MESSAGE
 
 SAVE_TIMEOUT_S = 3600.0
 
@@ -182,13 +183,10 @@ class Takeover:
         client = self._client
         journal = self._journal
         stack = journal.stack
-        # The relative directories are read again, now that they are final. Later deploys send only what differs.
+        # The relative directories are read again, now that they are final. Their volumes get only what Git has.
         _, inputs = read_project(None, None, stack)
         request = _build_request(client, self._project, inputs, self._digests)
-        for key, bundle in request.bundles.items():
-            if bundle.problem and key in _list_seed_keys(self._project):
-                request.bundles[key] = Bundle()  # its volume is complete, so nothing is undelivered
-        opened = client.call(OPEN_DEPLOYMENT, stack, body=DeploymentIntent(message="adopted from Docker"))
+        opened = client.call(OPEN_DEPLOYMENT, stack, body=DeploymentIntent(message=ADOPTION_MESSAGE))
         request.deployment = opened.number
         request.opened_at = opened.opened_at
         journal.deployment = opened.number
@@ -223,7 +221,11 @@ def _build_request(
 
 def _list_seed_keys(project: Project) -> list[str]:
     """Return the keys in `DeployRequest.bundles` of the relative directories that become volumes."""
-    return [path.request.key for path in project.parsed.relative_paths.values() if path.request.is_seed]
+    keys = []
+    for path in project.parsed.relative_paths.values():
+        if path.request.is_seed:
+            keys += [path.request.key, path.request.only_committed.key]
+    return keys
 
 
 def _describe_original(container: docker.Container) -> OriginalContainer:

@@ -18,7 +18,11 @@ from swarmlet.model.bundles import OriginKind
 GIT_TIMEOUT_S = 60
 # A repository's configuration can name programs. Listing files would run its file system monitor, and in a partial
 # clone its transport, which `GIT_ALLOW_PROTOCOL` forbids.
-LIST_FILES = ("git", "-c", "core.fsmonitor=", "ls-files", "-z", "--cached", "--recurse-submodules")
+GIT = ("git", "-c", "core.fsmonitor=")
+LIST_FILES = ("ls-files", "-z", "--recurse-submodules")
+SUBMODULE_MODE = "160000"
+SHA1_CHARACTERS = 40
+LFS_POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:{digest}\nsize {size_bytes}\n"
 GIT_ENVIRONMENT = {"GIT_ALLOW_PROTOCOL": "", "GIT_OPTIONAL_LOCKS": "0"}
 MACHINE_ID = Path("/etc/machine-id")
 
@@ -45,18 +49,59 @@ def list_tracked_paths(directory: Path) -> tuple[OriginKind, set[str]]:
 
     A directory counts as tracked if a file below it is.
     """
-    # Git's own failure would not tell a plain directory from a repository that it refuses to read.
-    if not any(strict_paths.lexists(parent / ".git") for parent in (directory, *directory.parents)):
+    if not is_in_work_tree(directory):
         return OriginKind.DIRECTORY, set()
+    listing = run_git(directory, *LIST_FILES, "--cached")
+    if listing is None:
+        return OriginKind.UNKNOWN, set()
 
+    tracked_paths = set[str]()
+    for file in listing.split("\0"):
+        path = file
+        while path and path not in tracked_paths:
+            tracked_paths.add(path)
+            path = path.rpartition("/")[0]
+    return OriginKind.WORK_TREE, tracked_paths
+
+
+def list_blob_ids(directory: Path) -> dict[str, str]:
+    """Return the ids of the contents that Git has for the files below a directory of a work tree, by path."""
+    blob_ids = {}
+    for line in (run_git(directory, *LIST_FILES, "--stage") or "").split("\0")[:-1]:
+        details, _, path = line.partition("\t")
+        mode, blob_id, _stage = details.split()
+        if mode != SUBMODULE_MODE:  # one that is not checked out
+            blob_ids[path] = blob_id
+    return blob_ids
+
+
+def is_blob(content: bytes, blob_id: str) -> bool:
+    """Return whether Git has this content under an id: as it is, with its own line ends, or in LFS.
+
+    Git is not asked, since it would run the filters that the repository's configuration names.
+    """
+    if _hash_blob(content, blob_id) == blob_id or _hash_blob(content.replace(b"\r\n", b"\n"), blob_id) == blob_id:
+        return True
+    pointer = LFS_POINTER.format(digest=hashlib.sha256(content).hexdigest(), size_bytes=len(content))
+    return _hash_blob(pointer.encode(), blob_id) == blob_id
+
+
+def is_in_work_tree(directory: Path) -> bool:
+    """Return whether a directory is in a Git work tree. Raises `OSError`."""
+    # Git's own failure would not tell a plain directory from a repository that it refuses to read.
+    return any(strict_paths.lexists(parent / ".git") for parent in (directory, *directory.parents))
+
+
+def run_git(directory: Path, *arguments: str) -> str | None:
+    """Return the output of a Git command that only reads, or None if it fails."""
     # In a Git hook, variables such as `GIT_DIR` would select another repository.
     environment = dict(GIT_ENVIRONMENT)
     for name, value in os.environ.items():
         if not name.startswith("GIT_") or name.startswith("GIT_CONFIG_"):
             environment[name] = value
     try:
-        listed = subprocess.run(
-            LIST_FILES,
+        process = subprocess.run(
+            (*GIT, *arguments),
             cwd=directory,
             env=environment,
             stdin=subprocess.DEVNULL,
@@ -65,15 +110,14 @@ def list_tracked_paths(directory: Path) -> tuple[OriginKind, set[str]]:
             check=True,
         )
     except (OSError, subprocess.SubprocessError):
-        return OriginKind.UNKNOWN, set()
+        return None
+    return os.fsdecode(process.stdout)
 
-    tracked_paths = set[str]()
-    for file in os.fsdecode(listed.stdout).split("\0"):
-        path = file
-        while path and path not in tracked_paths:
-            tracked_paths.add(path)
-            path = path.rpartition("/")[0]
-    return OriginKind.WORK_TREE, tracked_paths
+
+def _hash_blob(content: bytes, other_id: str) -> str:
+    """Return Git's id for a content, by the algorithm of another id."""
+    algorithm = "sha1" if len(other_id) == SHA1_CHARACTERS else "sha256"
+    return hashlib.new(algorithm, b"blob %d\0" % len(content) + content, usedforsecurity=False).hexdigest()
 
 
 def _identify_machine() -> bytes:

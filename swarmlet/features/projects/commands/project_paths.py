@@ -10,8 +10,9 @@ import re
 import stat
 import sys
 import zlib
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Container, Iterator
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +20,8 @@ from msgspec.structs import replace
 from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import ActionFailed
-from swarmlet.features.projects.commands.origins import identify_directory, list_tracked_paths
-from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME
+from swarmlet.features.projects.commands.origins import identify_directory, is_blob, list_blob_ids, list_tracked_paths
+from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME, UNFINISHED_FILL_NAME
 from swarmlet.model import bundles
 from swarmlet.model.bundles import Bundle, BundleOrigin, BundleRequest, Entry, Listing, OriginKind, Outline, PathKind
 from swarmlet.model.quantities import format_size
@@ -41,6 +42,21 @@ SQLITE_SUFFIXES = ("-wal", "-shm", "-journal")
 
 class _CannotSend(Exception):
     """The reason why a path cannot be sent, as the end of a sentence about it."""
+
+
+class _Tracking(NamedTuple):
+    """What Git knows of a directory."""
+
+    root: Path
+    kind: OriginKind
+    paths: Container[str] | None
+    """The files that it tracks, and the directories that lead to them. None if that is everything."""
+    blob_ids: dict[str, str]
+    """The ids of the contents that it has for these files, by path."""
+
+    def tracks(self, path: str) -> bool:
+        """Return whether Git tracks a path, whatever its content."""
+        return self.paths is None or path in self.paths
 
 
 class ProjectPaths:
@@ -81,9 +97,12 @@ class ProjectPaths:
         if request.is_seed and self.find_kind(request.path) is PathKind.MISSING:
             return Bundle(), Listing([])  # a seed is a writable volume's initial content, so the volume starts empty
         try:
-            listing = Listing(self._list_entries(request), self._user)
-            if request.is_seed:
-                listing = self._add_origin(request, listing)
+            if request.is_committed_only:
+                listing = compared_listing = self._list_committed(request)
+            elif request.is_seed:
+                listing, compared_listing = self._list_seed(request)
+            else:
+                listing = compared_listing = Listing(self._list_entries(request), self._user)
             if len(msgspec.msgpack.encode(listing)) > LISTING_BYTES_MAX:
                 raise _CannotSend("has too many files with long names")
         except _CannotSend as error:
@@ -94,21 +113,66 @@ class ProjectPaths:
         except OSError as error:
             return Bundle(problem=f"cannot be read completely ({error.strerror})"), Listing([])
         outline = Outline.from_listing(listing) if request.is_seed else None
-        return _summarize(listing, outline), listing
+        bundle = _summarize(compared_listing, outline)
+        if request.is_committed_only and not bundle.file_count:
+            return Bundle(), Listing([])
+        return bundle, listing
 
-    def _add_origin(self, request: BundleRequest, listing: Listing) -> Listing:
-        """Return a listing with its origin, and with the entries marked that Git tracks."""
+    def _list_seed(self, request: BundleRequest) -> tuple[Listing, Listing]:
+        """Return the listing of a volume's directory, and a variant for its fingerprint.
+
+        The listing marks the files whose content Git has. The variant marks all that Git tracks, so that committing an
+        edit that is deployed already replaces no task.
+        """
+        root, *entries = self._list_entries(request)
+        tracking = self._ask_git(request)
+        origin = BundleOrigin(tracking.kind, "" if self._is_commit else identify_directory(self._folder))
+        # The root is never deleted. Leaving it unmarked gives a commit and its work tree the same fingerprint.
+        marked_by_name = [root]
+        marked_by_content = [root]
+        for entry in entries:
+            marked_by_name.append(replace(entry, is_tracked=tracking.tracks(entry.path)))
+            marked_by_content.append(replace(entry, is_tracked=self._is_in_git(entry, tracking)))
+        return Listing(marked_by_content, self._user, origin), Listing(marked_by_name, self._user, origin)
+
+    def _list_committed(self, request: BundleRequest) -> Listing:
+        """Return the listing of the files that Git tracks. Raises `_CannotSend` unless they are as Git has them."""
+        tracking = self._ask_git(request)
+        if tracking.kind is OriginKind.UNKNOWN:
+            raise _CannotSend("is in a work tree that Git cannot read")
+        root, *entries = self._list_entries(request, tracking.paths)
+
+        # A program may have changed or removed these files, and leaving one out would delete it from the volume.
+        intact_paths = {entry.path for entry in entries if self._is_in_git(entry, tracking)}
+        for path in sorted(tracking.blob_ids.keys() - intact_paths):
+            if not _is_left_out(request, path):
+                raise _CannotSend(f"has changes that Git lacks, as in {path}")
+        marked_entries = [replace(entry, is_tracked=True) for entry in entries]
+        # An origin without a directory may delete only what Git has.
+        return Listing(list(map(_normalize_access, (root, *marked_entries))), None, BundleOrigin(tracking.kind))
+
+    def _ask_git(self, request: BundleRequest) -> _Tracking:
         root = self._resolve(request.path)
         if self._is_commit:
-            origin = BundleOrigin(OriginKind.COMMIT)
-            tracked_paths = {entry.path for entry in listing.entries}
-        else:
-            kind, tracked_paths = list_tracked_paths(root)
-            origin = BundleOrigin(kind, identify_directory(self._folder))
-        entries = [replace(entry, is_tracked=entry.path in tracked_paths) for entry in listing.entries]
-        # The root is never deleted. Leaving it unmarked gives a commit and its work tree the same fingerprint.
-        entries[0] = listing.entries[0]
-        return replace(listing, entries=entries, origin=origin)
+            return _Tracking(root, OriginKind.COMMIT, None, {})
+        kind, tracked_paths = list_tracked_paths(root)
+        return _Tracking(root, kind, tracked_paths, list_blob_ids(root) if tracked_paths else {})
+
+    def _is_in_git(self, entry: Entry, tracking: _Tracking) -> bool:
+        """Return whether Git has an entry with its present content."""
+        if self._is_commit:
+            return True
+        blob_id = tracking.blob_ids.get(entry.path)
+        if entry.signature == bundles.DIRECTORY:
+            return blob_id is None and tracking.tracks(entry.path)
+        if blob_id is None:
+            return False
+        if entry.signature.startswith(bundles.LINK):
+            return is_blob(os.fsencode(entry.signature.removeprefix(bundles.LINK)), blob_id)
+        with open_regular_file(tracking.root / entry.path) as file:
+            content = file.read(entry.size_bytes)
+        is_as_listed = bundles.FILE + hashlib.sha256(content).hexdigest() == entry.signature
+        return is_as_listed and is_blob(content, blob_id)
 
     def _read_file(self, request: BundleRequest, entry: Entry) -> bytes:
         """Return the content of a listed file. Raises `ActionFailed` unless it still matches its entry."""
@@ -167,8 +231,8 @@ class ProjectPaths:
             raise _CannotSend("leads out of the project through a symbolic link")
         return real_path
 
-    def _list_entries(self, request: BundleRequest) -> list[Entry]:
-        """Walk a path, and return an entry for everything in it, each after its parent. Raises `_CannotSend`."""
+    def _list_entries(self, request: BundleRequest, wanted_names: Container[str] | None = None) -> list[Entry]:
+        """Walk a path, and return an entry for all or the wanted names, each after its parent. Raises `_CannotSend`."""
         root = self._resolve(request.path)
         entries = list[Entry]()
         disk_bytes = 0
@@ -186,7 +250,7 @@ class ProjectPaths:
             path, name, is_in_database = pending.pop()
             if name.count("/") >= bundles.BUNDLE_DEPTH_MAX or len(name.encode()) > bundles.PATH_BYTES_MAX:
                 raise _CannotSend(f"is more than {bundles.BUNDLE_DEPTH_MAX} directories deep, or has too long a path")
-            if path.name == TEMPORARY_NAME:
+            if path.name in (TEMPORARY_NAME, UNFINISHED_FILL_NAME):
                 raise _CannotSend(f"contains {name}, whose name is reserved")
             entry = self._describe_entry(path, name)
             disk_bytes += entry.disk_bytes
@@ -202,7 +266,8 @@ class ProjectPaths:
                 is_database |= any(map(DATABASE_MARKER.fullmatch, children)) or ELASTICSEARCH_MARKERS.issubset(children)
                 for child in children:
                     child_name = f"{name}/{child}".lstrip("/")
-                    if child != CACHE_DIRECTORY and child_name not in excluded:
+                    is_wanted = wanted_names is None or child_name in wanted_names
+                    if is_wanted and child != CACHE_DIRECTORY and child_name not in excluded:
                         pending.append((path / child, child_name, is_database))
             elif entry.signature == bundles.FILE:
                 with open_regular_file(path) as file:
@@ -246,6 +311,20 @@ class ProjectPaths:
             uid = None
             gid = None
         return Entry(name, signature, size_bytes, status.st_mode & mode_mask, uid, gid, max(status.st_mtime_ns, 0))
+
+
+def _is_left_out(request: BundleRequest, name: str) -> bool:
+    """Return whether a name below a path is never sent with it."""
+    path = PurePosixPath(request.path, name)
+    return CACHE_DIRECTORY in PurePosixPath(name).parts or any(map(path.is_relative_to, request.excluded))
+
+
+def _normalize_access(entry: Entry) -> Entry:
+    """Return an entry with only what Git records of its owner and mode."""
+    if entry.signature.startswith(bundles.LINK):
+        return replace(entry, uid=None, gid=None)
+    is_executable = entry.signature == bundles.DIRECTORY or entry.mode & stat.S_IXUSR
+    return replace(entry, mode=0o755 if is_executable else 0o644, uid=None, gid=None)
 
 
 def _is_sqlite(path: Path, content: bytes) -> bool:

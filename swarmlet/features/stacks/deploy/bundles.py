@@ -17,6 +17,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.images.catalog.queries import digests_of, require_manifest
 from swarmlet.features.secrets.changes import ID_BYTES, SecretWrites
+from swarmlet.features.stacks.deploy.adopted_paths import select_sent_paths
 from swarmlet.features.stacks.deploy.removed_files import (
     EarlierListings,
     RemovedFiles,
@@ -62,14 +63,16 @@ class BundleWrites:
         self._removed: dict[str, RemovedFiles] = {}
         """What each new version of a directory removes, by the name of its bundle."""
         self._writers = _index_seed_writers(parsed)
+        self.paths = select_sent_paths(state, vault, parsed)
+        """The relative paths as they are sent, by the name of their bundle."""
 
         # All paths are checked before any is stored, so that the user sees every refusal at once.
         refusals: list[AdmissionRefusal] = []
-        for name, path in parsed.relative_paths.items():
+        for name, path in self.paths.items():
             refusals += self._check(name, path)
         if refusals:
             raise AdmissionError(*refusals)
-        self._values = {name: self._choose_value(name, path) for name, path in parsed.relative_paths.items()}
+        self._values = {name: self._choose_value(name, path) for name, path in self.paths.items()}
         """The id of the version that the services get, by the name of the bundle."""
 
     def add_references(self, spec: StackSpec) -> StackSpec:
@@ -115,21 +118,18 @@ class BundleWrites:
                 self.warnings.append(f"{relative} was read-only and becomes the volume {path.volume}, on one node")
         elif path.kind is PathKind.MISSING and self._has_read_only_files(name):
             problem = f"{relative} is missing here, but its files are mounted now: restore them, or create it empty"
-        if path.bundle.problem:
-            problem = self._check_unsendable(name, path) or problem
+        if path.bundle.problem and not path.request.is_committed_only:
+            problem = self._describe_unsendable(path)
         if problem:
             service = f"{SERVICES}{self._stack}.{path.service}"
             yield AdmissionRefusal("relative-path", service, problem, key=f"volumes.{path.target}")
 
-    def _check_unsendable(self, name: str, path: "RelativePath") -> str:
-        """Return why an unsendable path stops the deploy. Only warn, and return "", if no deploy fills its volume."""
+    def _describe_unsendable(self, path: "RelativePath") -> str:
+        """Return why an unsendable path stops the deploy."""
         cause = f"{path.request.path} {path.bundle.problem}, so a deploy cannot send it"
         if not self._has_volume(path):
             return f"{cause}: first run '{path.format_import_command(self._stack)}'"
-        if self._count_files(find_desired_seed(self._state, name)):
-            return f"{cause}: correct that, or move it away to keep the files that the volume {path.volume} has"
-        self.warnings.append(f"{cause}, and changes in it do NOT reach the volume {path.volume}")
-        return ""
+        return f"{cause}: correct that, or move it away to keep the files that the volume {path.volume} has"
 
     def _choose_value(self, name: str, path: "RelativePath") -> str:
         """Return the id of the version that the services get, and record what is sent."""
@@ -138,11 +138,13 @@ class BundleWrites:
         previous = find_desired_seed(self._state, name)
         updates_volume = path.request.is_seed and self._has_volume(path)
 
-        # A checkout without the files has not deleted them, so the volume keeps the version that it has.
-        lacks_files = updates_volume and not bundle.file_count and self._count_files(previous) > 0
+        # A checkout without the files has not deleted them, so the volume keeps the version that it has. One that is
+        # not provisioned may have a part of that version, and must get the rest.
+        keeps_version = path.request.is_seed and path.volume in self._state.volumes
+        lacks_files = keeps_version and not bundle.file_count and self._count_files(previous) > 0
         # Without a fingerprint, the path is missing or cannot be sent. An id of "" gives the services no version.
         if not bundle.fingerprint or lacks_files:
-            version_id = self._writes.select(secret, previous.id) if previous and updates_volume else ""
+            version_id = self._writes.select(secret, previous.id) if previous and keeps_version else ""
             self._record_sent(name, path, is_changed=False)
             return version_id
 
@@ -157,6 +159,8 @@ class BundleWrites:
         """Add a path to `sent`, which the reply to the deploy lists."""
         service, target = self._writers.get(name, (path.service, path.target))
         removed = self._removed.get(name, RemovedFiles())
+        is_adopted = path.request.is_committed_only
+        kept_paths = () if is_adopted else removed.kept  # these are the services' files, which it is not meant to have
         view = SentPathView.from_sources(
             path.bundle,
             kind=path.kind,
@@ -169,8 +173,11 @@ class BundleWrites:
             deleted=list(removed.deleted[:FILES_NAMED_MAX]),
             untracked_count=len(removed.untracked),
             untracked=list(removed.untracked[:FILES_NAMED_MAX]),
-            kept_count=len(removed.kept),
-            kept=list(removed.kept[:FILES_NAMED_MAX]),
+            kept_count=len(kept_paths),
+            kept=list(kept_paths[:FILES_NAMED_MAX]),
+            overwritten_count=len(removed.overwritten),
+            overwritten=list(removed.overwritten[:FILES_NAMED_MAX]),
+            is_adopted=is_adopted,
         )
         self.sent.append(view)
 

@@ -1,4 +1,4 @@
-"""Find the files that a deploy deletes from volumes, and the files that it lacks but may not delete.
+"""Find the files that a deploy deletes or overwrites in volumes, and the files that it lacks but may not delete.
 
 The new version need not be uploaded for that: its `Outline` is compared with the listings of the earlier versions. The
 volume's disk is not read, so a file that a service has changed or deleted is counted too.
@@ -16,7 +16,7 @@ from swarmlet.features.images.bundles import InvalidBundle
 from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.volumes.core.removals import Removal, SentHistory
-from swarmlet.model.bundles import DIRECTORY, BundleIndex, Listing, Outline
+from swarmlet.model.bundles import DIRECTORY, EMPTY_FILE, BundleIndex, Entry, Listing, Outline, hash_content
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import SecretValue
 from swarmlet.model.state import ClusterState
@@ -24,7 +24,6 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, Refus
 from swarmlet.workloads.seeds import find_desired_seed, list_bundle_versions
 
 if TYPE_CHECKING:
-    from swarmlet.compose import ParsedStack
     from swarmlet.compose.parse_context import RelativePath
 
 READ_TIMEOUT_S = 30
@@ -40,16 +39,18 @@ class RemovedFiles(NamedTuple):
     untracked: tuple[str, ...] = ()
     """Those of `deleted` that need an approval."""
     kept: tuple[str, ...] = ()
+    overwritten: tuple[str, ...] = ()
+    """The files that it has with another content, and whose loss needs an approval too."""
 
 
-async def load_earlier_listings(agent: AgentContext, parsed: "ParsedStack") -> EarlierListings:
+async def load_earlier_listings(agent: AgentContext, paths: Mapping[str, "RelativePath"]) -> EarlierListings:
     """Read the listings that `find_removed_files` needs for a stack's changed directories.
 
     A listing that cannot be read now is left out, so that `find_removed_files` refuses the deploy.
     """
     state = agent.consensus.replica.state
     indexes = list[BundleIndex]()
-    for name, path in parsed.relative_paths.items():
+    for name, path in paths.items():
         if path.bundle.outline is None:
             continue
         versions = _list_usable_versions(state, agent.vault, name)
@@ -170,4 +171,27 @@ def _compare(listings: list[Listing], bases: list[int], outline: Outline) -> Rem
         deleted=tuple(sorted(deleted)),
         untracked=tuple(sorted(paths[Removal.NEEDS_APPROVAL])),
         kept=tuple(sorted(paths[Removal.KEPT] - deleted)),
+        overwritten=tuple(sorted(_find_overwritten(listings, bases, outline, history) - database_paths)),
     )
+
+
+def _find_overwritten(listings: list[Listing], bases: list[int], outline: Outline, history: SentHistory) -> set[str]:
+    """Return the paths whose content the outlined version would replace, and which may be its only copies."""
+    if not outline.content_hashes:
+        return set()
+    present_hashes = outline.unpack_hashes()
+    content_hashes = outline.unpack_content_hashes()
+    overwritten = set()
+    # A volume also has the files that it has kept from versions before its last.
+    newest_entries: dict[str, Entry] = {}
+    for position, listing in enumerate(listings):
+        newest_entries.update((entry.path, entry) for entry in listing.entries)
+        if position not in bases:
+            continue
+        for entry in newest_entries.values():
+            if entry.short_hash not in present_hashes or entry.content_hash in content_hashes:
+                continue
+            is_emptied = hash_content(entry.path, EMPTY_FILE) in content_hashes
+            if history.is_overwrite_a_loss(entry, outline.origin, is_emptied=is_emptied):
+                overwritten.add(entry.path)
+    return overwritten

@@ -50,14 +50,24 @@ def merge_risks(risks: Iterable[Risk]) -> list[Risk]:
 def find_file_deletions(sent_paths: Iterable[SentPathView]) -> Iterator[Risk]:
     """Yield a risk for each volume that loses files which Git does not have, since they may be the only copies."""
     for path in sent_paths:
-        if not path.untracked_count:
-            continue
-        names = format_name_list(path.untracked, total_count=path.untracked_count)
-        text = (
-            f"{path.path} no longer has {names}, which Git does not track, so they are DELETED from the volume "
-            f"{path.volume}. If they are build output that no service writes to, mount {path.path} with ':ro'"
-        )
-        yield Risk(kind=RiskKind.DELETES_FILES, subject=path.volume, text=text)
+        sentences = []
+        if path.untracked_count:
+            names = format_name_list(path.untracked, total_count=path.untracked_count)
+            sentences.append(
+                f"{path.path} no longer has {names}, which Git does not track, so they are DELETED from the volume "
+                f"{path.volume}"
+            )
+        if path.overwritten_count:
+            names = format_name_list(path.overwritten, total_count=path.overwritten_count)
+            sentences.append(
+                f"{path.path} OVERWRITES {names} in the volume {path.volume}, and Git does not have their content"
+            )
+        if sentences:
+            sentences.append(
+                f"If {path.path} is an old copy of the services' data, move it away. If no service writes to it, mount "
+                "it with ':ro'"
+            )
+            yield Risk(kind=RiskKind.DELETES_FILES, subject=path.volume, text=". ".join(sentences))
 
 
 def find_downgrades(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:

@@ -32,6 +32,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
+from swarmlet.features.stacks.deploy.adopted_paths import build_adoption_marks, omit_old_copies, select_sent_paths
 from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
 from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
@@ -235,7 +236,8 @@ class StackUpdate:
         try:
             digests = self._request.digests
             spec = await images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run, digests=digests)
-            self._earlier_listings = await load_earlier_listings(agent, self.parsed)
+            sent_paths = select_sent_paths(agent.consensus.replica.state, agent.vault, self.parsed)
+            self._earlier_listings = await load_earlier_listings(agent, sent_paths)
             context = agent.admission_context().without_foreign_ports(self._request.vacated_ports)
             context = replace(context, unverified=images.unverified, unbuilt=images.unbuilt)
             key = None if is_dry_run else current_state_key(agent.consensus.replica.state, agent.vault)
@@ -309,7 +311,8 @@ class StackUpdate:
         rotated = load_mounted_values(state, vault, self._stack, self._kept)
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
 
-        release = describe_release(state, vault, key, self._principal.name, self._request, self.parsed)
+        recorded_request = omit_old_copies(self._request, self.bundles.paths)
+        release = describe_release(state, vault, key, self._principal.name, recorded_request, self.parsed)
         release = replace(release, takes_snapshot=self._takes_snapshot(state, deployment))
         release = replace(release, conversions=tuple(self._conversions.by_volume.values()))
         if deployment is not None and deployment.updates and (updated := state.current_deployment(self._stack)):
@@ -322,7 +325,7 @@ class StackUpdate:
             release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
         transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
         transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
-        transaction = secret_writes.merge_into(transaction)
+        transaction = secret_writes.merge_into(transaction).merge(build_adoption_marks(state, self.bundles.paths))
 
         # Compare the states before and after the transaction.
         after = state.after(transaction)

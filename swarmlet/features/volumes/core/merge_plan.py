@@ -9,7 +9,7 @@ The time shows that a merge wrote the file, rather than a program that happened 
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from swarmlet.features.volumes.core.removals import Removal, SentHistory
 from swarmlet.features.volumes.storage.helper.merge import ABSENT, Step, add_time
@@ -24,15 +24,17 @@ class MergePlanner:
         self._versions_by_path: defaultdict[str, dict[int, Entry]] = defaultdict(dict)
         """Each deployed version of a path, by the position of its bundle in `_listings`."""
         self._last_position: int | None = None
+        self._failed_positions: set[int] = set()
         self._database_paths: set[str] = set()
         self._last_entries: dict[str, Entry] = {}
         """The entries of the bundle that was delivered last, by path."""
         self._last_owner: tuple[int, int] | None = None
 
-    def add_sent(self, listing: Listing, *, is_last: bool = False) -> None:
+    def add_sent(self, listing: Listing, *, is_last: bool = False, has_failed: bool = False) -> None:
         """Record a bundle that may have been delivered. Call this in the order in which the bundles were deployed.
 
-        `is_last` marks the latest one that is known to have been delivered.
+        `is_last` marks the latest one that is known to have been delivered, and `has_failed` one that only failed
+        deployments have had.
         """
         position = len(self._listings)
         self._listings.append(listing)
@@ -40,25 +42,39 @@ class MergePlanner:
             self._versions_by_path[entry.path][position] = entry
             if entry.is_database:
                 self._database_paths.add(entry.path)
+        if has_failed:
+            self._failed_positions.add(position)
         if is_last:
             self._last_position = position
             self._last_entries = {entry.path: entry for entry in listing.entries}
             self._last_owner = listing.owner
 
     def plan_first(self, listing: Listing, *, is_unused: bool) -> list[Step]:
-        """Return the steps that fill a new or empty directory. `is_unused` means that no program can write to it."""
-        steps = []
+        """Return the steps that fill a new or empty directory. `is_unused` means that no program can write to it.
+
+        They also remove what an interrupted fill has left of the bundles in `add_sent`, such as half a database.
+        """
+
+        def list_replaceable(path: str) -> list[str] | None:
+            """Return None (anything) if no program can have written here, or else what a fill may have written."""
+            versions = self._versions_by_path.get(path, {}).values()
+            signatures = {ABSENT}
+            for version in versions:
+                is_directory = version.signature == DIRECTORY  # its time changes as it is filled
+                signatures.add(DIRECTORY if is_directory else add_time(version.signature, version.mtime_ns))
+            return None if is_unused else sorted(signatures)
+
+        leftover_paths = self._versions_by_path.keys() - {entry.path for entry in listing.entries}
+        steps = [Step(path, ABSENT, list_replaceable(path), is_changed=False) for path in sorted(leftover_paths)]
         for entry, offset in _with_offsets(listing):
             access = _resolve_access(entry, listing.owner)
             # If the entry exists already, set its mode, owner and group too. Each change is (position in `access`,
             # expected value, new value), and -1 expects any value. A negative id is unknown, so it is not set.
             changes = [(index, -1, value) for index, value in enumerate(access) if value >= 0]
-            # Overwrite anything (None) if no program can have written here. Otherwise only create what is absent.
-            replaces = None if is_unused else [ABSENT]
             step = Step(
                 entry.path,
                 entry.signature,
-                replaces,
+                list_replaceable(entry.path),
                 is_changed=True,
                 offset=offset,
                 size_bytes=entry.size_bytes,
@@ -114,6 +130,14 @@ class MergePlanner:
             steps.append(Step(path, ABSENT, replaces, is_changed))
         return [step for step in steps if step.path not in self._database_paths]
 
+    def select_tracked(self, steps: Sequence[Step]) -> list[Step]:
+        """Return the steps for paths that Git has had. An adopted volume gets no others."""
+        tracked_steps = []
+        for step in steps:
+            if any(version.is_tracked for version in self._versions_by_path[step.path].values()):
+                tracked_steps.append(step)
+        return tracked_steps
+
     def _find_replaceable_versions(self, listing: Listing, is_rollback: bool) -> dict[str, dict[int, Entry]]:
         """Return the part of `_versions_by_path` that the delivery of a bundle may overwrite or delete."""
         history = SentHistory(self._listings)
@@ -129,6 +153,9 @@ class MergePlanner:
             removals = dict[int, Removal]()
             for identity in {entry.identity for entry in versions.values()} - present_identities:
                 removals |= history.find_deletable(identity, self._last_position, target, listing.origin)
+            # A file that only a failed deployment has brought may be why it failed, and its sender still has it.
+            if is_rollback and self._failed_positions.issuperset(versions):
+                removals = dict.fromkeys(versions, Removal.DELETED)
             for position, entry in versions.items():
                 removal = removals.get(position, Removal.KEPT)
                 # A deploy is approved before it is committed, whereas nobody approves a rollback's deletions.

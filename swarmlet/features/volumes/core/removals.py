@@ -1,8 +1,10 @@
-"""Decide what happens to a delivered file that a later version of its directory lacks. Pure.
+"""Decide what happens to a delivered file that a later version of its directory lacks or replaces. Pure.
 
-A file is deleted only by the source that delivered it, because another source may never have had it: a checkout lacks
-the uploads that came from an old server. The node that merges (`merge_plan`) and the agent that plans a deploy both
-use this module, so a plan shows what the node does.
+A file is deleted unasked only if Git has it. Any other is deleted only by the source that delivered it, because another
+source may never have had it: a checkout lacks the uploads that came from an old server.
+
+The node that merges (`merge_plan`) and the agent that plans a deploy both use this module, so a plan shows what the
+node does.
 
 An entry also counts as lacking if its type changes, since a directory or link in a file's place destroys the file.
 """
@@ -11,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from swarmlet.model.bundles import BundleOrigin, Entry, Listing, OriginKind
+from swarmlet.model.bundles import EMPTY_FILE, FILE, BundleOrigin, Entry, Listing, OriginKind
 
 CHECKOUTS = (OriginKind.WORK_TREE, OriginKind.COMMIT)
 
@@ -31,9 +33,7 @@ def classify_removal(entry: Entry, sender: BundleOrigin, successor: BundleOrigin
         return Removal.DELETED  # Git's history has it
     if not sender.directory or sender.directory != successor.directory:
         return Removal.KEPT
-    if sender.kind is OriginKind.DIRECTORY and successor.kind is OriginKind.DIRECTORY:
-        return Removal.DELETED
-    # The user may have deleted it, but so may `git clean`, or a fresh clone at the same path.
+    # The user may have deleted it, but so may `git clean`, a cron job, or someone who frees the space of an old copy.
     return Removal.NEEDS_APPROVAL
 
 
@@ -67,6 +67,23 @@ class SentHistory:
         # The source that delivered the entry most recently can protect every copy of it.
         newest = last if last in holders else max(holders)
         return deletable if newest in deletable else {}
+
+    def is_overwrite_a_loss(self, entry: Entry, origin: BundleOrigin, *, is_emptied: bool) -> bool:
+        """Return whether replacing a delivered entry by another content from `origin` needs an approval.
+
+        An edit does not, or each deploy of a directory outside Git would. But emptying a file, as logrotate does,
+        deletes its content. And a source that never had a file's content has not edited it: it has its own file of that
+        name, such as a developer's key. Once deploys have changed a file, it is known to be the project's.
+        """
+        if not entry.signature.startswith(FILE) or entry.signature == EMPTY_FILE:
+            return False
+        holders = self._holders[entry.identity]
+        copies = {position: copy for position, copy in holders.items() if copy.signature == entry.signature}
+        if any(copy.is_tracked for copy in copies.values()):
+            return False
+        has_had_content = bool(origin.directory) and origin.directory in {self._origins[at].directory for at in copies}
+        has_been_edited = len(copies) < len(holders)
+        return is_emptied or not (has_had_content or has_been_edited)
 
     def _classify_copy(
         self, holders: dict[int, Entry], position: int, last: int | None, target: int, origin: BundleOrigin

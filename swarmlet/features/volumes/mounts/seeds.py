@@ -5,11 +5,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.features.images.bundles import BundleReader, InvalidBundle
 from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.volumes.core.merge_plan import MergePlanner
 from swarmlet.features.volumes.storage.errors import StorageError
+from swarmlet.features.volumes.storage.helper.merge import UNFINISHED_FILL_NAME
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.bundles import BundleIndex
 from swarmlet.model.ids import TaskId
@@ -17,7 +19,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.secrets import SecretValue
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import Delivery, Volume
-from swarmlet.workloads.seeds import list_bundle_versions
+from swarmlet.workloads.seeds import find_failed_seeds, is_adopted, list_bundle_versions
 
 
 class SeedMerger:
@@ -60,34 +62,41 @@ class SeedMerger:
         planner = MergePlanner()
         last_delivery = volume.delivery
         directory = await self._store.mount_path(volume.ref)
-        # A new or empty volume gets all files. Any other gets a three-way merge, which needs the earlier versions.
-        if last_delivery is None and (not volume.is_provisioned or await asyncio.to_thread(_is_empty, directory)):
+        belongs_to_services = is_adopted(state, volume)
+        failed_ids = find_failed_seeds(state, volume.stack)
+        for id_, index in indexes.items():
+            # Skip an invalid version, which must not block the later ones. None of its files was ever delivered.
+            with suppress(InvalidBundle):
+                version_listing = listing if id_ == seed.id else await self._reader.read_listing(index)
+                is_last = last_delivery is not None and id_ == last_delivery.value
+                await asyncio.to_thread(
+                    planner.add_sent, version_listing, is_last=is_last, has_failed=id_ in failed_ids
+                )
+
+        # A new, empty or half-filled volume gets all files. Any other gets a three-way merge.
+        is_fill = last_delivery is None and not belongs_to_services
+        is_fill = is_fill and (not volume.is_provisioned or await asyncio.to_thread(_awaits_fill, directory))
+        if is_fill:
             # If the files bring no owner of their own, a new volume belongs to the task's user.
             if listing.owner is None and not volume.is_provisioned:
                 await give_to_user(directory)
-            steps = planner.plan_first(listing, is_unused=not volume.is_provisioned)
+            steps = await asyncio.to_thread(planner.plan_first, listing, is_unused=not volume.is_provisioned)
         else:
-            for id_, index in indexes.items():
-                # Skip an invalid version, which must not block the later ones. None of its files was ever delivered.
-                with suppress(InvalidBundle):
-                    version_listing = listing if id_ == seed.id else await self._reader.read_listing(index)
-                    await asyncio.to_thread(
-                        planner.add_sent,
-                        version_listing,
-                        is_last=last_delivery is not None and id_ == last_delivery.value,
-                    )
             # A delivery's `value` is the id of the version that it merged.
             delivered_seed = versions.get(last_delivery.value) if last_delivery else None
             is_rollback = delivered_seed is not None and seed.version < delivered_seed.version
             conflicts = last_delivery.conflicts if last_delivery else ()
             steps = await asyncio.to_thread(planner.plan_update, listing, conflicts, is_rollback=is_rollback)
+        if belongs_to_services:
+            steps = planner.select_tracked(steps)
 
         contents = self._reader.read_contents(indexes[seed.id])
-        result = await self._store.merge(volume.ref, steps, contents) if steps else {}
+        result = await self._store.merge(volume.ref, steps, contents, is_fill=is_fill) if steps else {}
         return Delivery(value=seed.id, **result)
 
 
-def _is_empty(directory: Path) -> bool:
+def _awaits_fill(directory: Path) -> bool:
+    """Return whether a volume is empty, or its fill was interrupted."""
     with suppress(PermissionError):  # a rootless agent cannot read what a task owns
-        return not any(directory.iterdir())
+        return not any(directory.iterdir()) or strict_paths.lexists(directory / UNFINISHED_FILL_NAME)
     return False

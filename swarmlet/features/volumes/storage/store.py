@@ -197,12 +197,17 @@ class VolumeStore:
         """
         return await self._disk.require_files(ref.id, (await self._disk.read(ref.id)).require_data(ref))
 
-    async def merge(self, ref: VolumeRef, steps: Sequence[Step], contents: AsyncIterable[bytes]) -> dict[str, Any]:
-        """Apply a deploy's changes to the primary copy, and return the result of `Merge.run`."""
+    async def merge(
+        self, ref: VolumeRef, steps: Sequence[Step], contents: AsyncIterable[bytes], *, is_fill: bool = False
+    ) -> dict[str, Any]:
+        """Apply a deploy's changes to the primary copy, and return the result of `Merge.run`.
+
+        A fill that is interrupted leaves `UNFINISHED_FILL_NAME` in the copy.
+        """
         plan = await asyncio.to_thread(json.dumps, steps)
         async with self._lock(ref.id, TreeKind.DATA):
             tree = self._disk.locate(ref.id, (await self._disk.read(ref.id)).require_data(ref))
-            async with self.helper.start("merge", tree=tree) as job:
+            async with self.helper.start("merge", tree=tree, is_fill=is_fill) as job:
                 await job.write(f"{plan}\n".encode())
                 async for content in contents:
                     if not await job.write(content):  # the job has read the last file that it needs

@@ -91,8 +91,8 @@ class Project:
         error = result.exception if isinstance(result.exception, Exception) else ""
         return result.exit_code, f"{result.output}{error}"
 
-    async def deploy(self) -> Service:
-        status, output = await self.run("deploy", "--detach")
+    async def deploy(self, *options: str) -> Service:
+        status, output = await self.run("deploy", "--detach", *options)
         assert status == 0, output
         return self.service
 
@@ -270,7 +270,8 @@ async def test_changes_are_delivered_and_rolled_back(project: Project) -> None:
     project.write("dags/a.py", b"second")
     (project.folder / "dags/gone.py").rename(project.folder / "dags/new.py")
     assert "gets the changes in ./dags (2 files, 6 B)" in (await project.run("plan"))[1]
-    assert (await project.deploy()).revision != first.revision
+    (volume,) = project.state.volumes
+    assert (await project.deploy("--accept-risk", f"deletes-files:{volume}")).revision != first.revision
     assert await project.merge() == {"a.py": b"second", "new.py": b""}
 
     await project.agent.consensus.submit(build_write(first, project.state.services[first.id]))
@@ -495,17 +496,11 @@ async def test_path_beyond_a_limit_gets_one_error_and_changes_nothing(
     assert {change.key for change in project.agent.consensus.store.changes_since(revision)} == {"deployments/shop/1"}
 
 
-async def test_large_directory_is_ignored_with_a_warning_only_if_it_was_imported(project: Project) -> None:
+async def test_directory_that_has_outgrown_the_limit_is_refused(project: Project) -> None:
     project.mount("./data:/data")
-    await project.deploy()
-    await project.provision()
-    project.write("data/rows", b"")
-    os.truncate(project.folder / "data/rows", BUNDLE_BYTES_MAX)
-    status, output = await project.run("deploy", "--detach")
-    assert status == 0 and "changes in it do NOT reach the volume" in output
-
     project.write("data/rows", b"small")
     await project.deploy()
+    await project.provision()
     os.truncate(project.folder / "data/rows", BUNDLE_BYTES_MAX)
 
     status, output = await project.run("deploy", "--detach")

@@ -48,7 +48,7 @@ class Directory:
             steps = planner.plan_first(listing, is_unused=True)
         else:
             for sent in self._sent:
-                planner.add_sent(sent, is_last=sent is self._last[0])
+                planner.add_sent(sent, is_last=sent is self._last[0], has_failed=is_rollback and sent is self._sent[-2])
             steps = planner.plan_update(listing, self._last[1].conflicts, is_rollback=is_rollback)
         contents = io.BytesIO(b"".join(project.read_chunks(REQUEST, listing))[:cut_after_bytes])
         result = Delivery(value="", **Merge(self.volume, contents).run(steps))
@@ -91,9 +91,10 @@ def test_conflicts_keep_the_programs_files_and_are_reported_until_resolved(direc
     directory.deploy({"edited": b"1", "deleted": b"1"})
     write_tree(directory.volume, theirs := {"added": b"p", "deleted": b"p", "edited": b"p"})
 
-    for changes in ({"added": b"2", "deleted": None, "edited": b"2"}, {}):
-        assert directory.deploy(changes).conflicts == ("added", "deleted", "edited")
-        assert read_tree(directory.volume) == theirs
+    changes = {"added": b"2", "deleted": None, "edited": b"2"}
+    assert directory.deploy(changes).conflicts == ("added", "deleted", "edited")
+    assert directory.deploy().conflicts == ("added", "edited")  # an approved deletion is tried only once
+    assert read_tree(directory.volume) == theirs
 
     write_tree(directory.volume, {"deleted": None, "edited": None})
     assert directory.deploy({"added": b"p"}).conflicts == ()
@@ -130,7 +131,7 @@ def test_rollback_undoes_an_interrupted_delivery(directory: Directory) -> None:
         directory.deploy({"a": b"2", "b": b"2", "z": b"22"}, cut_after_bytes=3)
     assert read_tree(directory.volume) == {"a": b"2", "b": b"2", "z": b"1"}
 
-    assert directory.deploy({"a": b"1", "b": None, "z": b"1"}).conflicts == ()
+    assert directory.deploy({"a": b"1", "b": None, "z": b"1"}, is_rollback=True).conflicts == ()
     assert read_tree(directory.volume) == {"a": b"1", "z": b"1"}
 
 

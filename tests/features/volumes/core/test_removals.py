@@ -79,7 +79,7 @@ def volume(tmp_path: Path) -> Volume:
         (True, COMMIT, LAPTOP, Removal.DELETED),
         (True, COMMIT, SERVER, Removal.KEPT),
         (True, COMMIT, LAPTOP_WITHOUT_GIT, Removal.KEPT),
-        (False, SERVER, SERVER, Removal.DELETED),
+        (False, SERVER, SERVER, Removal.NEEDS_APPROVAL),
         (False, SERVER, COPY, Removal.KEPT),
         (False, SERVER, COMMIT, Removal.KEPT),
         (False, SERVER, BundleOrigin(OriginKind.WORK_TREE, "server"), Removal.NEEDS_APPROVAL),
@@ -169,6 +169,5 @@ def test_no_sequence_deletes_a_foreign_file(rounds: list[tuple[str, BundleOrigin
                 if entry.is_tracked and successor.kind in (OriginKind.WORK_TREE, OriginKind.COMMIT):
                     continue
                 assert sent.origin.directory == successor.directory != ""
-                if sent.origin.kind is not OriginKind.DIRECTORY:
-                    assert senders[path] == last
-                    assert senders[path] < target
+                assert senders[path] == last
+                assert senders[path] < target

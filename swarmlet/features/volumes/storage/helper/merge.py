@@ -27,6 +27,8 @@ LINK = "link:"
 OTHER = "other"
 TEMPORARY_NAME = ".swarmlet-incoming"
 """The temporary name under which an entry is written before it is renamed into place."""
+UNFINISHED_FILL_NAME = ".swarmlet-unfinished"
+"""Exists in a volume's root from before its first file is written until the last one is on the disk."""
 BLOCK_BYTES = 1 << 20
 SENT_FILE_BYTES_MAX = 100 << 20
 """A larger file cannot have come from a deploy, so it is not hashed."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet._util import strict_paths
+from swarmlet._util.atomic_file import sync_directory
 from swarmlet.features.volumes.storage.helper import (
     CONFINED_MOUNT_NAME,
     CONFINED_NAME,
@@ -55,7 +56,7 @@ from swarmlet.features.volumes.storage.helper.linux import (
     sync_file_system,
 )
 from swarmlet.features.volumes.storage.helper.manifest import compute_manifest, restore_holes
-from swarmlet.features.volumes.storage.helper.merge import Merge, Step
+from swarmlet.features.volumes.storage.helper.merge import UNFINISHED_FILL_NAME, Merge, Step
 from swarmlet.features.volumes.storage.helper.mirror import Mirror
 from swarmlet.features.volumes.storage.helper.pool import mount_pool
 from swarmlet.features.volumes.storage.helper.restic import run_restic
@@ -252,14 +253,23 @@ def _extract_archive(directory: Path, tree: str, is_gzip: bool) -> None:
     execute("tar", "--extract", "--preserve-permissions", *TAR_OPTIONS, *(["--gzip"] if is_gzip else []))
 
 
-def _merge(directory: Path, tree: str) -> str:
+def _merge(directory: Path, tree: str, is_fill: bool) -> str:
     """Apply a deploy's files to a tree. Standard input has a JSON line with the steps, and then the contents."""
     _enter_tree(directory, tree, is_writable=True)
+    mark = Path(DATA, UNFINISHED_FILL_NAME)
+    if is_fill:
+        with suppress(FileExistsError):
+            mark.mkdir()
+        sync_directory(Path(DATA))
     with os.fdopen(0, "rb") as stream:
         steps = [Step(*fields) for fields in json.loads(stream.readline())]
         result = Merge(Path(DATA), stream).run(steps)
-    if result["added"] or result["updated"] or result["deleted"]:
+    # A repeated fill may find all files written, but not yet on the disk.
+    if is_fill or result["added"] or result["updated"] or result["deleted"]:
         sync_file_system(DATA)
+    if is_fill:
+        mark.rmdir()
+        sync_directory(Path(DATA))
     return json.dumps(result, ensure_ascii=False)
 
 
