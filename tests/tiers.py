@@ -67,7 +67,7 @@ AREAS = {
     "dataplane": "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach traffic",
     "main": "run setup_command",
     "network": "distance egress isolation names names_quorum ports reach vip",
-    "node": "boot containers damaged_node devices disks faults pods power_cuts power_loss processes",
+    "node": "boot containers damaged_node devices disks faults kept_containers pods power_cuts power_loss processes",
     "outbound": "alerts git upstream_parity volume_backups",
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler wrong_port",
     # Features.

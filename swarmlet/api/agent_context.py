@@ -106,7 +106,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
 
     def task_status(self, task: Task) -> TaskStatus | None:
         """Return a task's observed status, if its node has reported one."""
-        return self.observed.status(task.node, task.id)
+        return self.observed.status_of(task)
 
     def service_problem(self, service: ServiceId) -> ServiceProblem:
         """Return a service's problem as reported by the current leader. The message is empty if there is none."""

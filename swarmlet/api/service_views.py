@@ -546,7 +546,7 @@ def _describe_image_mismatches(observed: ObservedState, service: Service, tasks:
     by_architecture: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for task in tasks:
         node = observed.nodes.get(task.node)
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         if node is not None and node.facts is not None and status is not None and status.image_id:
             by_architecture[node.facts.architecture][status.image_id].add(node.name)
     for images in by_architecture.values():

@@ -90,10 +90,13 @@ class StopCode(StrEnum):
     """The task had to release a volume."""
     UNKNOWN_EXIT = "unknown-exit"
     """The task's exit status was lost, so its work is run again."""
+    SCALED_DOWN = "scaled-down"
+    """The service has fewer replicas now. A service that sleeps while it is idle keeps its replicas."""
+    PREEMPTED = "preempted"
 
 
 class Task(StoredModel, key=TASKS + "{id}"):
-    """One instance of a service's revision, bound to one node. Never moved, only replaced."""
+    """One container of a service, bound to one node. It may be stopped and resumed, but is never moved."""
 
     id: TaskId
     service: ServiceId
@@ -112,7 +115,9 @@ class Task(StoredModel, key=TASKS + "{id}"):
     generation: int = 0
     """Number of earlier tasks in this slot, or 0 if not counted. Orders tasks independently of leaders' clocks."""
     incarnation: int = 0
-    """The service's `incarnation` when the task was created."""
+    """The service's `incarnation` when the task was created or last resumed."""
+    resumptions: int = 0
+    """How often the task was told to run again after a stop. Each time, all fields but its id and node are set anew."""
     relocate: PublicPhrase = ""
     """Why the task should leave its node once a replacement is ready; empty if it stays.
 

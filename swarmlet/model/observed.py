@@ -37,6 +37,7 @@ from swarmlet.model.ids import (
     is_private_address,
 )
 from swarmlet.model.image_cache import repository_hash
+from swarmlet.model.objects import Task
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
@@ -190,6 +191,8 @@ class TaskStatus(FrozenModel):
     """The container engine has not reported on the task since the agent started, so it may be running and serving."""
     changed_at: float = 0.0
     """Unix time of the last change of phase, health or readiness."""
+    resumptions: int = Field(default=0, ge=0, le=2**32)
+    """The task's `resumptions` that this status describes."""
 
     @property
     def ready(self) -> bool:
@@ -603,6 +606,14 @@ class ObservedState(Struct, frozen=True):
         """Return the status that a node reports for a task, or None."""
         observed_node = self.nodes.get(node)
         return observed_node.tasks.get(task) if observed_node else None
+
+    def status_of(self, task: Task) -> TaskStatus | None:
+        """Return a task's status, or None if its node has reported none since the task was created or resumed.
+
+        An earlier "stopped" must not count, since the node may be starting the container again at this moment.
+        """
+        status = self.status(task.node, task.id)
+        return status if status is not None and status.resumptions == task.resumptions else None
 
     def copy_report(self, node: NodeId, volume: VolumeId) -> CopyReport | None:
         """Return a node's latest report on its copy of a volume, or None. The node may have failed since."""

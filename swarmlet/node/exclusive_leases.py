@@ -146,7 +146,9 @@ class ExclusiveLeases:
         tasks = []
         for task in self._consensus.replica.state.tasks_on(self._consensus.node_id):
             status = statuses.get(task.id)
-            has_stopped = status is not None and status.phase is Phase.STOPPED
+            has_stopped = (
+                status is not None and status.phase is Phase.STOPPED and status.resumptions == task.resumptions
+            )
             if task.template.needs_lease and not has_stopped:
                 tasks.append(task)
         return tasks

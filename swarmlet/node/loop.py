@@ -466,7 +466,7 @@ class NodeReconciler:
             changed_at = self._wall_clock() if previous is None or has_changed else previous.changed_at
             # `pull_s` is the total time that the task has spent pulling its image. `changed_at` moves only when the
             # status changes, so an unchanged status adds nothing.
-            pull_s = previous.pull_s if previous else 0
+            pull_s = previous.pull_s if previous and previous.resumptions == status.resumptions else 0
             if previous is not None and previous.phase is Phase.PULLING:
                 pull_s += max(0, int(changed_at - previous.changed_at))
             status = status.model_copy(update={"changed_at": changed_at, "pull_s": pull_s})
@@ -487,6 +487,6 @@ class NodeReconciler:
         self._publish_to_cluster(task_id, status)
 
 
-def _status_key(status: TaskStatus) -> tuple[Phase, Health, bool]:
+def _status_key(status: TaskStatus) -> tuple[Phase, Health, bool, int]:
     """Return the parts of a status whose change is logged and moves `changed_at`."""
-    return status.phase, status.health, status.unready
+    return status.phase, status.health, status.unready, status.resumptions

@@ -88,12 +88,18 @@ def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> 
     assert agent.get("/v1/services/shop.web")["ready"] == 2
 
 
-def test_a_restart_replaces_the_tasks_before_it_reports_health_and_is_audited(agent: Agent) -> None:
-    before = set(agent.cli("ps", "-o", "name").stdout.split())
-    agent.cli("restart")
-    after = set(agent.cli("ps", "-o", "name").stdout.split())
+def test_a_restart_restarts_the_same_tasks_before_it_reports_health_and_is_audited(agent: Agent) -> None:
+    def list_processes() -> dict[str, str]:
+        records = agent.data_directory.glob("containers/*/run")
+        return {json.loads(record.with_name("spec").read_text())["task"]: record.read_text() for record in records}
 
-    assert len(after) == len(before) and after.isdisjoint(before)
+    tasks = set(agent.cli("ps", "-o", "name").stdout.split())
+    before = list_processes()
+    agent.cli("restart")
+    after = list_processes()
+
+    assert set(agent.cli("ps", "-o", "name").stdout.split()) == tasks
+    assert all(after[task["id"]] != before[task["id"]] for task in agent.get("/v1/tasks")["items"])
     assert "restart shop" in agent.cli("auth", "audit", "-o", "json").stdout
 
 

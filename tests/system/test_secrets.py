@@ -118,7 +118,7 @@ def test_a_worker_gives_its_task_all_values_and_rotates_them_by_signal_or_by_rol
 
     shop.cli("secret", "rotate", "s1", "--command", "printenv S21")
     second = shop.container()
-    assert second.task != first.task and values_in(second)[:2] == values[20:]
+    assert second.task == first.task and values_in(second)[:2] == values[20:]
     eventually("the old files go", lambda: all(second.task in path for path, _ in on_tmpfs(second.agent)), WITHIN_S)
 
 

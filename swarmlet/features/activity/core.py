@@ -185,7 +185,7 @@ def _derive_crashes(state: ClusterState, observed: ObservedState, now: float) ->
         task = stored.value
         if task.run:  # the task belongs to a run of a job
             continue
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         crash = status.last_crash if status else None
         if crash and crash.by in CRASH_CAUSES and now - HOUR_S < crash.at <= now:
             text = f"a task of {task.service} {CRASH_CAUSES[crash.by]} on {_name_node(state, task.node)}"

@@ -103,7 +103,7 @@ def count_unused_reservations(state: ClusterState, observed: ObservedState, node
     """Return the bytes of memory that the scheduler has promised to a node's tasks, and that they do not use yet."""
     unused_bytes = 0
     for task in state.tasks_on(node):
-        status = observed.status(node, task.id)
+        status = observed.status_of(task)
         usage = observed.usage_of(node, task.id)
         if task.desired is DesiredTaskState.RUN and (status is None or status.phase is not Phase.EXITED):
             unused_bytes += max(0, task.template.reservations.memory_bytes - (usage.memory_bytes if usage else 0))

@@ -38,6 +38,7 @@ from swarmlet.node.image_upkeep import ImagePrepuller, remove_unused_images
 from swarmlet.node.last_known import describe_waiting_tasks, find_restartable_tasks, stop_for_removal
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.resumptions import StartedResumptions
 from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import ENGINE_DEFAULT_NETWORK, ContainerNetwork, Runtime
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
@@ -85,9 +86,10 @@ class TasksComponent(AgentComponent):
         """Whether the last known tasks were resumed because no leader responded."""
         self._may_assign = ChangeSignal()
         """Signalled when tasks may begin to run: after catching up, or after resuming without a leader."""
-        self._inherited: frozenset[TaskId] = frozenset()
-        """The tasks that were assigned before this agent started."""
+        self._inherited: dict[TaskId, int] = {}
+        """The tasks that were assigned before this agent started, with their `resumptions` at that time."""
 
+        self._resumptions = StartedResumptions(cluster.data.path / "resumptions")
         self.facts = NodeFactsPublisher(config, cluster.membership)
         self.mounter = self._volumes.build_mounter(self._secrets.keys.value_keys)
         self._evidence = agent.provide(self._build_crash_reports())
@@ -131,6 +133,8 @@ class TasksComponent(AgentComponent):
             # observation window, in which a newly ready task is watched for crashes.
             is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
             observation_s=self._compute_observation_s,
+            is_start_owed=self._resumptions.is_start_owed,
+            record_start=self._resumptions.record_start,
             provide_template=self._secrets.templates.decrypt_template,
             provide_probe=self._secrets.templates.decrypt_probe,
             provide_files=self._secrets.delivery.ensure_files,
@@ -245,6 +249,8 @@ class TasksComponent(AgentComponent):
     def _publish(self, task: TaskId, status: TaskStatus | None) -> None:
         self._cluster.membership.publish_task(task, self._evidence.recorder.attach_last_crash(task, status))
         self._secrets.delivery.on_task_status(task, status)
+        if status is None:
+            self._resumptions.remove(task)
 
     def _on_task_step(self, known: LocalTaskState, event: Event) -> None:
         self._evidence.recorder.on_task_step(known, event)
@@ -252,7 +258,8 @@ class TasksComponent(AgentComponent):
 
     def _compute_observation_s(self, task: Task) -> float:
         default = self._config.scheduling.observation
-        return observation_window_s(self._cluster.state, task, default, predates_agent=task.id in self._inherited)
+        predates_agent = self._inherited.get(task.id) == task.resumptions
+        return observation_window_s(self._cluster.state, task, default, predates_agent=predates_agent)
 
     def _on_crash(self, evidence: TaskEvidence) -> None:
         has_failed = any(crash.is_failure for crash in evidence.crashes)
@@ -332,7 +339,7 @@ class TasksComponent(AgentComponent):
 
     async def _prepare_for_tasks(self, *, is_current: bool) -> None:
         await self._network.prepare_for_tasks(is_current=is_current)
-        self._inherited = frozenset(task.id for task in self._cluster.state.tasks_on(self._cluster.node_id))
+        self._inherited = {task.id: task.resumptions for task in self._cluster.state.tasks_on(self._cluster.node_id)}
 
     async def _follow_assignments(self) -> None:
         """Pass this node's tasks to the reconciler whenever they change."""
@@ -357,7 +364,9 @@ class TasksComponent(AgentComponent):
         """Delete the files of tasks that were removed while the agent was down, and the keys of ended tasks."""
         await self._is_current.wait()
         state = self._cluster.state
-        self._secrets.delivery.remove_all_except({*state.tasks, *state.unreadable_tasks()})
+        task_ids = {*state.tasks, *state.unreadable_tasks()}
+        self._secrets.delivery.remove_all_except(task_ids)
+        self._resumptions.remove_all_except(task_ids)
         await self._secrets.keys.forget_ended_tasks(self._cluster.consensus.replica.changed)
 
     def _network_of(self, service: ServiceId) -> ContainerNetwork:

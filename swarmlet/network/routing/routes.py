@@ -426,7 +426,7 @@ def _build_published_routes(
     # Tasks whose node has not reported on them yet. The data plane keeps using them if they served before.
     unreported: dict[PublishedAddress, list[TaskId]] = defaultdict(list)
     for task in running:
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         # Reversed, so that the first endpoint for a port wins.
         endpoint_by_port = {endpoint.target_port: endpoint for endpoint in reversed(status.endpoints)} if status else {}
         is_node_unreachable = observed.liveness(task.node) is not Liveness.ALIVE
@@ -466,7 +466,7 @@ def _build_service_ip_route(
     # service that scales to zero (`idle_s`) is the exception: the client that wakes it must wait for a ready task.
     allows_unready_tasks = not state.services[service].value.spec.idle_s
     for task in running:
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         if not _has_reported(status):
             unreported.append(task.id)  # the data plane keeps the task if it served before
         if status is None:

@@ -37,9 +37,11 @@ class TaskAssigned(Struct, frozen=True):
     observation_s: float = 0.0
     """How long the new task must stay ready before its rollout may succeed.
 
-    Only the first assignment's value is used.
+    Only the value of the first assignment, and of each resumption, is used.
     """
     restriction: Restriction | None = None
+    is_start_owed: bool = False
+    """The task was resumed, and no agent has started its container since."""
 
 
 class ContainerListed(Struct, frozen=True):

@@ -23,6 +23,7 @@ process that enforces the expiry, kills the task (see `model.exclusive`).
 10. While the host shuts down, a task is drained and stopped, and nothing starts. It is then pending, not exited, since
 its exit code does not tell whether it finished its work.
 11. Under a `Restriction`, no container is created or removed, and an orphan is not stopped.
+12. A resumed task starts its existing container once, whatever its restart policy says about the earlier run.
 """
 
 from swarmlet.model.exclusive import EXPIRY_GRACE_S, STOP_AHEAD_S
@@ -158,8 +159,11 @@ class TaskStateMachine:
         return not has_time_left
 
     def _must_stop_temporarily(self) -> bool:
-        """Return whether a desired task must stop for now, because its lease is expiring or its host shuts down."""
-        return self._is_lease_expiring or self.task_state.is_host_stopping
+        """Return whether a desired task must stop for now.
+
+        Its lease may be expiring, its host may be shutting down, or its run may date from before it was resumed.
+        """
+        return self._is_lease_expiring or self.task_state.is_host_stopping or self.task_state.is_start_owed
 
     def _must_be_restarted(self) -> bool:
         """Return whether the task has turned unhealthy and its restart policy allows a restart."""
@@ -376,6 +380,7 @@ class TaskStateMachine:
             in_observation=state.observation.is_open and state.wants_to_run and phase is not Phase.EXITED,
             early_crashes=state.observation.crashes,
             is_unobserved=is_unobserved,
+            resumptions=state.task.resumptions,
         )
 
     def _derive_phase(self) -> Phase:

@@ -87,6 +87,10 @@ class TaskHooks(Struct, frozen=True):
     """Returns whether a new task may skip being watched for crashes, as when a proven revision wakes from zero."""
     observation_s: Callable[[Task], float]
     """Returns for how long a newly ready task is watched for crashes before it counts as available."""
+    is_start_owed: Callable[[Task], bool]
+    """Returns whether a task was resumed, and no agent has started its container since."""
+    record_start: Callable[[Task], None]
+    """Notes for later agents that a task's container has been started."""
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
     """Returns a task's template with its encrypted fields decrypted."""
     provide_probe: Callable[[Task, Probe], Awaitable[Probe]]
@@ -189,7 +193,8 @@ class TaskRunner:
             # A ready task is watched for crashes for `observation_s`, which a proven task may skip.
             is_proven = context.hooks.is_proven(task)
             observation_s = context.hooks.observation_s(task)
-            self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction))
+            is_start_owed = context.hooks.is_start_owed(task)
+            self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction, is_start_owed))
 
     def set_blocked_by(self, by: TaskId | None) -> None:
         """Make the task wait for another task to release a host port, or unblock it with None."""
@@ -211,7 +216,10 @@ class TaskRunner:
         self._is_stepping = True
         try:
             event = redact_event(event, self._redact)
+            was_start_owed = self.task_state.is_start_owed
             effects = self._machine.step(event, self._context.clock())
+            if was_start_owed and not self.task_state.is_start_owed and self.task_state.task is not None:
+                self._context.hooks.record_start(self.task_state.task)
             self._context.hooks.on_step(self.task_state, event)
             for effect in effects:
                 self._execute_effect(effect)
@@ -267,8 +275,13 @@ class TaskRunner:
             return
 
         # Keep the last status, and show the error as its message.
+        task = self.task
         status = self._published_status or TaskStatus(
-            task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
+            task=task.id,
+            service=task.service,
+            revision=task.revision,
+            phase=Phase.PENDING,
+            resumptions=task.resumptions,
         )
         cause = type(error).__name__
         with log_and_suppress_errors("task_error_not_redacted"):

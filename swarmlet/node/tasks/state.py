@@ -116,6 +116,8 @@ class LocalTaskState:
         self.retries = OperationRetries(settings)
         self.is_start_outcome_unknown = False
         """A start was requested and its outcome is not yet known."""
+        self.is_start_owed = False
+        """The task was resumed and has not been started since, so its container's last run says nothing about it."""
         self._starts_refused = 0
         """Consecutive refused starts of this container."""
         self._has_never_run = False
@@ -250,9 +252,13 @@ class LocalTaskState:
             self.desired = DesiredLocalTask.GONE
         else:
             assert event.task.id == self.task_id
-            if self.task is None:
-                # This is the first assignment. A new task must stay ready for a while to count as stable, unless the
-                # same workload has served before (`is_proven`).
+            is_resumed = self.task is not None and event.task.resumptions != self.task.resumptions
+            if is_resumed:
+                self._forget_earlier_runs()
+            if self.task is None or is_resumed:
+                self.is_start_owed = event.is_start_owed
+                # A new or resumed task must stay ready for a while to count as stable, unless the same workload has
+                # served before (`is_proven`).
                 self.run.is_proven |= event.is_proven
                 must_stay_ready_s = 0.0 if event.is_proven else event.observation_s
                 self.observation = ObservationWindow(must_stay_ready_s)
@@ -265,6 +271,12 @@ class LocalTaskState:
             self.retries.due_at = None
             if not self.needs_inspection:  # otherwise the reason still explains why the container's state is unknown
                 self.retries.reason = ""
+
+    def _forget_earlier_runs(self) -> None:
+        """Let a resumed task begin like a new one, with all attempts of its restart policy."""
+        self.restarts = RestartTracker(self._settings, self.task_id)
+        self.run.is_proven = False
+        self.exit_code = None
 
     def _on_probe_finished(self, event: events.ProbeFinished, now: float) -> None:
         """Record a probe's result in the current run's health or readiness."""
@@ -383,6 +395,7 @@ class LocalTaskState:
     ) -> None:
         """Count the engine's refusal to create or start the container as a failed attempt of the restart policy."""
         self.is_start_outcome_unknown = False
+        self.is_start_owed = False
         self.retries.reason = ""
         self.retries.clear_engine_damage()
         if isinstance(operation, events.CreateContainer):
@@ -423,11 +436,18 @@ class LocalTaskState:
                 self.is_start_outcome_unknown = False
             case ContainerState.RUNNING:
                 self._on_listed_running(container, now)
+            case ContainerState.EXITED if self._has_exit_from_before_resumption():
+                self.container_state = ContainerState.EXITED
             case ContainerState.EXITED if may_have_missed_exit:
                 # Either an exit event was missed, or a start with an unknown outcome has already ended.
                 self._on_exited(container.exit_code, container.exit_reason, now)
             case ContainerState.EXITED if self.exit_code is None:
                 self.exit_code = container.exit_code
+
+    def _has_exit_from_before_resumption(self) -> bool:
+        """Return whether an exited container cannot have run since its task was resumed."""
+        may_have_run = self.is_start_outcome_unknown or self.container_state is ContainerState.RUNNING
+        return self.is_start_owed and not may_have_run
 
     def _on_listed_running(self, container: Container, now: float) -> None:
         """Record that a listing shows the container running, and take its addresses."""
@@ -472,7 +492,7 @@ class LocalTaskState:
                 self._on_exited(event.exit_code, event.exit_reason, now)
             else:
                 self.needs_inspection = True
-        elif self.container_state is ContainerState.EXITED and self.exit_code is None:
+        elif self.container_state is ContainerState.EXITED and self.exit_code is None and not self.is_start_owed:
             # The exit is already known, and this event only supplies its missing code.
             self.exit_code = event.exit_code
 
@@ -480,6 +500,8 @@ class LocalTaskState:
         """Record that a run has started or was adopted."""
         # If no start call awaits its outcome, the run was found already running, as after a restart of the agent.
         is_adopted = not self.is_start_outcome_unknown
+        if not is_adopted:
+            self.is_start_owed = False
         self.container_state = ContainerState.RUNNING
         self.is_start_outcome_unknown = False
         self.has_stop_call_returned = False
@@ -531,7 +553,7 @@ class LocalTaskState:
             return TerminationCause.LEASE
         if self.run.is_stopping_unhealthy:
             return TerminationCause.HEALTH_CHECK
-        return None if self.wants_to_run else TerminationCause.STOP
+        return None if self.wants_to_run and not self.is_start_owed else TerminationCause.STOP
 
     def _on_container_missing(self, now: float) -> None:
         """Record that the container does not exist. If it may have been running, that counts as a failed run."""
@@ -564,7 +586,8 @@ class LocalTaskState:
         self.address = ""
 
         # A stop for a lost lease or for the host's shutdown is not a failure, so the restart policy does not apply.
-        is_unplanned = self.wants_to_run and not lost_lease and not stopped_with_host
+        # Nor is the end of a run that began before the task was resumed.
+        is_unplanned = self.wants_to_run and not (lost_lease or stopped_with_host or self.is_start_owed)
         if is_unplanned and self.task is not None:
             policy = self.task.template.restart
             self.restarts.record_exit(

@@ -83,13 +83,15 @@ def node_version(request: PlacementRequest, cluster: ClusterTopology) -> NodeFil
 
 
 def node_cordon(request: PlacementRequest, cluster: ClusterTopology) -> NodeFilters:
-    """Reject cordoned nodes, except for global services."""
-    if not request.is_global:
+    """Reject cordoned nodes, except for global services and resumed tasks."""
+    if not request.is_global and not request.has_container:
         yield NodeFilter(lambda node: "is cordoned" if node.cordoned else None, is_static=True)
 
 
 def taint_toleration(request: PlacementRequest, cluster: ClusterTopology) -> NodeFilters:
     """Reject nodes with a taint that the task does not tolerate."""
+    if request.has_container:
+        return  # a task is never resumed on a node whose taint would evict it
     placement = request.placement
 
     def refusal(node: SchedulerNode) -> str | None:

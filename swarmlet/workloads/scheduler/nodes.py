@@ -38,6 +38,8 @@ class PlacementRequest(Struct, frozen=True):
     """The devices assigned to an already placed task."""
     is_global: bool = False
     """Whether the task belongs to a global service (one task per node), which ignores cordons."""
+    has_container: bool = False
+    """Whether the task is resumed on the node of its container. Like a running task, it ignores cordons and taints."""
     data_nodes: frozenset[NodeId] = frozenset()
     """The nodes that store the task's volumes; empty if no volume ties it to a node.
 

@@ -49,7 +49,6 @@ EXPLAINED = (
     Explained("Restarts", "failures.default", "deploy", "runs", "2"),
     Explained("Health checks", "failures.unhealthy", "deploy", "runs", "2"),
     Explained("Health checks", "failures.unhealthy", "deploy", "signals", "TERM"),
-    Explained("Files outside volumes", "storage.own-files", "restart", "count /starts", "1"),
     Explained("Owners and modes", "everyday.plain", "deploy restart", "owner /", "0:0 555"),
     Explained("Owners and modes", "process.memory", "deploy", "owner /owned", "0:0 707", "Podman cannot set the owner"),
     Explained("Owners and modes", "storage.named-as-user", "deploy restart", "owner /new", "1000:1000 755"),

@@ -213,11 +213,11 @@ class FakeCluster:
         return [task for task in self.running(service) if self.is_ready(task)]
 
     def is_ready(self, task: Task) -> bool:
-        status = self.observed.status(task.node, task.id)
+        status = self.observed.status_of(task)
         return status is not None and status.ready and self.nodes[task.node].liveness is Liveness.ALIVE
 
     def status(self, task: Task) -> TaskStatus | None:
-        return self.observed.status(task.node, task.id)
+        return self.observed.status_of(task)
 
     # Simulated leader
 
@@ -312,7 +312,7 @@ class FakeCluster:
 
     def publish(self, task: Task, phase: Phase, health: Health = Health.UNKNOWN, **more: object) -> None:
         node = self.nodes[task.node]
-        before = node.tasks.get(task.id)
+        before = self.status(task)
         unchanged = before is not None and (before.phase, before.health) == (phase, health)
         changed_at = before.changed_at if before is not None and unchanged else self.now
         status = TaskStatus.model_validate(
@@ -323,6 +323,7 @@ class FakeCluster:
                 "phase": phase,
                 "health": health,
                 "changed_at": changed_at,
+                "resumptions": task.resumptions,
                 **more,
             }
         )
@@ -362,7 +363,7 @@ class FakeCluster:
         return True
 
     def _advance(self, task: Task) -> None:
-        status = self.observed.status(task.node, task.id)
+        status = self.observed.status_of(task)
         phase = status.phase if status else None
         if task.desired is DesiredTaskState.STOP:
             self.publish(task, Phase.STOPPING if phase in HAS_A_CONTAINER_THAT_RUNS else Phase.STOPPED)

@@ -341,12 +341,19 @@ class World:
         else:
             phase = Phase.RUNNING if runs else Phase.PENDING
         health = Health.HEALTHY if runs and task.desired is DesiredTaskState.RUN else Health.UNKNOWN
-        reported = TaskStatus(task=task.id, service=task.service, revision=task.revision, phase=phase, health=health)
+        reported = TaskStatus(
+            task=task.id,
+            service=task.service,
+            revision=task.revision,
+            phase=phase,
+            health=health,
+            resumptions=task.resumptions,
+        )
         if not host.cut_off:
             self.after(self._delay(5), lambda: self._heard(task, reported))
 
     def _heard(self, task: Task, reported: TaskStatus) -> None:
         """Deliver a task status. A stale status never replaces `STOPPED`, since a node's records are ordered."""
-        before = self.cluster.status(task)
-        if before is None or before.phase is not Phase.STOPPED:
+        before = self.cluster.observed.status(task.node, task.id)
+        if before is None or (before.resumptions, before.phase is Phase.STOPPED) < (task.resumptions, True):
             self.cluster.publish(task, reported.phase, reported.health)

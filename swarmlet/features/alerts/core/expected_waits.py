@@ -97,7 +97,7 @@ class ExpectedWaits:
 
     def _is_busy(self, dependency: Service, task: Task) -> bool:
         """Return whether a dependency's task is on its way to the state that its dependents wait for."""
-        status = self._context.observed.status(task.node, task.id)
+        status = self._context.observed.status_of(task)
         if task.desired is DesiredTaskState.STOP:
             return status is not None and status.phase is Phase.STOPPING  # its successor comes next
         if not task.may_start:
@@ -124,7 +124,7 @@ class ExpectedWaits:
         return frozenset(progress)
 
     def _is_pulling(self, task: Task) -> bool:
-        status = self._context.observed.status(task.node, task.id)
+        status = self._context.observed.status_of(task)
         return status is not None and status.phase is Phase.PULLING and not status.missing_image
 
     def _count_pulled_bytes(self, task: Task) -> int | None:

@@ -70,7 +70,7 @@ class ServiceAlertRules:
         for stored_task in context.state.tasks_of(service.id):
             task = stored_task.value
             if task.desired is DesiredTaskState.RUN and not context.state.is_down(task.node):
-                self._tasks.append((task, context.observed.status(task.node, task.id)))
+                self._tasks.append((task, context.observed.status_of(task)))
 
     def check_job_failed(self) -> Iterator[AlertCondition]:
         """Yield a condition if the job's last finished run failed, with one incident per revision."""
@@ -225,7 +225,7 @@ class ServiceAlertRules:
             task = stored.value
             if not self._context.is_alive(task.node):
                 continue
-            status = self._context.observed.status(task.node, task.id)
+            status = self._context.observed.status_of(task)
             if status is not None and status.phase is Phase.STOPPING:
                 return True
         return False

@@ -236,7 +236,7 @@ def _find_status(inputs: ReconcileInput, service: ServiceId) -> TaskStatus | Non
     """Return the status of a service's newest task."""
     tasks = [stored.value for stored in inputs.state.tasks_of(service)]
     newest = max(tasks, key=lambda task: task.created_at, default=None)
-    return inputs.observed.status(newest.node, newest.id) if newest else None
+    return inputs.observed.status_of(newest) if newest else None
 
 
 def _is_healthy(status: TaskStatus | None) -> bool:

@@ -102,6 +102,6 @@ def require_preview_data(state: ClusterState, preview: StackName) -> tuple[Stack
 def _list_current_tasks(inputs: ReconcileInput, service: Service) -> Iterator[tuple[Task, TaskStatus]]:
     for stored in inputs.state.tasks_of(service.id):
         task = stored.value
-        status = inputs.observed.status(task.node, task.id)
+        status = inputs.observed.status_of(task)
         if status is not None and task.desired is DesiredTaskState.RUN and task.revision == service.revision:
             yield task, status

@@ -50,7 +50,7 @@ def may_still_write(inputs: ReconcileInput, stack: StackName, task: Task) -> boo
     """Return whether a task of a stack's service may be running. One on a silent node is not awaited."""
     if stack_of(task.service) != stack or task.run or task.final_exit_code is not None:
         return False
-    status = inputs.observed.status(task.node, task.id)
+    status = inputs.observed.status_of(task)
     has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
     return not has_ended and is_available(inputs, task.node)
 

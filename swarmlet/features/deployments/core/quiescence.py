@@ -95,7 +95,7 @@ def has_quiescence_ended(inputs: ReconcileInput, deployment: Deployment) -> bool
     for task in _list_related_tasks(inputs.state, deployment):
         if task.created_at < deployment.activated_at or _is_private_database(inputs.state, deployment, task):
             continue
-        status = inputs.observed.status(task.node, task.id)
+        status = inputs.observed.status_of(task)
         may_have_served = status is not None and not status.never_ready
         if may_have_served or not _is_new_task(deployment, task):
             return True
@@ -125,7 +125,7 @@ def _has_never_served(inputs: ReconcileInput, deployment: Deployment, task: Task
     # Only the first new task of a slot can vouch for it, because a replaced task is soon deleted.
     if task.generation > deployment.next_generations.get(_name_slot(task), 0):
         return False
-    status = inputs.observed.status(task.node, task.id)
+    status = inputs.observed.status_of(task)
     return status is not None and status.never_ready and is_available(inputs, task.node)
 
 
@@ -188,5 +188,5 @@ def _has_ended(inputs: ReconcileInput, task: Task) -> bool:
     """Return whether a task is known to have ended for good. One on a silent node may still be running."""
     if task.final_exit_code is not None:
         return True
-    status = inputs.observed.status(task.node, task.id)
+    status = inputs.observed.status_of(task)
     return status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)

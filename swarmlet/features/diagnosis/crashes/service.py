@@ -126,7 +126,7 @@ class CrashReportService:
         for task in tasks:
             if observed.liveness(task.node) is not Liveness.ALIVE:
                 continue
-            if status := observed.status(task.node, task.id):
+            if status := observed.status_of(task):
                 statuses.append(status)
 
         stored = state.services.get(service)

@@ -63,7 +63,7 @@ def _list_serving_tasks(inputs: ReconcileInput) -> list[Task]:
 
 
 def _is_crash_looping(inputs: ReconcileInput, task: Task) -> bool:
-    status = inputs.observed.status(task.node, task.id)
+    status = inputs.observed.status_of(task)
     return status is not None and status.crash_looping
 
 

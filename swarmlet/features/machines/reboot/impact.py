@@ -29,7 +29,7 @@ _ALL_FILTERS = SchedulerRules(FILTERS, ())
 
 def is_serving(inputs: ReconcileInput, task: Task) -> bool:
     """Return whether a task is a replica that its node confirms as ready."""
-    status = inputs.observed.status(task.node, task.id)
+    status = inputs.observed.status_of(task)
     if status is None or task.run or not task.may_start:
         return False
     is_confirmed = inputs.observed.liveness(task.node) is Liveness.ALIVE and not status.is_unobserved
@@ -46,7 +46,7 @@ class RebootImpact:
     def list_active_tasks(self, node: NodeId) -> Iterator[Task]:
         """Yield the tasks that run on a node, or may still run there."""
         for task in self._state.tasks_on(node):
-            if occupies_node(task, self._inputs.observed.status(node, task.id)):
+            if occupies_node(task, self._inputs.observed.status_of(task)):
                 yield task
 
     def can_move(self, task: Task) -> bool:

@@ -199,7 +199,7 @@ def advance_drain(run: AutoscalerPass, pool: PoolView, stored: Versioned[Machine
 
 def _is_active(inputs: ReconcileInput, task: Task) -> bool:
     """Return whether a task still occupies resources on its node."""
-    return occupies_node(task, inputs.observed.status(task.node, task.id))
+    return occupies_node(task, inputs.observed.status_of(task))
 
 
 def _find_drain_obstacle(inputs: ReconcileInput, node: NodeId) -> str:

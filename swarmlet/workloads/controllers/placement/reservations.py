@@ -19,6 +19,7 @@ from collections.abc import Container
 from msgspec import Struct, field
 
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.objects import StopCode
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.controllers.isolation import NeedsFullPass
 from swarmlet.workloads.controllers.placement.allocations import Allocation, Allocations
@@ -166,7 +167,8 @@ class CapacityReservations(Struct):
             if record.task.run:  # the victim belongs to a job run rather than to a service
                 self.plans.runs[record.task.run].preempt(record, reason, preemptor.service_guard)
             else:
-                self.plans.services[record.task.service].stop_task(record, reason, preemptor.service_guard)
+                victim_plan = self.plans.services[record.task.service]
+                victim_plan.stop_task(record, reason, preemptor.service_guard, code=StopCode.PREEMPTED)
 
             # In the current capacity (`ledger`), book the victim again as `leaving`: it occupies its resources until it
             # has stopped, but no longer counts when its service's tasks are spread across nodes.

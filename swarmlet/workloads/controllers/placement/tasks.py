@@ -10,6 +10,8 @@ All members of a pod instance run on one node:
   for members that are pending (`depends_on`) or being replaced.
 - Later members join that node even if it is cordoned. Nothing is added while the pod is being evicted.
 
+A replica with a stopped task tries that task's node first, and resumes the task there (see `kept_containers`).
+
 Task ids are deterministic: two leaders that see the same empty slot derive the same id, and the store rejects the
 second creation. The id includes the slot's previous task, which is always kept (see `dead_tasks`), so later tasks get
 new ids.
@@ -22,7 +24,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NO_NODE, NodeId, RevisionHash, ServiceId, TaskId
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.objects import TASKS, Service, Task
 from swarmlet.model.observed import UnplaceableTasks
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
@@ -35,7 +37,7 @@ from swarmlet.workloads.controllers.placement.volumes import (
     describe_vacancy,
     node_for_one_off,
 )
-from swarmlet.workloads.controllers.services import eviction, revision_history
+from swarmlet.workloads.controllers.services import eviction, kept_containers, revision_history
 from swarmlet.workloads.controllers.services.plan import MissingTask, Plan, ServicePlan, TaskCreation
 from swarmlet.workloads.controllers.services.revision_history import TIMESTAMP_STEP_S
 from swarmlet.workloads.controllers.view.cluster import ClusterView
@@ -132,6 +134,8 @@ class TaskPlacer:
             if is_surge_task == surge and not is_pod_evicted:
                 missing_by_revision.setdefault(missing_task.service.revision, []).append(missing_task)
         for missing_tasks in missing_by_revision.values():
+            # Stopped tasks come first, so that no new task takes their room.
+            missing_tasks.sort(key=lambda missing_task: missing_task.stopped_task is None)
             self.place(plan, missing_tasks, f"{plan.desired_replicas} tasks")
 
     def place(self, plan: Plan, missing_tasks: Sequence[MissingTask], total_text: str) -> None:
@@ -276,24 +280,22 @@ class TaskPlacer:
         For a task that does not fit now, try to reserve capacity that stopping or preempted tasks will free.
         """
         results = _PlacementResults()
-        capacity = self.reservations.ledger
         # Once all nodes have refused one task, they will refuse the identical tasks after it, so the refusal is reused.
         # That holds even after a preemption, because the preempted tasks take longer than this pass to stop.
         earlier_refusal: Unplaceable | None = None
+        placement: SuccessfulPlacement | Unplaceable
         for index, missing_task in enumerate(missing_tasks):
             if self.reservations.is_preemption_exhausted:
                 break  # preemption per reconcile pass is limited, so the next pass places the remaining tasks
 
-            # The node may be dictated by the task itself, its pod or its volumes. Otherwise the scheduler chooses.
-            if missing_task.node:
-                placement = capacity.place_on(missing_task.node, request)
-            elif missing_task.pod:
-                placement = self._place_in_pod(missing_task.pod, missing_task.service, request)
-            elif request.data_nodes:
-                # The volumes are normally on one node. If they are on several, none fits, so it is enough to try one.
-                placement = capacity.place_on(min(request.data_nodes), request)
+            container_placement = self._place_in_container(missing_task, request)
+            if isinstance(container_placement, SuccessfulPlacement):
+                placement = container_placement
+            elif container_placement is not None and self._waits_for_container(missing_task, request):
+                self._wait_for_container(plan, missing_task, request, container_placement, results)
+                continue
             else:
-                placement = earlier_refusal or capacity.place(request)
+                placement = self._place_new_container(missing_task, request, earlier_refusal)
 
             if isinstance(placement, SuccessfulPlacement):
                 self.reservations.record_placement(placement)
@@ -319,7 +321,8 @@ class TaskPlacer:
             # The task cannot be placed, and `placement` holds the nodes' reasons.
             results.refusals.append(placement)
             results.unplaced_count += 1
-            could_use_any_node = missing_task.node is None and not missing_task.pod
+            # A later replica with a container of its own may still fit, since its node may be cordoned.
+            could_use_any_node = missing_task.node is None and not missing_task.pod and not missing_task.stopped_task
             if could_use_any_node:
                 # No node fits this task, so none fits the identical ones after it.
                 untried_count = len(missing_tasks) - index - 1
@@ -327,15 +330,90 @@ class TaskPlacer:
                 break
         return results
 
+    def _place_new_container(
+        self, missing_task: MissingTask, request: PlacementRequest, earlier_refusal: Unplaceable | None
+    ) -> SuccessfulPlacement | Unplaceable:
+        """Place a task on the node that the task itself, its pod or its volumes dictate, or else on the best one."""
+        capacity = self.reservations.ledger
+        if missing_task.node:
+            return capacity.place_on(missing_task.node, request)
+        if missing_task.pod:
+            return self._place_in_pod(missing_task.pod, missing_task.service, request)
+        if request.data_nodes:
+            # The volumes are normally on one node. If they are on several, none fits, so it is enough to try one.
+            return capacity.place_on(min(request.data_nodes), request)
+        return earlier_refusal or capacity.place(request)
+
+    def _place_in_container(
+        self, missing_task: MissingTask, request: PlacementRequest
+    ) -> SuccessfulPlacement | Unplaceable | None:
+        """Try to place a replica on the node of its stopped container. Return None if it cannot use that container."""
+        stopped = missing_task.stopped_task
+        if stopped is None or not kept_containers.is_node_usable(stopped):
+            return None
+        # A container's devices are fixed, so the task needs the same ones.
+        reservations = request.reservations
+        device_ids = {**reservations.device_ids, **stopped.task.devices}
+        reservations = reservations.model_copy(update={"device_ids": device_ids})
+        request = replace(request, reservations=reservations, has_container=True)
+        if missing_task.pod is None:
+            return self.reservations.ledger.place_on(stopped.task.node, request)
+        if self._pod_nodes.get(missing_task.pod, stopped.task.node) != stopped.task.node:
+            return None  # the rest of its pod runs elsewhere
+        return self._place_in_pod(missing_task.pod, missing_task.service, request, stopped.task.node)
+
+    def _waits_for_container(self, missing_task: MissingTask, request: PlacementRequest) -> bool:
+        """Return whether a replica waits for its container's node. One that has no choice of node waits anyway."""
+        stopped = missing_task.stopped_task
+        has_choice_of_node = not (missing_task.node or request.data_nodes or request.group_refusals)
+        service = self.view.state.services[missing_task.service.id].value
+        return stopped is not None and has_choice_of_node and kept_containers.is_awaited_on_its_node(stopped, service)
+
+    def _wait_for_container(
+        self,
+        plan: Plan,
+        missing_task: MissingTask,
+        request: PlacementRequest,
+        refusal: Unplaceable,
+        results: _PlacementResults,
+    ) -> None:
+        """Make room on the node of a replica's container by preemption, or else report why the replica waits."""
+        assert missing_task.stopped_task is not None
+        node = missing_task.stopped_task.task.node
+        if not missing_task.pod and self.reservations.reserve(plan, replace(request, has_container=True), node):
+            results.waiting_count += 1
+            return
+        node_name = self.view.node_name(node)
+        replica_name = describe_vacancy(self.view, missing_task)
+        plan.blocked_reason = f"{replica_name} waits for room on {node_name}, which has its container"
+        plan.report.add_message(
+            f"{plan.blocked_reason} ('swarmlet restart --rolling {plan.service.id}' replaces it and loses its files)"
+        )
+        plan.report.per_node.setdefault(node_name, refusal.reasons[node])
+
+    def _find_pod_containers(self, pod: PodKey) -> NodeId | None:
+        """Return the node on which a pod instance has stopped containers that its members can resume, if any."""
+        for member in self.view.pods.members[pod.stack, pod.pod]:
+            member_plan = self.reservations.plans.services.get(member.id)
+            kept_tasks = member_plan.kept_tasks.get((pod.slot, NO_NODE), ()) if member_plan else ()
+            if stopped := kept_containers.select_container(kept_tasks, member):
+                return stopped.task.node
+        return None
+
     def _place_in_pod(
-        self, pod: PodKey, service: Service, request: PlacementRequest
+        self, pod: PodKey, service: Service, request: PlacementRequest, required_node: NodeId | None = None
     ) -> SuccessfulPlacement | Unplaceable:
         """Place a member on the node of its pod instance. The first member chooses that node for all."""
         capacity = self.reservations.ledger
         if pod not in self._pod_nodes:
             # This is the first member, so look for a node that meets the combined requirements of all members.
             members = self.view.pods.members[pod.stack, pod.pod]
-            pod_placement = capacity.place(merge_pod_request(request, members))
+            pod_request = merge_pod_request(request, members)
+            pod_placement: SuccessfulPlacement | Unplaceable | None = None
+            if container_node := required_node or self._find_pod_containers(pod):
+                pod_placement = capacity.place_on(container_node, replace(pod_request, has_container=True))
+            if pod_placement is None or (isinstance(pod_placement, Unplaceable) and required_node is None):
+                pod_placement = capacity.place(pod_request)
             if isinstance(pod_placement, Unplaceable):
                 return pod_placement
             # The node fits the whole pod. Replace that combined reservation with one placeholder per member, because
@@ -472,7 +550,17 @@ class TaskPlacer:
         guards = [plan.service_guard, node.unchanged_precondition]
         if missing_task.pod and missing_task.pod in self._pod_guards:
             guards.append(self._pod_guards[missing_task.pod])
-        step = build_write(task, None).with_preconditions(*guards)
+        stopped = missing_task.stopped_task
+        if stopped is not None and _fits_container(task, stopped):
+            # Another leader may have chosen a new task instead, so require that its id is still unused.
+            guards.append(RevisionPrecondition(TASKS + task.id, revision=0))
+            task = task.model_copy(update={"id": stopped.id, "resumptions": stopped.task.resumptions + 1})
+            write = build_write(task, stopped.stored)
+        else:
+            if stopped is not None:
+                guards.append(stopped.unchanged_precondition)  # another leader may have resumed it
+            write = build_write(task, None)
+        step = write.with_preconditions(*guards)
         return TaskCreation(missing_task, task, step.merge(volume_step), node)
 
     def _name_slot(self, plan: Plan, missing_task: MissingTask) -> str:
@@ -485,6 +573,13 @@ class TaskPlacer:
             # node's return from getting the same id.
             return f"node {node} up since {self.view.nodes[node].node.status_since}"
         return f"slot {slot}"
+
+
+def _fits_container(task: Task, stopped: TaskRecord) -> bool:
+    """Return whether a placed task can be the resumption of its replica's stopped task."""
+    old_task = stopped.task
+    has_same_resources = (task.node, task.volumes, task.devices) == (old_task.node, old_task.volumes, old_task.devices)
+    return has_same_resources and kept_containers.is_stop_confirmed(stopped)
 
 
 def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:

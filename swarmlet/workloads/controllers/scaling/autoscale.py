@@ -235,7 +235,7 @@ def _scaled_tasks(tasks: Iterable[Task], observed: ObservedState) -> Iterator[Sc
     for task in tasks:
         if observed.liveness(task.node) is Liveness.DEAD:
             continue  # the node's last reports are stale, and the task's load has moved to the other tasks
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         has_exited = status is not None and status.phase is Phase.EXITED
         if task.desired is DesiredTaskState.RUN and not has_exited:
             is_ready = status is not None and status.ready

@@ -68,7 +68,7 @@ def _running_tasks(state: ClusterState, service: ServiceId) -> list[Task]:
 
 
 def _is_ready(observed: ObservedState, task: Task) -> bool:
-    status = observed.status(task.node, task.id)
+    status = observed.status_of(task)
     return status is not None and status.ready
 
 

@@ -2,7 +2,7 @@
 
 A task is dead when it was told to stop and its node confirms that, is lost, or has not reported it for a while. A
 service keeps a few per slot for 15 minutes; a removed service keeps none. The newest task of a desired slot is always
-kept, because its successor's id is derived from it.
+kept, because its successor's id is derived from it. So is a task that will be resumed (see `kept_containers`).
 """
 
 from collections import defaultdict
@@ -11,6 +11,7 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES, StopCode
 from swarmlet.model.transaction import RevisionPrecondition
 from swarmlet.workloads.controllers.changes.steps import StopDecision
+from swarmlet.workloads.controllers.services.kept_containers import can_run_in_container
 from swarmlet.workloads.controllers.services.plan import ServicePlan
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import SlotKey, TaskRecord, slot_key
@@ -37,7 +38,15 @@ def expire_dead_tasks(view: ClusterView, plan: ServicePlan) -> None:
             if record is plan.newest_tasks[slot] and may_get_task_later:
                 # The id of the slot's next task is derived from this task's id, so keep it until that task exists.
                 continue
-            _expire_task(view, plan, record, recency_rank)
+            if not _may_be_resumed(plan, record):
+                _expire_task(view, plan, record, recency_rank)
+
+
+def _may_be_resumed(plan: ServicePlan, record: TaskRecord) -> bool:
+    """Return whether a dead task must stay, because this pass or a later one may resume it."""
+    if any(creation.vacancy.stopped_task is record for creation in plan.creations):
+        return True  # the creation writes this task, or requires it to be unchanged
+    return plan.is_kept(record) and can_run_in_container(record.task, plan.service)
 
 
 def _expire_task(view: ClusterView, plan: ServicePlan, record: TaskRecord, recency_rank: int) -> None:

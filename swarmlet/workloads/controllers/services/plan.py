@@ -19,7 +19,7 @@ from swarmlet.workloads.controllers.outcome import ProblemCollector
 from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
 from swarmlet.workloads.controllers.view.cluster import NO_RUN, ClusterView
 from swarmlet.workloads.controllers.view.pods import PodKey, is_pod_member
-from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, TaskRecord
+from swarmlet.workloads.controllers.view.task import ReplicaSlot, SlotKey, TaskRecord, slot_key
 from swarmlet.workloads.scheduler.filters import DISK_FAILED, ENGINE_DAMAGED
 
 
@@ -33,6 +33,8 @@ class MissingTask(Struct, frozen=True):
     """Whether the slot's existing task keeps running until the new task is ready."""
     evicted_task: TaskRecord | None = None
     """The evicted task that the new one replaces, if any."""
+    stopped_task: TaskRecord | None = None
+    """The replica's stopped task, which is resumed in its container if its node takes it (see `kept_containers`)."""
 
     @property
     def node(self) -> NodeId | None:
@@ -108,6 +110,8 @@ class ServicePlan(Plan, kw_only=True):
     desired_slots: list[SlotKey]
     """The slots that the service should have."""
     progress: RolloutProgress
+    kept_tasks: dict[SlotKey, list[TaskRecord]] = field(default_factory=dict)
+    """The stopped tasks whose containers are kept, for each replica that has no running task."""
     pending_evictions: list[TaskRecord] = field(default_factory=list)
     """Evicted tasks that must stop before they are replaced.
 
@@ -176,6 +180,10 @@ class ServicePlan(Plan, kw_only=True):
         """Yield the tasks of all slots (replicas)."""
         for slot in self.slots.values():
             yield from slot
+
+    def is_kept(self, record: TaskRecord) -> bool:
+        """Return whether a stopped task's container is kept for its replica."""
+        return record in self.kept_tasks.get(slot_key(record.task, self.service.spec.mode), ())
 
     def remove_stopping_tasks(self) -> None:
         """Remove the tasks that are planned to stop from their slots, and drop empty slots."""

@@ -25,7 +25,7 @@ from swarmlet.workloads.controllers.dependencies import (
     is_shutting_down,
     unmet_dependencies,
 )
-from swarmlet.workloads.controllers.services import eviction, rollout, silence
+from swarmlet.workloads.controllers.services import eviction, kept_containers, rollout, silence
 from swarmlet.workloads.controllers.services.plan import MissingTask, ServicePlan, replica_index
 from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_stuck_since_creation
 from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
@@ -133,6 +133,20 @@ def _plan_vacancies(
         plan.report.awaited.update(dependency_wait.dependency_names)
     elif exclusive_wait and len(plan.slots) < plan.desired_replicas:
         plan.report.add_message(exclusive_wait)
+    _assign_kept_tasks(view, plan)
+
+
+def _assign_kept_tasks(view: ClusterView, plan: ServicePlan) -> None:
+    """Give each vacancy the stopped task that it can resume, and postpone the vacancies that wait for theirs."""
+    vacancies = []
+    for vacancy in plan.vacancies:
+        stopped_task = kept_containers.select_container(plan.kept_tasks.get(vacancy.key, ()), vacancy.service)
+        wait = kept_containers.describe_wait(view, plan.service, stopped_task) if stopped_task else ""
+        if wait:
+            plan.report.add_message(wait)
+        else:
+            vacancies.append(replace(vacancy, stopped_task=stopped_task))
+    plan.vacancies = vacancies
 
 
 def _starts_earlier_revision(vacancy: MissingTask, plan: ServicePlan) -> bool:
@@ -199,22 +213,44 @@ def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan
         started_at=progress.rollout.started_at,
     )
 
+    plan.kept_tasks = _select_kept_tasks(view, plan)
     for record in lost.to_stop:
-        _stop_lost_task(plan, record)
+        _stop_lost_task(view, plan, record)
     if lost.keeping_slot:  # these tasks are not replaced yet, because their nodes may still return
         plan.report.add_message(silence.describe_awaited_tasks(view, service, lost.keeping_slot))
     return plan
 
 
-def _stop_lost_task(plan: ServicePlan, record: TaskRecord) -> None:
+def _select_kept_tasks(view: ClusterView, plan: ServicePlan) -> dict[SlotKey, list[TaskRecord]]:
+    """Return the stopped tasks to keep, for the replicas that the service will have when it runs again."""
+    service = plan.service
+    last_stopped = kept_containers.find_last_stopped(view, service)
+    if plan.is_global:
+        return last_stopped
+
+    # Index 0 is a slot left over from when the service was global.
+    indexes = [index for index, _ in last_stopped if index > 0]
+    if _has_fixed_indexes(view, service):
+        indexes = [index for index in indexes if index <= service.spec.replicas]
+    missing_count = max(0, service.spec.replicas - len(plan.slots))
+    return {(index, NO_NODE): last_stopped[index, NO_NODE] for index in indexes[:missing_count]}
+
+
+def _has_fixed_indexes(view: ClusterView, service: Service) -> bool:
+    """Return whether a pod or volumes tie the service's replicas to the lowest indexes (see `_scale_down`)."""
+    return bool(service.spec.template.pod) or service.id in view.volumes.pinned or service.id in view.volumes.writers
+
+
+def _stop_lost_task(view: ClusterView, plan: ServicePlan, record: TaskRecord) -> None:
     """Plan to stop a task whose node has failed or left, provided that the node has not returned by commit time."""
     has_node_left = record.node is not None and record.node.node.status is NodeStatus.LEFT
     reason = "node left" if has_node_left else "node lost"
     plan.stop_task(record, reason, plan.service_guard, record.node_unchanged_precondition)
 
-    # A global service has no replica on a lost node, so its task is deleted (`drop`) rather than marked as stopped. But
-    # a task with a lease (a time-limited permission to run) is kept, because a successor must wait for that to expire.
-    plan.stops[record.id].drop = plan.is_global and not record.task.template.needs_lease
+    # A global service has no replica on a lost node, so its task is deleted (`drop`) unless it can be resumed when the
+    # node returns. A task with a lease (a time-limited permission to run) stays, as a successor awaits its expiry.
+    may_resume = record.node is not None and kept_containers.can_resume_tasks(view)
+    plan.stops[record.id].drop = plan.is_global and not may_resume and not record.task.template.needs_lease
 
 
 def _list_desired_slots(view: ClusterView, service: Service) -> list[SlotKey]:
@@ -269,11 +305,10 @@ def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
     """Stop the tasks of a replicated service's surplus slots (replicas)."""
     slots = plan.slots.values()
     replicas = plan.desired_replicas
-    has_data_per_replica = plan.service.id in view.volumes.pinned or plan.service.id in view.volumes.writers
     if plan.service.spec.template.pod:
         # Tasks with the same replica index form one pod instance, so all services of a pod must keep the same indexes.
         surplus_slots = [slot for slot in slots if replica_index(slot) > replicas]
-    elif has_data_per_replica:
+    elif _has_fixed_indexes(view, plan.service):
         # Each replica index has its own data, so keep exactly the lowest indexes. If replica 3 were kept instead, its
         # eventual replacement would get the free index 1, and with it different data. Index 0 is a slot left over from
         # when the service was global.
@@ -281,10 +316,12 @@ def _scale_down(view: ClusterView, plan: ServicePlan) -> None:
     else:
         surplus_slots = _choose_slots_to_remove(slots, count=len(slots) - replicas)
 
+    # A sleeping service keeps its containers.
+    code = StopCode.OTHER if view.state.is_scaled_to_zero(plan.service.id) else StopCode.SCALED_DOWN
     # The choice assumes that the remaining tasks keep running. `if_others_stay` checks that again at commit time.
     for slot in surplus_slots:
         for record in slot:
-            plan.stop_task(record, "scaled down", plan.service_guard, if_others_stay=True)
+            plan.stop_task(record, "scaled down", plan.service_guard, if_others_stay=True, code=code)
     plan.remove_stopping_tasks()
 
 

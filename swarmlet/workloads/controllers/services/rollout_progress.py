@@ -28,12 +28,12 @@ from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import init_dependencies, is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
-from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy, compute_max_surge
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy, compute_max_surge
 from swarmlet.model.spec import CrashLoopAction
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.admission import AdmissionError, Initiator
 from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
-from swarmlet.workloads.controllers.services import revision_history, rollout
+from swarmlet.workloads.controllers.services import kept_containers, revision_history, rollout
 from swarmlet.workloads.controllers.services.canary_analysis import CanaryAnalysisRun, CanaryVerdict
 from swarmlet.workloads.controllers.services.rollout import (
     RolloutContext,
@@ -160,6 +160,8 @@ class RolloutProgress(Struct):
 
         failures = [] if is_done else self._list_failures(slots)
         policy = self.policy
+        if self._restarts_containers(slots):
+            policy = policy.model_copy(update={"order": UpdateOrder.STOP_FIRST})
         return RolloutContext(
             revision=self.service.value.revision,
             policy=policy,
@@ -173,6 +175,23 @@ class RolloutProgress(Struct):
             failed_task_ids=frozenset(failure.record.id for failure in failures),
             has_next_batch=any(not slot.updated for slot in slots),
         )
+
+    def _restarts_containers(self, slots: Collection[ReplicaSlot]) -> bool:
+        """Return whether the new revision can run in the old tasks' containers, which must stop for that.
+
+        That is so after a secret's rotation, or when only a linked service has changed. A service that allows no
+        unavailable replica gets new containers instead.
+        """
+        service = self.service.value
+        old_tasks = []
+        for slot in slots:
+            old_tasks += [record.task for record in slot.outdated if record.task.revision != service.revision]
+        if not old_tasks or not kept_containers.can_resume_tasks(self.view):
+            return False
+        if not service.spec.max_unavailable.count_for(self.desired_replicas):
+            return False
+        task_by_revision = {task.revision: task for task in old_tasks}
+        return all(kept_containers.can_run_in_container(task, service) for task in task_by_revision.values())
 
     def _may_fall_back(self) -> bool:
         """Return whether lost tasks may be replaced with the last healthy revision during the rollout."""

@@ -51,7 +51,7 @@ def may_have_upgraded_files(
         is_later_image = task.template.image != old_template.image and task.created_at >= last_old_image_at
         if not is_later_image or not may_have_started(observed, task):
             continue
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         was_never_ready = status is not None and status.never_ready
         if not (may_try_old_image and was_never_ready):
             return True
@@ -100,5 +100,5 @@ def _has_snapshot(state: ClusterState, service: Service) -> bool:
 
 def may_have_started(observed: ObservedState, task: Task) -> bool:
     """Return whether a task may have run. This is ruled out only if its node reports that it has never started."""
-    status = observed.status(task.node, task.id)
+    status = observed.status_of(task)
     return status is None or status.restarts > 0 or status.phase not in (Phase.PENDING, Phase.PULLING)

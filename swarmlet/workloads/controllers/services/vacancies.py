@@ -84,7 +84,10 @@ class VacancyFinder(Struct, frozen=True):
         # A scale-down may have kept a slot with a high index, such as slots 1 and 3 for two replicas. Slot 2 then looks
         # empty but must not be filled, so limit the result to the number of replicas that are really missing.
         missing_count = self.plan.desired_replicas - len(filled_slots) - len(stopping_keys)
-        return empty_keys[: max(0, missing_count)]
+        # For the same reason, a replica whose container is kept may have a high index. Such replicas come first.
+        kept_keys = [key for key in self.plan.kept_tasks if key not in filled_slots and key not in stopping_keys]
+        other_keys = [key for key in empty_keys if key not in self.plan.kept_tasks]
+        return sorted([*kept_keys, *other_keys][: max(0, missing_count)])
 
     def _slots_with_stopping_task(self) -> set[SlotKey]:
         """Return the empty slots whose last task is still shutting down, if the service's tasks must not overlap."""

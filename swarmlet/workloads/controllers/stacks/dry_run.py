@@ -71,9 +71,10 @@ class DryRun(Struct):
                 self._record_task_change(task_id, previous.value if previous else None)
 
     def _record_task_change(self, task_id: TaskId, previous: Task | None) -> None:
-        """Note whether the operation that was just applied has created the task or stopped it."""
+        """Note whether the operation that was just applied has created, resumed or stopped the task."""
         current = self.after.tasks.get(task_id)
-        if previous is None:
+        is_resumed = previous is not None and current is not None and current.value.resumptions > previous.resumptions
+        if previous is None or is_resumed:
             if current is not None:
                 self.created[task_id] = current.value
             return
@@ -261,6 +262,8 @@ def _converged_node(
 
 def _converged_status(task: Task, reported: TaskStatus | None, runs_once: bool, now: float) -> TaskStatus:
     """Return the status that a task reaches if all goes well."""
+    if reported is not None and reported.resumptions != task.resumptions:
+        reported = None
     if task.desired is DesiredTaskState.STOP:
         phase = Phase.STOPPED
     elif reported is not None and reported.phase is Phase.EXITED:
@@ -282,4 +285,5 @@ def _converged_status(task: Task, reported: TaskStatus | None, runs_once: bool, 
         health=health,
         exit_code=0 if phase is Phase.EXITED else None,
         changed_at=now,
+        resumptions=task.resumptions,
     )

@@ -1,8 +1,8 @@
 """Turn requests to stop, start and restart services into transactions, with Docker Compose's choice of services.
 
 A stop or restart raises the service's `incarnation`. The leader then stops the tasks of earlier incarnations,
-dependents first, and starts new ones in dependency order (see `dependencies`). The spec and the revision stay the same,
-so replica counts and volumes are kept, and a task that has completed runs again only if its service is named.
+dependents first, and resumes them in dependency order (see `dependencies` and `kept_containers`). The spec stays the
+same, so replica counts and volumes are kept, and a task that has completed runs again only if its service is named.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -163,11 +163,11 @@ def _rerun_exited_tasks(
 
         for stored in state.tasks_of(service.id):
             task = stored.value
-            status = observed.status(task.node, task.id)
+            status = observed.status_of(task)
             exit_code = status.exit_code if status and status.phase is Phase.EXITED else task.final_exit_code
             if exit_code is None or task.desired is not DesiredTaskState.RUN:
                 continue  # the task has not exited, or is already marked to stop
             # A successful task, such as a migration, is repeated only if the user names its service. Once the task is
-            # stopped, the next reconcile pass starts a new task in its place.
+            # stopped, the leader resumes it.
             if exit_code != 0 or is_named:
                 yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason="started again", stopped_at=now)

@@ -234,7 +234,7 @@ class ClusterView(Struct):
         """Join a stored task with its node, its reported status and its lease."""
         task = stored.value
         node = self.nodes.get(task.node)
-        status = observed.status(task.node, task.id)
+        status = observed.status_of(task)
         # A task that must never run twice runs under a lease, and is killed on its node when the lease ends.
         lease_end = leases.expiry_of(task.id) if task.template.needs_lease else 0.0
         has_lease_ended = lease_end <= self.now

@@ -81,7 +81,7 @@ def _find_certain_stop_time(inputs: ReconcileInput, task: Task) -> float | None:
 
     The result is 0.0 if the task is known to have stopped, and may be in the future, as when a lease has yet to expire.
     """
-    status = inputs.observed.status(task.node, task.id)
+    status = inputs.observed.status_of(task)
     is_exit_stored = task.final_exit_code is not None or task.outcome in (TaskOutcome.SUCCEEDED, TaskOutcome.FAILED)
     is_reported_exited = status is not None and status.phase is Phase.EXITED
     if is_exit_stored or is_reported_exited:

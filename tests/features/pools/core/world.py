@@ -184,7 +184,7 @@ class World:
 
     def _run_task(self, task: Task, status: TaskStatus | None) -> TaskStatus:
         phase = Phase.RUNNING if task.desired is DesiredTaskState.RUN or self.frozen_tasks else Phase.STOPPED
-        if status is not None and status.phase is phase:
+        if status is not None and (status.phase, status.resumptions) == (phase, task.resumptions):
             return status
         while task.volumes and phase is Phase.RUNNING:
             step = build_provisioning(self.state, task.node, task.id, self.time.now, ())
@@ -192,6 +192,7 @@ class World:
                 break
         return TaskStatus(
             task=task.id,
+            resumptions=task.resumptions,
             service=task.service,
             revision=task.revision,
             phase=phase,

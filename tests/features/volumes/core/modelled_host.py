@@ -131,8 +131,15 @@ class Host:
                 self.containers[task.id] = Container(task)
         for task in (*tasks.values(), *(container.task for container in self.containers.values())):
             phase = Phase.RUNNING if task.id in self.containers else Phase.PENDING if task.may_start else Phase.STOPPED
-            if task.id not in self.agent.statuses or self.agent.statuses[task.id].phase is not phase:
-                status = TaskStatus(task=task.id, service=task.service, revision=task.revision, phase=phase)
+            before = self.agent.statuses.get(task.id)
+            if before is None or (before.phase, before.resumptions) != (phase, task.resumptions):
+                status = TaskStatus(
+                    task=task.id,
+                    service=task.service,
+                    revision=task.revision,
+                    phase=phase,
+                    resumptions=task.resumptions,
+                )
                 self.agent.statuses[task.id] = status
         for id_ in self.agent.statuses.keys() - tasks.keys() - self.containers.keys():
             del self.agent.statuses[id_]

@@ -99,7 +99,7 @@ def test_an_init_service_runs_before_each_new_revision_and_the_old_one_serves_me
         cluster.reconcile()
         cluster.nodes_act()
         assert images(cluster) == {"web:1"}
-    assert migration(cluster).id != first.id
+    assert (migration(cluster).id, migration(cluster).resumptions) == (first.id, 1)
 
     cluster.publish(migration(cluster), Phase.EXITED, exit_code=0)
     cluster.settle()
@@ -185,7 +185,7 @@ def test_redeploy_reruns_a_failed_init_service() -> None:
     end_migration(cluster)
     cluster.settle()
 
-    assert migration(cluster).id != failed.id
+    assert (migration(cluster).id, migration(cluster).resumptions) == (failed.id, failed.resumptions + 1)
     assert images(cluster) == {"web:2"}
 
 
@@ -245,7 +245,7 @@ def test_failed_optional_dependency_does_not_block() -> None:
     assert len(other.tasks()) == 1
 
 
-def test_dependents_with_restart_are_replaced_once_the_new_dependency_is_ready() -> None:
+def test_dependents_with_restart_are_restarted_once_the_new_dependency_is_ready() -> None:
     def spec(version: str, restart: bool = True) -> StackSpec:
         app = a_service(template=a_template("app"), depends_on={"db": HEALTHY})
         app = app.model_copy(update={"restarts_with": ("db",) if restart else ()})
@@ -262,7 +262,7 @@ def test_dependents_with_restart_are_replaced_once_the_new_dependency_is_ready()
     assert [task.id for task in cluster.running()] == [before.id]
     cluster.settle()
     (after,) = cluster.ready()
-    assert after.id != before.id
+    assert (after.id, after.resumptions) == (before.id, 1)
     assert declared_revision(after.template) == declared_revision(before.template)
 
     cluster.deploy(spec("2", restart=False))
@@ -270,7 +270,7 @@ def test_dependents_with_restart_are_replaced_once_the_new_dependency_is_ready()
     (kept,) = cluster.ready()
     cluster.deploy(spec("3", restart=False))
     cluster.settle()
-    assert [task.id for task in cluster.ready()] == [kept.id]
+    assert cluster.ready() == [kept]
 
 
 def test_failed_init_service_is_not_itself_rolled_back() -> None:
@@ -362,7 +362,7 @@ def test_update_waits_for_a_database_that_is_away(is_migrated: bool, database: s
     if is_migrated:
         end_migration(cluster)
     cluster.settle()
-    before = {task.id for task in cluster.tasks(dependent)}
+    before = {(task.id, task.resumptions) for task in cluster.tasks(dependent)}
 
     cluster.deploy(a_stack_with_database("2", database, is_migrated=is_migrated))
     for second in range(20):
@@ -370,8 +370,8 @@ def test_update_waits_for_a_database_that_is_away(is_migrated: bool, database: s
             cluster.publish(cluster.running(DB)[0], Phase.STARTING)
         cluster.reconcile()
         if not any(task.template.image == f"web:{database}" for task in cluster.ready(DB)):
-            assert {task.id for task in cluster.tasks(dependent)} <= before
+            assert {(task.id, task.resumptions) for task in cluster.tasks(dependent)} <= before
         cluster.nodes_act()
         cluster.now += 1
 
-    assert {task.id for task in cluster.running(dependent)} - before
+    assert {(task.id, task.resumptions) for task in cluster.running(dependent)} - before

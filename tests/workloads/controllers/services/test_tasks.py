@@ -306,7 +306,7 @@ def test_the_last_task_of_a_desired_slot_is_kept_until_it_has_a_successor() -> N
     cluster.settle()
     (dead,) = cluster.tasks()
 
-    cluster.set_liveness("n1", Liveness.ALIVE)
+    cluster.add_node("n2")
     cluster.settle()
 
     assert [task.id != dead.id for task in cluster.ready()] == [True]

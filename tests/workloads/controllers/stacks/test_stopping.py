@@ -88,7 +88,7 @@ def test_dependents_stop_first_and_start_last_and_the_init_service_does_not_run_
     assert cluster.settle().problems == {}
     request(cluster, START)
     assert record_phases(cluster) == STARTING
-    assert len(cluster.tasks(MIGRATE)) == 1
+    assert [task.resumptions for task in cluster.tasks(MIGRATE)] == [0]
 
 
 @pytest.mark.parametrize("actions", [(RESTART,), (STOP, START)])
@@ -120,7 +120,7 @@ def test_a_completed_service_runs_again_if_it_is_named() -> None:
     cluster = running(a_shop())
     apply(cluster, START, "migrate")
 
-    assert len(cluster.tasks(MIGRATE)) == 2
+    assert [(task.resumptions, task.final_exit_code) for task in cluster.running(MIGRATE)] == [(1, None)]
 
 
 def test_stopping_an_unfinished_init_service_does_not_release_its_dependents() -> None:
