@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import ConvertibleMapping, key
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.scalars import (
@@ -100,9 +101,9 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
     """For `hook`: a shell command that writes a consistent dump to standard output."""
     load = key(_read_hook_command, "")
     """For `hook`: a shell command that waits for the server, and loads a dump from standard input."""
-    exclusions = key(_read_exclusions, (), name="exclude")
+    exclusions = key(_read_exclusions, (), name="exclude", empty=EmptyRule.COLLECTION)
     """Files and directories to leave out. A name matches anywhere, a path from the volume's root. `*` is a wildcard."""
-    keep = key(RetentionFields.read, _DEFAULT_POLICY.keep)
+    keep = key(RetentionFields.read, _DEFAULT_POLICY.keep, empty=EmptyRule.COLLECTION)
     """The backups to keep. All others are deleted after a successful backup."""
     test = key(one_of(*RestoreTestMode), _DEFAULT_POLICY.test)
     """What a test restore does: `start` the services on the restored data (the default), only compare the `files`, or

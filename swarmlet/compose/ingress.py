@@ -1,8 +1,9 @@
 """Derive a stack's HTTP ingress routes from `x-swarmlet: ingress` or else from Traefik labels.
 
 Problems in `x-swarmlet: ingress` are errors. Problems in labels (`proxy_labels`) are only warnings, because the labels
-were written for another program; the routes that they affect deny all requests. Caddy labels are errors, unless the
-user's own proxy reads them: they are not translated, and may hold a route's only access rules.
+were written for another program; the routes that they affect deny all requests. An empty label is an error, since a
+route without its middlewares would be open. Caddy labels are errors, unless the user's own proxy reads them: they are
+not translated, and may hold a route's only access rules.
 """
 
 import re
@@ -12,13 +13,15 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.compose.parse_context import ParseContext, compose_error_at, suggest_closest
+from swarmlet.compose.empty_values import empty_value_error, has_lost_variable
+from swarmlet.compose.parse_context import ComposeError, ParseContext, compose_error_at, suggest_closest
 from swarmlet.compose.proxy_labels import traefik
-from swarmlet.compose.proxy_labels.common import HostAndPath, Label, LabelledRoute
+from swarmlet.compose.proxy_labels.common import HostAndPath, Label, LabelledRoute, is_emptied
+from swarmlet.compose.proxy_labels.middlewares import FALSE
 from swarmlet.compose.proxy_labels.precedence import resolve_precedence
 from swarmlet.compose.scalars import name_value_pairs
 from swarmlet.compose.service.ingress import HTTP_PORT, ROUTES_MAX, choose_http_port, is_caddy_label, is_proxy_label
-from swarmlet.compose.service.service import ParsedService
+from swarmlet.compose.service.service import ParsedService, ServiceFields
 from swarmlet.compose.yaml_nodes import Node
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpMiddleware, HttpRoute, SharedMiddleware
@@ -28,10 +31,6 @@ M = TypeVar("M", bound=HttpMiddleware)
 Services = Mapping[str, ParsedService]
 _PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 _HTTP_PORTS = frozenset({80, 443})
-PROXY_CONFIGURATION_WARNING = (
-    "routes come from labels, but the proxy's own configuration (traefik.yml) is not read: "
-    "repeat its access rules in 'x-swarmlet: middlewares'"
-)
 _CADDY_LABELS_ERROR = (
     "Caddy labels are not supported. Replace them with routes in 'x-swarmlet: ingress', and repeat every access rule "
     "there ('basic_auth', 'forward_auth', 'allow_from')"
@@ -56,6 +55,21 @@ def add_ingress_routes(
     for name, service in services.items():
         collector.check_canary_analysis(name, service)
     return {name: collector.apply_routes(name, service) for name, service in services.items()}
+
+
+def has_unread_access_rules(fields: ServiceFields, spec: ServiceSpec) -> bool:
+    """Return whether a service's routes may lack access rules that were written for another proxy.
+
+    Routes from labels lack those in Traefik's own configuration. Routes in `x-swarmlet.ingress` replace the labels, and
+    so may lack the labels' rules, unless each of them has a rule of its own.
+    """
+    policies = [policy for _, policy in spec.served_routes if policy.is_proxied]
+    if not policies or not fields.extension.has_key("ingress"):
+        return bool(policies)
+    labels = _proxy_labels(fields)
+    has_labelled_rules = any(is_caddy_label(label.name) or ".middlewares" in label.name.lower() for label in labels)
+    has_open_route = any(not (policy.restricts_clients or policy.middlewares) for policy in policies)
+    return has_labelled_rules and has_open_route
 
 
 class _RouteCollector:
@@ -159,14 +173,11 @@ class _RouteCollector:
         """Reject Caddy labels, or warn that they are left to the user's own proxy."""
         # A service with `x-swarmlet: ingress` is checked too, since its routes may lack the labels' access rules.
         for service in self._services.values():
-            caddy_labels = [label for label in _proxy_labels(service) if is_caddy_label(label.name)]
+            caddy_labels = [label for label in _proxy_labels(service.fields) if is_caddy_label(label.name)]
             if not caddy_labels:
                 continue
             if self._own_proxy:
-                message = (
-                    f"labels for Caddy are left to {self._own_proxy}, which publishes the HTTP ports. "
-                    "They do not protect routes in 'x-swarmlet: ingress'"
-                )
+                message = f"labels for Caddy are left to {self._own_proxy}, which publishes the HTTP ports"
                 self._context.warn(caddy_labels[0].node, message)
             elif self._context.inputs.proxy is None:
                 # None means unknown: the CLI, unlike an agent, cannot tell whether another stack runs a proxy.
@@ -180,6 +191,8 @@ class _RouteCollector:
         services = self._services
         warn = self._context.warn
         labels_by_service = _collect_traefik_labels(services)
+        for labels in labels_by_service.values():
+            self._reject_empty_labels(labels)
 
         if self._own_proxy:
             explanation = "which publishes the HTTP ports: without it, every node serves ingress itself"
@@ -203,16 +216,25 @@ class _RouteCollector:
             else:
                 candidates.append(replace(route, problem=f"the service {blockers[route.service]}"))
 
-        routes = resolve_precedence(candidates, warn)
-        proxied_routes = [route for route in routes if route.policy.is_proxied]
-        if proxied_routes:
-            warn(proxied_routes[0].node, PROXY_CONFIGURATION_WARNING)
-        for route in routes:
+        for route in resolve_precedence(candidates, warn):
             self._add_labelled_route(route, route.service, services[route.service])
         for name, labels in labels_by_service.items():
             # Too many routes are an error, because dropping some could leave their paths unprotected.
             if len(self._routes[name]) > ROUTES_MAX:
                 self._context.report_error(labels[0].node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
+
+    def _reject_empty_labels(self, labels: Sequence[Label]) -> None:
+        """Record an error for each of a service's Traefik labels that is empty or lacks a part."""
+        if any(label.name.lower() == "traefik.enable" and label.value in FALSE for label in labels):
+            return
+        for label in filter(is_emptied, labels):
+            # The user's own proxy may accept an empty label, so only one that the file does not provide for is refused.
+            if self._own_proxy and not has_lost_variable(label.node):
+                continue
+            error = empty_value_error(label.node, may_be_optional=bool(self._own_proxy))
+            # The path of an item in a list of labels has only an index.
+            key_path = error.key_path if error.key_path.endswith(label.name) else f"{error.key_path} ({label.name})"
+            self._context.diagnostics.report_error(ComposeError(error.place, key_path, error.message))
 
     def _add_labelled_route(self, labelled_route: LabelledRoute, name: str, service: ParsedService) -> None:
         """Add a route that comes from Traefik labels, choosing its port. Conflicts are only warnings."""
@@ -291,7 +313,7 @@ def _is_proxy(service: ParsedService) -> bool:
 
 
 def _traefik_labels(service: ParsedService) -> list[Label]:
-    return [label for label in _proxy_labels(service) if not is_caddy_label(label.name)]
+    return [label for label in _proxy_labels(service.fields) if not is_caddy_label(label.name)]
 
 
 def _collect_traefik_labels(services: Services) -> dict[str, list[Label]]:
@@ -305,9 +327,8 @@ def _collect_traefik_labels(services: Services) -> dict[str, list[Label]]:
     return labels_by_service
 
 
-def _proxy_labels(service: ParsedService) -> list[Label]:
+def _proxy_labels(keys: ServiceFields) -> list[Label]:
     """Return a service's Traefik and Caddy labels from `deploy.labels`, `label_file` and `labels`."""
-    keys = service.fields
     labels_node = keys.node_for_key("labels")
     label_file_node = keys.node_for_key("label_file")
 

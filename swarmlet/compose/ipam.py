@@ -7,6 +7,7 @@ subnets, if any are declared, and must be unique within the network.
 from collections.abc import Collection
 from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import ComposeMapping, ignored_key, key, list_key
 from swarmlet.compose.normalization import short_or_long_syntax_getter
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
@@ -39,7 +40,7 @@ def _subnet(node: Node, context: ParseContext) -> IPv4Network | None:
 class IpamPool(ComposeMapping):
     """One address pool in a Compose network's `ipam.config` (IP address management)."""
 
-    subnet = key(_subnet, None)
+    subnet = key(_subnet, None, empty=EmptyRule.ABSENT)
     """The subnet for static IPs. Task IPs still come from each node's range."""
     ip_range = ignored_key(f"has {_NO_EFFECT_REASON}")
     gateway = ignored_key("has no effect, a task reaches its node by 'host-gateway' in extra_hosts")
@@ -50,7 +51,9 @@ class Ipam(ComposeMapping):
     """The keys of a network's `ipam` (IP address management) section."""
 
     driver = ignored_key(f"has {_NO_EFFECT_REASON}")
-    config = list_key(IpamPool, nullable=True, item_identity=short_or_long_syntax_getter("subnet"))
+    config = list_key(
+        IpamPool, nullable=True, item_identity=short_or_long_syntax_getter("subnet"), empty=EmptyRule.COLLECTION
+    )
     """A list of subnets."""
     options = ignored_key(f"have {_NO_EFFECT_REASON}")
 

@@ -6,9 +6,9 @@
 
 A `ComposeMapping` subclass describes a mapping with fixed keys, and an instance holds the parsed values
 (`healthcheck.interval`). All values are parsed on construction. An invalid value is recorded as an error and replaced
-by its default. Unknown and unsupported keys are reported too, so nothing is dropped silently. As in Compose, an empty
-string (`user: ${RUN_AS:-}`) counts as an absent key. `KEYS` indexes all declarations by path, and `scripts/docs`
-generates the Compose reference from it. Each supported key therefore needs a docstring, written for users.
+by its default. Unknown and unsupported keys are reported too, so nothing is dropped silently. An empty value is an
+error unless the key opts in (`empty_values`). `KEYS` indexes all declarations by path, and `scripts/docs` generates the
+Compose reference from it. Each supported key therefore needs a docstring, written for users.
 """
 
 import re
@@ -21,9 +21,18 @@ from typing import Any, ClassVar, Generic, Self, TypedDict, TypeVar, Unpack, cas
 
 from msgspec import Struct, field
 
+from swarmlet.compose.empty_values import (
+    EmptyRule,
+    counts_as_absent,
+    empty_value_error,
+    find_refused_parts,
+    has_empty_variable,
+    is_empty_string,
+)
+from swarmlet.compose.normalization import scalar_text
 from swarmlet.compose.parse_context import ComposeError, ParseContext, compose_error_at
 from swarmlet.compose.scalars import expect_mapping, expect_sequence, string
-from swarmlet.compose.yaml_nodes import Mapping, MappingEntry, Node, Scalar, Sequence, SourceLocation, is_null
+from swarmlet.compose.yaml_nodes import Mapping, MappingEntry, Node, Sequence, SourceLocation, is_null, walk_tree
 from swarmlet.errors import quote_for_message
 from swarmlet.model.frozen import FrozenModel
 
@@ -44,6 +53,9 @@ SUGGESTED_KEYS_MAX = 8
 _ABSENT = Mapping(SourceLocation("", 0, 0), "", ())
 """The empty mapping that is parsed in place of an absent nested section."""
 _EXTENSION_PATH = re.compile(r"((services|volumes)\..+\.)?x-swarmlet(\.|$)")
+_MISPLACED_EXTENSION = (
+    "would be ignored here with all its settings, write 'x-swarmlet' directly below a service or a top-level volume"
+)
 
 
 def _return_none(*_: object) -> Any:
@@ -65,8 +77,8 @@ class KeyOptions(TypedDict, total=False):
     """The Compose key, if the attribute is named differently (for Python, or to match a model field)."""
     nullable: bool
     """Treat a null value as an absent key."""
-    keep_empty_string: bool
-    """Treat an empty string as an explicit empty value, not as an absent key."""
+    empty: EmptyRule
+    """The empty values that the key accepts. Default: none."""
     normalize: Callable[[Node], Node]
     """Converts alternative syntaxes to the one used for merging (see `files.merging`)."""
     replace_if: Callable[[Node, Node], bool]
@@ -100,6 +112,12 @@ class ComposeKey(Struct, Generic[T], eq=False):
     def is_required(self) -> bool:
         """Whether a mapping must have this key. Only required keys are declared with an example."""
         return self.example is not None
+
+    @property
+    def empty_rule(self) -> EmptyRule:
+        """The empty values that this key accepts. A key that is ignored or rejected has nothing to lose."""
+        default = EmptyRule.REFUSED if self.support is KeySupport.SUPPORTED else EmptyRule.ABSENT
+        return self.options.get("empty", default)
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = self.options.get("name", name)
@@ -199,7 +217,7 @@ class ComposeMapping:
         for name, node in self._nodes.items():
             key = self.keys[name]
             try:
-                self._values[name] = key.read(node, self.parse_context)
+                self._values[name] = self._read_value(key, node)
             except ComposeError as error:
                 # The error of a required key is raised below instead.
                 if not key.is_required:
@@ -210,6 +228,24 @@ class ComposeMapping:
                 message = f"has no {quote_for_message(name)}, write '{name}: {key.example}'"
                 raise errors.get(name) or self.missing_key_error(message)
 
+    def _read_value(self, key: ComposeKey[T], node: Node) -> T:
+        """Parse a key's value. Raises `ComposeError` if it is invalid, or has an empty part that the key refuses."""
+        context = self.parse_context
+        has_nested_keys = "nested_fields" in key.options
+        empty_parts = [] if context.is_inactive else list(find_refused_parts(node, key.empty_rule, has_nested_keys))
+        if not empty_parts:
+            return key.read(node, context)
+
+        # The reader may have better advice, but would not name a variable.
+        if not any(map(has_empty_variable, empty_parts)):
+            key.read(node, context)
+        reported_places = {error.place for error in context.diagnostics.errors()}
+        is_optional = key.empty_rule is EmptyRule.OPTIONAL
+        for part in empty_parts:
+            if part.place not in reported_places:
+                context.diagnostics.report_root_cause(empty_value_error(part, may_be_optional=is_optional))
+        raise next(error for error in context.diagnostics.errors() if error.place == empty_parts[0].place)
+
     def _accept_entry(self, entry: MappingEntry) -> ComposeKey[Any] | None:
         """Return the entry's key declaration, or None if the entry is to be skipped."""
         key = self.keys.get(entry.key)
@@ -219,22 +255,23 @@ class ComposeMapping:
             is_inside_swarmlet_section = _EXTENSION_PATH.match(self.node.path)
             if not is_extension_key or is_inside_swarmlet_section:
                 raise compose_error_at(entry, f"unknown key, {_unknown_key_hint(entry.key, self.keys)}")
-            if "x-swarmlet" in self.keys and _is_misspelt_extension(entry.key):
+            if not _looks_like_extension(entry.key):
+                return None
+            if "x-swarmlet" in self.keys:
                 raise compose_error_at(entry, "would be ignored with all its settings, write 'x-swarmlet' instead")
-            if entry.key == "x-swarmlet":
-                self.parse_context.warn(entry, "has no effect here, write it inside of a service or a top-level volume")
-            return None
+            raise compose_error_at(entry, _MISPLACED_EXTENSION)
 
-        # An empty string, often from an unset variable, counts as an absent key.
-        # An unquoted (`plain`) scalar without text is not a string but YAML's null.
-        is_empty_string = isinstance(entry.value, Scalar) and not entry.value.text and not entry.value.plain
-        if is_empty_string and not key.options.get("keep_empty_string"):
+        if counts_as_absent(entry.value, key.empty_rule):
+            return None
+        # A service that its profiles leave out is not deployed, so its variables need not be set.
+        if self.parse_context.is_inactive and is_empty_string(entry.value):
             return None
         if is_null(entry.value) and key.options.get("nullable"):
             return None
         if key.support is KeySupport.WARNED:
             self.parse_context.warn(entry, key.why)
             _check_nested_keys(entry.value, key.parts, self.parse_context)
+            reject_nested_extension(entry.value, self.parse_context)
         if key.support is KeySupport.REFUSED:
             raise compose_error_at(entry, f"not supported by swarmlet (yet), {key.why}")
         return key
@@ -340,6 +377,20 @@ def ignored_key(
     )
 
 
+def restriction_reader(restricting: str, remedy: str) -> Callable[[Node], None]:
+    """Return a reader for an ignored key that rejects the values with which Docker would restrict a service.
+
+    `restricting` is the pattern of those values, and `remedy` tells the user what to write instead.
+    """
+
+    def read(node: Node) -> None:
+        if re.fullmatch(restricting, scalar_text(node), re.DOTALL):
+            problem = "is not supported by swarmlet (yet), and the service would run without that restriction"
+            raise compose_error_at(node, f"{quote_for_message(scalar_text(node))} {problem}: {remedy}")
+
+    return read
+
+
 def unsupported_key(why: str, parts: str = "") -> ComposeKey[Any]:
     """Declare a key that is rejected. `why` tells the user what to write instead."""
     return ComposeKey(why, KeySupport.REFUSED, parts=tuple(parts.split()))
@@ -419,8 +470,17 @@ def _check_nested_keys(node: Node, parts: tuple[str, ...], context: ParseContext
                 context.report_error(entry, message)
 
 
-def _is_misspelt_extension(name: str) -> bool:
-    """Return whether an `x-…` key looks like a typo of `x-swarmlet`. `x-swarm` and `x-swarmlet-…` do not count."""
+def reject_nested_extension(ignored_value: Node, context: ParseContext) -> None:
+    """Report each `x-swarmlet` that is indented into a value which has no effect."""
+    for node in walk_tree(ignored_value):
+        entries = node.entries if isinstance(node, Mapping) else ()
+        for entry in entries:
+            if entry.key.startswith("x-") and _looks_like_extension(entry.key):
+                context.report_error(entry, _MISPLACED_EXTENSION)
+
+
+def _looks_like_extension(name: str) -> bool:
+    """Return whether an `x-…` key is `x-swarmlet` or a typo of it. `x-swarm` and `x-swarmlet-…` do not count."""
     return not name.startswith("x-swarmlet-") and bool(get_close_matches(name.lower(), ["x-swarmlet"], cutoff=0.85))
 
 

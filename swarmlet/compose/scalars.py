@@ -11,6 +11,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from msgspec import Struct
 
+from swarmlet.compose.empty_values import empty_value_error
 from swarmlet.compose.normalization import assignments_to_mapping
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.yaml_nodes import INTEGER, Mapping, Node, Scalar, Sequence, YamlKind, is_null
@@ -50,7 +51,7 @@ def string(node: Node) -> str:
     """Parse a non-empty string."""
     value = parse_possibly_empty_string(node)
     if not value:
-        raise compose_error_at(node, "is empty, write a value or remove the key")
+        raise empty_value_error(node)
     return value
 
 

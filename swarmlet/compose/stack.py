@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 
 from swarmlet.compose.files.assembly import StackAssembler
-from swarmlet.compose.ingress import add_ingress_routes
+from swarmlet.compose.ingress import add_ingress_routes, has_unread_access_rules
 from swarmlet.compose.keys import read_named_entries
 from swarmlet.compose.normalization import scalar_text
 from swarmlet.compose.parse_context import (
@@ -97,6 +97,8 @@ class ParsedStack:
     """Where each service's `image` is written."""
     unset_variables: frozenset[str] = frozenset()
     """The names of the variables that the files use without a default, and that are not set."""
+    services_with_unread_rules: Collection[str] = ()
+    """The services whose routes may lack access rules that were written for another proxy."""
 
     @property
     def spec(self) -> StackSpec:
@@ -201,8 +203,11 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         parsed_services, specs, builds = _parse_stack_services(tree, assembler, context)
     rehearsal_overrides = {}
     image_places = {}
-    for service_name in specs:
+    services_with_unread_rules = []
+    for service_name, spec in specs.items():
         fields = parsed_services[service_name].fields
+        if has_unread_access_rules(fields, spec):
+            services_with_unread_rules.append(service_name)
         if rehearsal := fields.extension.rehearsal:
             rehearsal_overrides[service_name] = rehearsal
         if image_node := fields.node_for_key("image"):
@@ -222,6 +227,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         content_sources=context.content_sources,
         rehearsal_overrides=rehearsal_overrides,
         image_places=image_places,
+        services_with_unread_rules=tuple(services_with_unread_rules),
         unset_variables=frozenset(diagnostics.unset_variables),
     )
 

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from swarmlet.compose.backups import BackupFields, DeclaredPolicy, check_stack_settings, read_backup
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.ipam import Ipam
 from swarmlet.compose.keys import (
     EMPTY,
@@ -29,6 +30,7 @@ from swarmlet.compose.keys import (
     nested_key,
     read_named_entries,
     required_key,
+    restriction_reader,
     unparsed_key,
     unsupported_key,
 )
@@ -74,6 +76,11 @@ from swarmlet.model.volumes import VOLUME_COPIES_MAX, VolumeClass, VolumeOptions
 FILE_BYTES_MAX = VALUE_BYTES_MAX
 _DEFAULT_VOLUME_OPTIONS = VolumeOptions()
 _DRIVER_OPTIONS = ("type", "device", "o")
+_HARMLESS_NETWORK_OPTION = re.compile(
+    r"(driver\.mtu|bridge\.name|bridge\.default_bridge|container_iface_prefix|parent|(mac|ip)vlan_mode|ipvlan_flag)=.*"
+    r"|(bridge\.enable_icc|bridge\.enable_ip_masquerade)=(?i:true|1)|enable_ipv6=.*|bridge\.host_binding_ipv4=0\.0\.0\.0"
+    r"|encrypted=.*"  # traffic between nodes is always encrypted
+)
 _BIND_OPTIONS = frozenset({"bind", "rbind"})
 """Mount options (`o`) that make `device` a path. As in Compose, a relative path starts at the Compose file."""
 
@@ -81,7 +88,7 @@ _BIND_OPTIONS = frozenset({"bind", "rbind"})
 class ExternalNameFields(ComposeMapping):
     """The legacy long form of `external`, which is `external: {name: NAME}`."""
 
-    name = key(string, "")
+    name = key(string, "", empty=EmptyRule.OPTIONAL)
     """The older syntax for `external: true` with `name`."""
 
 
@@ -160,7 +167,7 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     """How often a btrfs volume gets a point in time. The shortest in the stack applies. Default: 1m."""
     keep_snapshots_s = key(duration, _DEFAULT_VOLUME_OPTIONS.keep_snapshots_s, name="keep_snapshots")
     """For how long a thinned series of them is kept. The longest applies. Default: 24h. `0s` takes none."""
-    declared_backup = key(read_backup, None, name="backup", nested_fields=BackupFields)
+    declared_backup = key(read_backup, None, name="backup", nested_fields=BackupFields, empty=EmptyRule.COLLECTION)
     """Settings for its stack's [backups](../guides/backups.md). `schedule`, `time_zone`, `repository`, `keep`, `test`
     and `test_interval` apply to the whole stack. `false` leaves this volume out.
     """
@@ -196,22 +203,24 @@ def _check_volume_name(node: Node, name: str) -> str:
 class VolumeFields(ExternalResourceFields):
     """The keys of a top-level volume declaration."""
 
-    name = key(lambda node: _check_volume_name(node, string(node)), "")
+    name = key(lambda node: _check_volume_name(node, string(node)), "", empty=EmptyRule.OPTIONAL)
     """The volume's name in the cluster. Default: STACK_KEY. With `{{.Task.Slot}}`, each replica has its own volume."""
     external = key(_read_external, None, nested_fields=ExternalNameFields)
     """`true` uses the name as written, without the stack prefix.
 
     The volume must exist: make it with `swarmlet volume create` or `swarmlet volume import`.
     """
-    driver = key(one_of("local"), "local")
+    driver = key(one_of("local"), "local", empty=EmptyRule.ABSENT)
     """`local` only."""
-    driver_opts = key(_read_driver_options, EMPTY, rebase_path=rebase_mount_source, path_suffix=".*")
+    driver_opts = key(
+        _read_driver_options, EMPTY, rebase_path=rebase_mount_source, path_suffix=".*", empty=EmptyRule.OPTIONAL
+    )
     """The `type`, `device` and `o` of mount(8), such as `nfs`, `:/export/data` and `addr=10.0.0.5`. A network file
     system gives every node the same data. With `bind` in `o`, the device is a [host path](#host-paths), which may be
     relative. `o` is stored encrypted.
     """
     labels = ignored_key("have no effect: a volume is created on its node when a task first needs it, without labels")
-    options = key(VolumeExtensionFields.read, None, name="x-swarmlet")
+    options = key(VolumeExtensionFields.read, None, name="x-swarmlet", empty=EmptyRule.COLLECTION)
     """Swarmlet's settings for the volume."""
 
     def check(self) -> None:
@@ -258,14 +267,27 @@ def read_volumes(node: Node, context: ParseContext) -> MappingOf[str, DeclaredVo
     }
 
 
+def _check_network_options(node: Node) -> None:
+    """Reject each option of a network's driver that may restrict its traffic, such as `enable_icc: false`."""
+    for pair in name_value_pairs(node) if isinstance(node, Mapping) else ():
+        option = f"{pair.name}={pair.value or ''}"
+        if not _HARMLESS_NETWORK_OPTION.fullmatch(option.removeprefix("com.docker.network.")):
+            problem = "is not supported by swarmlet (yet), and may restrict the network"
+            remedy = "remove it, and write 'internal', 'allow_from' or an address in 'ports' instead"
+            raise compose_error_at(pair.node, f"{quote_for_message(option)} {problem}: {remedy}")
+
+
 class NetworkFields(ExternalResourceFields):
     """The keys of a top-level network declaration."""
 
-    name = key(string, "")
+    name = key(string, "", empty=EmptyRule.OPTIONAL)
     """The network's full name. Default: `STACK_NETWORK`. Stacks that use the same full name share the network."""
-    driver = ignored_key("has no effect, networks span all nodes")
-    driver_opts = ignored_key("have no effect, networks span all nodes")
-    ipam = nested_key(Ipam, nullable=True)
+    driver = ignored_key(
+        "has no effect, networks span all nodes",
+        reader=restriction_reader("(?!(bridge|overlay|macvlan|ipvlan|host)$).+", "write 'internal: true' or remove it"),
+    )
+    driver_opts = ignored_key("have no effect, networks span all nodes", reader=_check_network_options)
+    ipam = nested_key(Ipam, nullable=True, empty=EmptyRule.COLLECTION)
     """The network's address settings."""
     external = key(_read_external, None, nested_fields=ExternalNameFields)
     """Use the name without the stack prefix. The network need not exist."""
@@ -296,6 +318,8 @@ def read_networks(node: Node, context: ParseContext) -> MappingOf[str, str]:
         name = fields.name or default_name
         if not name.isprintable():
             raise compose_error_at(entry, "the network's name has a control character, remove it")
+        if fields.external is not None and name == "none":
+            raise compose_error_at(entry, "Docker's network 'none' does not exist here, write 'network_mode: none'")
         context.subnets[name] = fields.ipam.subnets
         if fields.internal:
             context.internal_networks.add(name)
@@ -353,11 +377,11 @@ class ConfigOrSecretFields(ExternalResourceFields):
 
     kind = SecretKind.SECRET
     choices = "'file: PATH' or 'environment: NAME'"
-    name = key(string, "")
+    name = key(string, "", empty=EmptyRule.OPTIONAL)
     """The name of an external config or secret in the cluster. Default: its key."""
-    file = key(_read_file_content, None, rebase_path=resolve_relative_path)
+    file = key(_read_file_content, None, rebase_path=resolve_relative_path, empty=EmptyRule.OPTIONAL)
     """The file with the content, relative to the Compose file. It is read on the machine that deploys."""
-    environment = key(_read_variable_content, None)
+    environment = key(_read_variable_content, None, empty=EmptyRule.OPTIONAL)
     """The variable in the deploying shell that holds the content."""
     external = key(_read_external, None, nested_fields=ExternalNameFields)
     """Use a value that `swarmlet secret create --config` or `swarmlet secret create` has stored for this stack."""
@@ -422,7 +446,7 @@ class ConfigFields(ConfigOrSecretFields):
     choices = "'file: PATH' or 'environment: NAME' or 'content: …'"
     kind = SecretKind.CONFIG
     inline_content = key(
-        lambda node: _encode_base64(parse_possibly_empty_string(node)), None, name="content", keep_empty_string=True
+        lambda node: _encode_base64(parse_possibly_empty_string(node)), None, name="content", empty=EmptyRule.KEPT
     )
     """The content, inline. Variables are interpolated."""
 
@@ -487,9 +511,9 @@ class IncludeFields(ComposeMapping):
 
     path = required_key(parse_string_or_list, "other.yaml", rebase_path=resolve_relative_path)
     """The file, or several files to merge. Required."""
-    env_file = key(parse_string_or_list, None, rebase_path=resolve_relative_path)
+    env_file = key(parse_string_or_list, None, rebase_path=resolve_relative_path, empty=EmptyRule.COLLECTION)
     """Default variables for these files. Default: `.env` in their directory."""
-    project_directory = key(string, "", rebase_path=resolve_relative_path)
+    project_directory = key(string, "", rebase_path=resolve_relative_path, empty=EmptyRule.OPTIONAL)
     """The base directory for relative paths in these files."""
 
 
@@ -504,28 +528,44 @@ class TopLevelFields(ComposeMapping):
     """The top-level keys of a Compose file."""
 
     version = ignored_key("obsolete, remove it: the format has no versions any more")
-    name = key(string, "")
+    name = key(string, "", empty=EmptyRule.OPTIONAL)
     """The stack's name, unless `swarmlet deploy` is given one or `COMPOSE_PROJECT_NAME` is set."""
-    include = unparsed_key(nested_fields=IncludeFields, path_suffix="[]", rebase_path=resolve_relative_path)
+    include = unparsed_key(
+        nested_fields=IncludeFields, path_suffix="[]", rebase_path=resolve_relative_path, empty=EmptyRule.COLLECTION
+    )
     """Other Compose files to add: paths or mappings. Paths inside them are relative to their own directory."""
-    services = unparsed_key(nested_fields=ServiceFields, path_suffix=".*")
+    services = unparsed_key(nested_fields=ServiceFields, path_suffix=".*", empty=EmptyRule.COLLECTION)
     """The stack's services, by name."""
-    volumes = key(read_volumes, None, nullable=True, nested_fields=VolumeFields, path_suffix=".*")
+    volumes = key(
+        read_volumes, None, nullable=True, nested_fields=VolumeFields, path_suffix=".*", empty=EmptyRule.COLLECTION
+    )
     """Named [volumes](../concepts/data.md). Each is stored on one node, where its services then run."""
     configs = key(
-        config_or_secret_reader(ConfigFields), EMPTY, nullable=True, nested_fields=ConfigFields, path_suffix=".*"
+        config_or_secret_reader(ConfigFields),
+        EMPTY,
+        nullable=True,
+        nested_fields=ConfigFields,
+        path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
     )
     """Files that services mount, by name. Their contents are uploaded with the deploy."""
     secrets = key(
-        config_or_secret_reader(SecretFields), EMPTY, nullable=True, nested_fields=SecretFields, path_suffix=".*"
+        config_or_secret_reader(SecretFields),
+        EMPTY,
+        nullable=True,
+        nested_fields=SecretFields,
+        path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
     )
     """Like `configs`, but mounted in /run/secrets. Both are [stored encrypted](#configs-and-secrets)."""
-    networks = key(read_networks, None, nullable=True, nested_fields=NetworkFields, path_suffix=".*")
+    networks = key(
+        read_networks, None, nullable=True, nested_fields=NetworkFields, path_suffix=".*", empty=EmptyRule.COLLECTION
+    )
     """[Networks](../guides/service-discovery.md#isolate-services-with-networks) that services join.
 
     Each spans all nodes.
     """
-    extension = nested_key(StackExtensionFields, name="x-swarmlet")
+    extension = nested_key(StackExtensionFields, name="x-swarmlet", empty=EmptyRule.COLLECTION)
     """Settings for the whole stack."""
     models = unsupported_key(
         "run the model as a service of its own", ".*.name .*.model .*.context_size .*.runtime_flags"

@@ -48,6 +48,7 @@ def check_conflicting_keys(service: ParsedService) -> None:
     _check_options(fields, spec.template.options)
     _check_lengths(fields, spec.template)
     _check_auto_userns(fields, spec.template)
+    _check_private_tmpfs(fields, spec.template)
     _warn_about_differences_from_docker(fields, spec.template)
     if spec.mode is ServiceMode.GLOBAL:
         message = "a global service has one task on every node, remove this or write 'mode: replicated'"
@@ -92,6 +93,19 @@ def _check_options(fields: ServiceFields, options: ContainerOptions) -> None:
         fields.report_error(
             "sysctls", "net.* would change the node's settings with 'network_mode: host', remove one of the two"
         )
+
+
+def _check_private_tmpfs(fields: ServiceFields, template: TaskTemplate) -> None:
+    """Reject a tmpfs whose mode keeps out the service's other users, since they would get the owner's permissions."""
+    # A task that starts as another user than root has no other users.
+    if template.user.partition(":")[0] not in ("", "0", "root"):
+        return
+    for item in fields.tmpfs:
+        has_owner = any(option.startswith(("uid=", "gid=")) for option in item.mount.options)
+        owner_permissions = (item.mount.mode & stat.S_IRWXU) >> 6
+        if has_owner and owner_permissions & ~item.mount.mode:
+            problem = "Podman cannot set its owner, so its mode would not keep out other users"
+            fields.parse_context.report_error(item.node, f"{problem}: write the service's 'user', or remove 'mode'")
 
 
 def _warn_about_differences_from_docker(fields: ServiceFields, template: TaskTemplate) -> None:
@@ -194,6 +208,7 @@ def _scale_to_zero_conflict(spec: ServiceSpec) -> str:
     reasons = {
         "'autoscale'": spec.autoscale is not None,
         "'mode: global'": spec.mode is ServiceMode.GLOBAL,
+        "a port with 'mode: host'": bool(spec.host_mode_ports),
         "a job": spec.job is not None,
         "'pod'": spec.template.pod != "",
         "'endpoint_mode: dnsrr'": spec.has_dns_round_robin,

@@ -74,6 +74,10 @@ class PublishedPort(FrozenModel):
     Cleared once `published` is assigned.
     """
 
+    def is_declared_by(self, declared: "PublishedPort") -> bool:
+        """Return whether this is the port that a Compose file declares, whose number the cluster may have picked."""
+        return declared.model_copy(update={"published": declared.published or self.published, "choice": None}) == self
+
     def clashes_with(self, other: "PublishedPort") -> bool:
         """Return whether two published ports would conflict on the same node."""
         if self.published is None or (self.published, self.protocol) != (other.published, other.protocol):
@@ -565,6 +569,8 @@ class ServiceSpec(FrozenModel):
     connections: ConnectionLimits = ConnectionLimits()
     port_names: dict[PublicName, Port] = Field(default_factory=dict)
     """Container ports by SRV record label, such as `_http._tcp`."""
+    host_mode_ports: tuple[PublishedPort, ...] = ()
+    """The ports with `mode: host`, as declared. They listen only on nodes that run one of its tasks."""
     rollout: RolloutPolicy = RolloutPolicy()
     max_unavailable: MaxUnavailable = MaxUnavailable()
     placement: Placement = Placement()

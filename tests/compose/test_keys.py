@@ -102,6 +102,9 @@ RIGHT: Mapping[str, Any] = {
     "endpoint_mode": "vip",
     "delay": "1s",
     "window": "1s",
+    "runtime": "runc",
+    "network": "host",
+    "driver": "bridge",
 }
 """Valid values for ignored keys that are still validated. All other ignored keys accept any string."""
 
@@ -181,10 +184,9 @@ def lists(node: Any) -> Any:
     return [lists(node["0"])] if list(node) == ["0"] else {key: lists(value) for key, value in node.items()}
 
 
-@pytest.mark.parametrize("row", [row for row in ROWS if row.support is KeySupport.SUPPORTED], ids=lambda row: row.path)
-def test_every_supported_key_is_read(row: Row) -> None:
-    # A triply nested list is valid nowhere, so the parser rejects it if it reads the key at all.
-    text, path = a_file_with(row, [[[]]])
+def a_consistent_file_with(row: Row, value: Any) -> tuple[str, str]:
+    """Like `a_file_with`, but without the sibling keys that conflict with a supported key."""
+    text, path = a_file_with(row, value)
     if ".backend_tls." in row.path:
         text = text.replace('"backend_tls"', '"protocol": "https", "backend_tls"')
     if ".bind." in row.path:
@@ -199,6 +201,13 @@ def test_every_supported_key_is_read(row: Row) -> None:
         text = text.replace('"tcp": {"port": 1}, ', "")
     if row.path.endswith(("allow_from[].service", "allow_from[].addresses")):
         text = text.replace('"network": "net", ', "")
+    return text, path
+
+
+@pytest.mark.parametrize("row", [row for row in ROWS if row.support is KeySupport.SUPPORTED], ids=lambda row: row.path)
+def test_every_supported_key_is_read(row: Row) -> None:
+    # A triply nested list is valid nowhere, so the parser rejects it if it reads the key at all.
+    text, path = a_consistent_file_with(row, [[[]]])
 
     assert parse_error(text, {"SET": "x"}, files={"x": "services: {}"}).key_path.startswith(path)
 
@@ -280,11 +289,11 @@ def test_reference_page_documents_the_limits(limit: str) -> None:
 
 
 def test_repeated_warning_is_reported_once_with_a_count() -> None:
-    text = "services:\n" + "".join(f"  s{n}: {{image: x, runtime: r{n}}}\n" for n in range(5))
+    text = "services:\n" + "".join(f"  s{n}: {{image: x, isolation: r{n}}}\n" for n in range(5))
 
     (warning,) = parse(text).warnings
 
-    assert (warning.place.line, warning.key_path) == (2, "services.s0.runtime")
+    assert (warning.place.line, warning.key_path) == (2, "services.s0.isolation")
     assert warning.message.endswith("(and 4 more places like this)")
 
 

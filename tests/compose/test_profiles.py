@@ -83,7 +83,7 @@ def test_path_in_the_home_directory_is_a_host_path() -> None:
 def test_mount_with_an_unset_source_variable_is_rejected() -> None:
     error = parse_error(a_file("volumes: ['${MEDIA}:/media']"))
 
-    assert "has no source (a variable that is not set?)" in error.message
+    assert "the variable MEDIA is empty or not set" in error.message
 
 
 def test_a_networks_driver_has_no_effect() -> None:

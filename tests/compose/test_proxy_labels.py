@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from swarmlet.compose import ComposeSource, ParsedStack
-from swarmlet.compose.ingress import PROXY_CONFIGURATION_WARNING
 from swarmlet.model.service.ingress import (
     BackendTls,
     ForwardAuth,
@@ -33,7 +32,7 @@ def labelled(labels: str, beside: str = "", rest: str = "") -> tuple[ServiceSpec
 
 
 def specific_warnings(parsed: ParsedStack) -> list[str]:
-    return [warning.message for warning in parsed.warnings if warning.message != PROXY_CONFIGURATION_WARNING]
+    return [warning.message for warning in parsed.warnings]
 
 
 def a_policy(**settings: Any) -> HttpPolicy:
@@ -209,7 +208,7 @@ def test_common_middlewares_become_route_policies(options: list[str], policy: Ht
         "basicauth.users=ann:$$apr1$$abc$$def",
         "basicauth.usersfile=/users",
         "ipallowlist.ipstrategy.depth=1",
-        "ipallowlist.sourcerange=",
+        "ipallowlist.sourcerange=,",
         "headers.allowedhosts=b.example.org",
         "ratelimit.sourcecriterion.requesthost=true",
         "redirectregex.regex=(",
@@ -541,7 +540,7 @@ def test_swarm_deploy_labels_are_translated_too() -> None:
     )
 
     assert places(parsed.services["web"]) == [("a.example.org", "/", 80)]
-    assert [warning.message for warning in parsed.warnings] == [PROXY_CONFIGURATION_WARNING]
+    assert parsed.warnings == ()
 
 
 def test_labels_are_ignored_when_disabled_or_ingress_is_explicit() -> None:

@@ -38,7 +38,9 @@ def test_service_gets_no_network_that_it_lacks_in_production() -> None:
 
 @pytest.mark.parametrize("environment", ["{URL: ''}", "[URL]", "{URL: '${BRANCH:-}'}"])
 def test_empty_variable_is_refused(environment: str) -> None:
-    assert "has no value" in str(parse_error(declare(f"environment: {environment}")))
+    message = parse_error(declare(f"environment: {environment}")).message
+
+    assert message.startswith("the variable BRANCH is empty" if "BRANCH" in environment else "has no value")
 
 
 @pytest.mark.parametrize("reveal", [True, False])

@@ -29,7 +29,7 @@ services:
     <<: *demo
     command: [web]
     network_mode: container:door
-    tmpfs: /scratch:size=1m,mode=755,uid=1009,noexec
+    tmpfs: /scratch:size=1m,mode=777,uid=1009,noexec
     mem_limit: 64m
     cpus: 0
 """

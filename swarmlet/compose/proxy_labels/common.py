@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from swarmlet.compose.empty_values import has_empty_variable, has_lost_variable
 from swarmlet.compose.scalars import PORT_DIGITS_MAX, PORT_MAX
 from swarmlet.compose.service.ingress import (
     AUTH_URL,
@@ -37,6 +38,15 @@ _PLAIN_PATH = re.compile(r"(?:/(?![/]|\.\.?(?:/|$))|[A-Za-z0-9._~!$&'()+,=:@-])*
 
 It stops at `//`, at the segments `.` and `..`, and at any unlisted character, such as `%` or `*`.
 """
+# A label's name is matched by its end, because the labels of a router or middleware have lost their prefix.
+_OPENS_NOTHING = re.compile(
+    r"^traefik\.(docker|swarm)\.|(^|\.)(tls\.certresolver|tls\.domains.*|observability\.\w+|basicauth\.realm)$"
+    r"|(^|\.)loadbalancer\.(sticky|healthcheck)"
+)
+"""Matches the labels that have no bearing on who may reach a service."""
+_MAY_BE_EMPTY = re.compile(r"(^|\.)(tls|compress|headers\.custom(request|response)headers\.[^.]+|\w+\.replacement)$")
+"""Matches the labels for which Traefik gives an empty value a meaning, such as the removal of a header."""
+_HOLDS_LIST = re.compile(r"(^|\.)(middlewares|entrypoints|auth(request|response)headers)$")
 
 
 class Label(NamedTuple):
@@ -50,6 +60,22 @@ class Label(NamedTuple):
 
 Labels = Mapping[str, Label]
 """Labels keyed by the rest of their name after the group prefix, in lower case."""
+
+
+def is_emptied(label: Label) -> bool:
+    """Return whether a Traefik label lacks its value or a part of it, so that a route might be more open than meant."""
+    name = label.name.lower()
+    if _OPENS_NOTHING.search(name):
+        return False
+    if has_lost_variable(label.node):
+        return True
+    if _MAY_BE_EMPTY.search(name):
+        return False
+    items = label.value.split(",") if _HOLDS_LIST.search(name) else [label.value]
+    # A comma that was written after the last item leaves out nothing.
+    if len(items) > 1 and not has_empty_variable(label.node) and not items[-1].strip():
+        items.pop()
+    return not all(item.strip() for item in items)
 
 
 class HostAndPath(NamedTuple):

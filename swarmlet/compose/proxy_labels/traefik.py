@@ -27,6 +27,7 @@ from swarmlet.compose.proxy_labels.common import (
     UnsupportedLabelError,
     Warn,
     build_policy,
+    is_emptied,
     merge_policy_changes,
     parse_port,
     use_shared_middleware,
@@ -242,7 +243,11 @@ class TraefikTranslator:
             if entry_point not in (None, name):
                 continue
             if option == "http.middlewares":
-                names += filter(None, value.replace(" ", "").split(","))
+                listed_names = value.replace(" ", "").split(",")
+                if "" in listed_names:
+                    problem = "has an empty middleware (a variable that is not set?)"
+                    raise UnsupportedLabelError(f"Traefik's entry point {quote_for_message(name)} {problem}")
+                names += listed_names
                 continue
             # TLS options may demand client certificates, and a specific address hides a normally public entry point.
             # The option is now either `http.tls.options` or `address`.
@@ -265,6 +270,9 @@ class TraefikTranslator:
             definitions = self._middlewares.get(name, []) if is_defined_by_labels else []
             if _definitions_differ(definitions):
                 raise UnsupportedLabelError(f"two services define its middleware {quote_for_message(name)} differently")
+            # An empty label is an error, except in a service that is not deployed.
+            if definitions and any(map(is_emptied, definitions[0].values())):
+                raise UnsupportedLabelError(f"its middleware {quote_for_message(name)} has an empty label")
             if definitions and definitions[0].keys() == {"chain.middlewares"}:
                 pending += reversed(list_option(definitions[0], "chain.middlewares"))
             else:

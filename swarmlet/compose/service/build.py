@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping as MappingOf
 from dataclasses import dataclass, field
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
@@ -17,6 +18,7 @@ from swarmlet.compose.keys import (
     list_key,
     list_reader,
     required_key,
+    restriction_reader,
     unsupported_key,
 )
 from swarmlet.compose.normalization import (
@@ -114,7 +116,11 @@ class BuildSecretFields(ComposeMapping):
 
     source = required_key(string, example="its-name")
     """The name of a top-level secret with `file` or `environment`. Required."""
-    target = key(pattern_reader(r"[\w./-]+", "is not a valid id, write letters, digits and _ . - /"), "")
+    target = key(
+        pattern_reader(r"[\w./-]+", "is not a valid id, write letters, digits and _ . - /"),
+        "",
+        empty=EmptyRule.OPTIONAL,
+    )
     """The id in `RUN --mount=type=secret,id=ID`. Default: the secret's name."""
     uid = ignored_key(_SET_IN_DOCKERFILE)
     gid = ignored_key(_SET_IN_DOCKERFILE)
@@ -134,15 +140,20 @@ class BuildSecretFields(ComposeMapping):
 class BuildFields(ComposeMapping):
     """The keys of a service's `build` section."""
 
-    context = key(_read_context, ".", rebase_path=rebase_context)
+    context = key(_read_context, ".", rebase_path=rebase_context, empty=EmptyRule.OPTIONAL)
     """The sources' directory, relative to the Compose file. Default: `.`. Its `.dockerignore` applies."""
-    dockerfile = key(string, "")
+    dockerfile = key(string, "", empty=EmptyRule.OPTIONAL)
     """The Dockerfile, relative to the context. Default: `Dockerfile`, or else `Containerfile`."""
-    dockerfile_inline = key(string, "")
+    dockerfile_inline = key(string, "", empty=EmptyRule.OPTIONAL)
     """The Dockerfile's text, instead of a file."""
-    args = key(_read_name_value_mapping, EMPTY, nullable=True, normalize=assignments_to_mapping)
+    args = key(_read_name_value_mapping, EMPTY, nullable=True, normalize=assignments_to_mapping, empty=EmptyRule.ABSENT)
     """Values for `ARG`. A name alone takes the deploying shell's value, if set."""
-    secrets = list_key(BuildSecretFields, short="source", item_identity=short_or_long_syntax_getter("source"))
+    secrets = list_key(
+        BuildSecretFields,
+        short="source",
+        item_identity=short_or_long_syntax_getter("source"),
+        empty=EmptyRule.COLLECTION,
+    )
     """[Secrets](../guides/building.md#secrets-and-arguments) for `RUN --mount=type=secret`, by name or as a mapping."""
     additional_contexts = key(
         _read_additional_contexts,
@@ -150,13 +161,14 @@ class BuildFields(ComposeMapping):
         normalize=assignments_to_mapping,
         rebase_path=_rebase_additional_context,
         path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
     )
     """[Names](../guides/building.md#share-a-base-image) for a directory, `docker-image://IMAGE` or `service:NAME`."""
-    target = key(string, "")
+    target = key(string, "", empty=EmptyRule.OPTIONAL)
     """The stage to build. Default: the last."""
-    platforms = key(list_reader(platform), (), item_identity=scalar_text)
+    platforms = key(list_reader(platform), (), item_identity=scalar_text, empty=EmptyRule.COLLECTION)
     """The platforms to build for. Default: the service's `platform`, or else those of the cluster's nodes."""
-    labels = key(_read_name_value_mapping, EMPTY, normalize=assignments_to_mapping)
+    labels = key(_read_name_value_mapping, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.ABSENT)
     """Image labels."""
     no_cache = key(boolean, False)
     """`true` rebuilds every step, so each deploy replaces the tasks."""
@@ -165,7 +177,10 @@ class BuildFields(ComposeMapping):
     tags = ignored_key("have no effect, add tags with `swarmlet image tag`")
     cache_from = ignored_key("has no effect, builds use the engine's own cache")
     cache_to = ignored_key("has no effect, builds use the engine's own cache")
-    network = ignored_key("has no effect, builds use the engine's default network")
+    network = ignored_key(
+        "has no effect, builds use the engine's default network",
+        reader=restriction_reader("(?!(default|host|bridge)$).+", "write `RUN --network=none` in the Dockerfile"),
+    )
     extra_hosts = ignored_key("have no effect, builds use the engine's default network")
     provenance = ignored_key("has no effect, no attestations are stored")
     sbom = ignored_key("has no effect, the cluster makes an SBOM when it scans the image")

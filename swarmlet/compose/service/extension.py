@@ -12,6 +12,7 @@ import re
 from itertools import pairwise
 
 from swarmlet.compose import scalars as read
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
@@ -96,7 +97,7 @@ class UpdateConfig(ConvertibleMapping[UpdatePolicy]):
     """
     failure_ratio_max = key(read.decimal(1), 0.0, name="max_failure_ratio")
     """The fraction of tasks that may be failing without failing the rollout. Default: 0."""
-    failure_action = key(read.one_of(*sorted(FailureAction)), FailureAction.PAUSE)
+    failure_action = key(read.one_of(*sorted(FailureAction)), FailureAction.PAUSE, empty=EmptyRule.OPTIONAL)
     """`pause` (the default within this section), `rollback` to the last healthy revision, or `continue`, which waits
     indefinitely.
     """
@@ -105,7 +106,9 @@ class UpdateConfig(ConvertibleMapping[UpdatePolicy]):
 class RollbackConfig(UpdateConfig):
     """The keys of `deploy.rollback_config`. A failed rollback cannot itself be rolled back."""
 
-    failure_action = key(read.one_of(FailureAction.CONTINUE, FailureAction.PAUSE), FailureAction.PAUSE)
+    failure_action = key(
+        read.one_of(FailureAction.CONTINUE, FailureAction.PAUSE), FailureAction.PAUSE, empty=EmptyRule.OPTIONAL
+    )
     """`pause` (the default) or `continue`."""
 
 
@@ -145,7 +148,7 @@ class CanaryFields(ConvertibleMapping[Canary]):
     """Increasing percentages of the tasks, such as [10%, 50%]. Required."""
     hold_s = key(lambda node: None if read.scalar_as_text(node) == "manual" else read.duration(node), None, name="hold")
     """How long to observe each step, or `manual` (the default) to wait for `swarmlet service resume`."""
-    analysis = key(CanaryAnalysisFields.read, None)
+    analysis = key(CanaryAnalysisFields.read, None, empty=EmptyRule.COLLECTION)
     """[Evaluate each step](../guides/rollouts.md#canary-analysis) by the ingress requests to the new tasks."""
 
 
@@ -260,7 +263,7 @@ class PrometheusMetricFields(ConvertibleMapping[PrometheusMetric]):
     """The request path. Default: `/metrics`."""
     name = required_key(_read_metric_name, "http_requests_total")
     """The metric's name. Required. Counters are converted to a rate per second."""
-    labels = key(_read_metric_labels, EMPTY)
+    labels = key(_read_metric_labels, EMPTY, empty=EmptyRule.COLLECTION)
     """Use only series with these labels."""
     target_average = required_key(_read_target_average, "10")
     """The target average per task. Required."""
@@ -308,7 +311,7 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
     """The same for memory."""
     metrics = key(_read_metrics, (), nested_fields=AutoscaleMetricFields, path_suffix="[]")
     """Targets for custom metrics."""
-    scale_down = nested_key(ScaleDownFields)
+    scale_down = nested_key(ScaleDownFields, empty=EmptyRule.COLLECTION)
     """Limits on scaling down."""
 
     def to_value(self) -> Autoscale:
@@ -340,10 +343,10 @@ class LoadBalancingFields(ConvertibleMapping[Balancing]):
     """The load balancing keys under `x-swarmlet.balance`."""
 
     model = Balancing
-    prefer = key(read.one_of(*Locality), None)
+    prefer = key(read.one_of(*Locality), None, empty=EmptyRule.ABSENT)
     """Prefer tasks on the client's `node`, in its `zone`, `near` it, or `any`. Default: `near`, or `any` with `sticky`.
     """
-    sticky = key(read.boolean, False)
+    sticky = key(read.boolean, False, empty=EmptyRule.ABSENT)
     """Keep each client address on one task, until tasks are added or removed."""
 
 
@@ -378,7 +381,7 @@ class RehearsalFields(ConvertibleMapping[RehearsalOverrides]):
 
     outbound = key(read.boolean, False)
     """Let the service connect to the outside, **with production's credentials** unless `environment` replaces them."""
-    environment = key(_read_rehearsal_environment, EMPTY, normalize=assignments_to_mapping)
+    environment = key(_read_rehearsal_environment, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.COLLECTION)
     """Environment variables to add or replace, such as the URL of a managed database's branch."""
 
     def to_value(self) -> RehearsalOverrides:
@@ -429,9 +432,9 @@ class SwarmletExtensionFields(ComposeMapping):
     """
     on_crash_loop = key(read.one_of(*CrashLoopAction), CrashLoopAction.PARK)
     """`park` (the default), `page` or `rollback`. See [crash loops](../guides/alerts.md#crash-loops)."""
-    rollout = nested_key(RolloutFields)
+    rollout = nested_key(RolloutFields, empty=EmptyRule.COLLECTION)
     """[Rollout](../guides/rollouts.md) settings, in addition to `deploy.update_config`."""
-    rehearsal = key(RehearsalFields.read, None)
+    rehearsal = key(RehearsalFields.read, None, empty=EmptyRule.COLLECTION)
     """How the service differs in a [rehearsal](../guides/rehearsing.md#reach-the-outside), under both releases."""
     auto_update = key(read_auto_update, None)
     """The largest [update](../guides/updates.md) that is applied by itself: `off`, `digest`, `patch` or `minor`.
@@ -440,7 +443,7 @@ class SwarmletExtensionFields(ComposeMapping):
     """
     autoscale = key(AutoscaleFields.read, None)
     """[Adjust the replica count](../guides/autoscaling.md) to the load, starting from `deploy.replicas`."""
-    job = nested_key(JobFields)
+    job = nested_key(JobFields, empty=EmptyRule.COLLECTION)
     """Run as a [job](../guides/jobs.md). `deploy.replicas` sets its completions, and `restart: on-failure:N` its
     retries per completion. Default: 3 retries, or none with `restart: "no"`.
     """
@@ -448,34 +451,40 @@ class SwarmletExtensionFields(ComposeMapping):
     """-1000 to 1000. Default: 0. A task that does not fit
     [preempts](../guides/scheduling.md#set-priorities-and-preemption) lower ones.
     """
-    placement = nested_key(ExtensionPlacementFields)
+    placement = nested_key(ExtensionPlacementFields, empty=EmptyRule.COLLECTION)
     """Placement rules that Compose cannot express."""
-    tolerations = list_key(TolerationFields.read)
+    tolerations = list_key(TolerationFields.read, empty=EmptyRule.COLLECTION)
     """Node taints that the tasks tolerate. All specified fields must match."""
-    ingress = list_key(RouteFields, short="host", allow_single=True)
+    ingress = list_key(RouteFields, short="host", allow_single=True, empty=EmptyRule.COLLECTION)
     """[HTTP and HTTPS routes](../guides/ingress.md), served by every node: a host name, a mapping, or a list of these.
     """
-    middlewares = key(read_shared_middlewares, EMPTY, nested_fields=SharedMiddlewareFields, path_suffix=".*")
+    middlewares = key(
+        read_shared_middlewares,
+        EMPTY,
+        nested_fields=SharedMiddlewareFields,
+        path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
+    )
     """[Ingress middlewares](../guides/ingress.md#share-middlewares) that the routes of all stacks can use, by name."""
-    scale_to_zero = key(ScaleToZeroFields, None)
+    scale_to_zero = key(ScaleToZeroFields, None, empty=EmptyRule.COLLECTION)
     """[Stop all tasks while idle](../guides/service-discovery.md#scale-to-zero). A DNS lookup, connection or datagram
     starts them.
     """
-    proxy_protocol = key(list_reader(read.port_number), ())
+    proxy_protocol = key(list_reader(read.port_number), (), empty=EmptyRule.COLLECTION)
     """Container ports that expect a PROXY protocol (version 2) header, such as `[80]`."""
-    balance = key(LoadBalancingFields.read, Balancing())
+    balance = key(LoadBalancingFields.read, Balancing(), empty=EmptyRule.COLLECTION)
     """[Load balancing](../guides/service-discovery.md#configure-load-balancing). Default: least connections among the
     nearest tasks.
     """
-    connections = nested_key(ConnectionFields)
+    connections = nested_key(ConnectionFields, empty=EmptyRule.COLLECTION)
     """[Limits and timeouts](../guides/service-discovery.md#set-connection-limits-and-timeouts) for connections to the
     service's name and published ports.
     """
-    allow_from = list_key(CallerFields.read, short=read_allowed_caller, keep_empty_string=True)
+    allow_from = list_key(CallerFields.read, short=read_allowed_caller, empty=EmptyRule.COLLECTION)
     """The only [clients that may connect](../guides/service-discovery.md#restrict-callers) by name or to published
     ports, besides a task's own node: services (`web`, `STACK.NAME`), addresses (`10.0.0.0/8`) or mappings.
     """
-    allow_to_nodes = key(list_reader(read.port_number), ())
+    allow_to_nodes = key(list_reader(read.port_number), (), empty=EmptyRule.COLLECTION)
     """Unpublished TCP and UDP ports that the tasks [may reach on every
     node](../guides/service-discovery.md#allow-access-to-nodes).
     """

@@ -6,6 +6,7 @@ is busy rather than broken.
 """
 
 from swarmlet.compose import scalars as read
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import ComposeMapping, ConvertibleMapping, key, required_key
 from swarmlet.compose.normalization import always_replace
 from swarmlet.compose.parse_context import compose_error_at
@@ -109,7 +110,7 @@ def _read_timing(node: Node) -> float | None:
 class HealthcheckFields(ComposeMapping):
     """The keys of a service's `healthcheck`."""
 
-    test = key(_read_test, (), replace_if=always_replace)
+    test = key(_read_test, (), replace_if=always_replace, empty=EmptyRule.ABSENT)
     """A command that exits with 0 when healthy: [CMD, …], [CMD-SHELL, …], [NONE] or a shell string.
 
     Default: the image's HEALTHCHECK, with the timings set here.

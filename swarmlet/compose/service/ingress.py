@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from swarmlet._util.linear_regex import Substitution
 from swarmlet.compose import scalars as read
+from swarmlet.compose.empty_values import EmptyRule, empty_value_error
 from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
@@ -184,9 +185,9 @@ def _read_headers(node: Node) -> dict[str, str]:
 class RouteHeadersFields(ComposeMapping):
     """The request and response headers that a route sets."""
 
-    request = key(_read_headers, EMPTY)
+    request = key(_read_headers, EMPTY, empty=EmptyRule.OPTIONAL)
     """Request headers."""
-    response = key(_read_headers, EMPTY)
+    response = key(_read_headers, EMPTY, empty=EmptyRule.OPTIONAL)
     """Response headers."""
 
 
@@ -398,7 +399,7 @@ class MiddlewareFields(ComposeMapping):
     """`true` responds with status 403."""
     is_internal = key(read.boolean, False, name="internal")
     """`true` allows only clients in the cluster's `ingress.internal_networks`, by default private addresses."""
-    headers = nested_key(RouteHeadersFields)
+    headers = nested_key(RouteHeadersFields, empty=EmptyRule.COLLECTION)
     """Headers to set, stored encrypted. An empty value removes the header."""
     users = key(_read_users, EMPTY, name="basic_auth")
     """Users and their bcrypt password hashes, as printed by `htpasswd -nB`, with each `$` doubled."""
@@ -410,11 +411,13 @@ class MiddlewareFields(ComposeMapping):
     """A limit per client address."""
     forward_auth = list_key(ForwardAuthFields.read, short="url", allow_single=True)
     """Services that must approve each request, such as Authelia: a URL, a mapping, or a list of these."""
-    compresses = key(read.boolean, False, name="compress")
+    compresses = key(read.boolean, False, name="compress", empty=EmptyRule.ABSENT)
     """`true` compresses text responses with gzip."""
 
     def check(self) -> None:
-        """Reject lists with more than `STEPS_MAX` items, since the ingress evaluates each item per request."""
+        """Reject an empty mapping, which would let everyone in, and long lists, whose items each request pays for."""
+        if isinstance(self.node, Mapping) and not self.node.entries:
+            raise empty_value_error(self.node)
         for name in ("forward_auth", "redirect_regex", "rewrite", "middlewares"):
             # Shared middlewares have only `forward_auth`.
             if name in self.keys and len(self.value_of(self.keys[name])) > STEPS_MAX:
@@ -457,7 +460,7 @@ class RouteFields(MiddlewareFields):
     """To the tasks: `http` (the default), `https`, `grpc` or `h2c` (both HTTP/2 without TLS), or `tls`, which passes
     connections through by SNI.
     """
-    backend_tls = key(BackendTlsFields.read, None)
+    backend_tls = key(BackendTlsFields.read, None, empty=EmptyRule.COLLECTION)
     """How to [verify the service's certificate](../guides/ingress.md#reach-services-that-use-tls) with `https`."""
     strips_path = key(read.boolean, False, name="strip_path")
     """`true` removes the matched path before forwarding."""
@@ -469,13 +472,13 @@ class RouteFields(MiddlewareFields):
     """Replacements in the path before forwarding."""
     plain = key(read.one_of(*PlainHttpMode), PlainHttpMode.AUTO, name="http")
     """For plain HTTP: `redirect` to HTTPS, `serve`, or `auto` (the default), which redirects if clients trust the
-    certificate.
+    certificate or the route has a login.
     """
     response_timeout_s = key(read.duration_at_most(read.duration, TIMEOUT_S_MAX), 60.0, name="timeout")
     """How long the service may take to start its response, or `0s` for no limit. Default: 60s."""
     middlewares = key(list_reader(read.pattern_reader(MIDDLEWARE_NAME, _NAME_PROBLEM)), ())
     """Names of [shared middlewares](../guides/ingress.md#share-middlewares) to apply."""
-    is_sticky = key(read.boolean, False, name="sticky")
+    is_sticky = key(read.boolean, False, name="sticky", empty=EmptyRule.ABSENT)
     """`true` uses a cookie to keep each client on one task while that task responds."""
     secrets = key(CertificateSecrets, None, name="certificate")
     """[Your own certificate](../guides/ingress.md#use-your-own-certificate) for these hosts, from `secrets`."""

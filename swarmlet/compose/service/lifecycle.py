@@ -3,6 +3,7 @@
 import re
 
 from swarmlet.compose import scalars as read
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
@@ -84,7 +85,7 @@ class ExtendsFields(ComposeMapping):
 
     service = required_key(read.string, example="base")
     """The service to inherit from. Required."""
-    file = key(read.string, "", rebase_path=resolve_relative_path)
+    file = key(read.string, "", rebase_path=resolve_relative_path, empty=EmptyRule.OPTIONAL)
     """Its file, if not this one."""
 
 
@@ -101,7 +102,7 @@ class RestartPolicyFields(ConvertibleMapping[RestartPolicy]):
     """The keys of `deploy.restart_policy`, with Compose's defaults."""
 
     model = RestartPolicy
-    condition = key(_read_restart_condition, RestartCondition.ALWAYS)
+    condition = key(_read_restart_condition, RestartCondition.ALWAYS, empty=EmptyRule.OPTIONAL)
     """`any` (the default), `on-failure` or `none`."""
     attempts_max = key(read.integer(0, ATTEMPTS_MAX), 0, name="max_attempts")
     """Consecutive starts before giving up. Default: unlimited."""
@@ -165,6 +166,7 @@ class LifecycleFields(ComposeMapping):
         ),
         (),
         item_identity=scalar_text,
+        empty=EmptyRule.COLLECTION,
     )
     """Deploy the service only if one of these [profiles](#profiles) is enabled."""
     depends_on = key(
@@ -173,13 +175,14 @@ class LifecycleFields(ComposeMapping):
         normalize=names_to_mapping(_default_dependency_node),
         nested_fields=DependsOnFields,
         path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
     )
     """Services that must start first: names, or a mapping with conditions."""
-    restart = key(_read_restart, None)
+    restart = key(_read_restart, None, empty=EmptyRule.OPTIONAL)
     """`always`, `unless-stopped` (the same), `on-failure[:times]` or `no`. By default, servers and failures restart."""
     stop_grace_period_s = key(read.duration, 10.0, name="stop_grace_period")
     """How long a task has to exit before it is killed. Default: 10s."""
-    stop_signal = key(_read_signal, 0)
+    stop_signal = key(_read_signal, 0, empty=EmptyRule.ABSENT)
     """Default: the image's stop signal, or SIGTERM."""
     pre_start = unsupported_key(
         "write the step as a separate service, and 'depends_on' it: service_completed_successfully", _HOOK_KEYS

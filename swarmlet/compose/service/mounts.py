@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     ComposeMapping,
     ConvertibleMapping,
@@ -19,6 +20,7 @@ from swarmlet.compose.keys import (
     list_or_single_reader,
     nested_key,
     required_key,
+    restriction_reader,
     unsupported_key,
 )
 from swarmlet.compose.normalization import (
@@ -229,11 +231,16 @@ def rebase_mount_source(folder: str, text: str) -> str:
 class BindOptions(ComposeMapping):
     """The `bind` options of a mount in the long syntax."""
 
-    propagation = key(one_of(*PROPAGATIONS), "")
+    propagation = key(one_of(*PROPAGATIONS), "", empty=EmptyRule.ABSENT)
     """`rprivate`, `private`, `rshared`, `shared`, `rslave` or `slave`."""
     create_source = key(boolean, True, name="create_host_path")
     """`false` does not create a missing source."""
-    recursive = ignored_key("has no effect, bind mounts are always recursive")
+    recursive = ignored_key(
+        "has no effect, bind mounts are always recursive",
+        reader=restriction_reader(
+            "disabled|readonly", "mount a path that has no other mounts below it, and remove this"
+        ),
+    )
     selinux = ignored_key("has no effect, the path keeps its label")
 
 
@@ -260,18 +267,18 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
 
     kind = required_key(one_of(*MountKind), "volume", name="type")
     """`bind`, `volume` or `tmpfs`. Required."""
-    source = key(string, "", rebase_path=rebase_mount_source)
+    source = key(string, "", rebase_path=rebase_mount_source, empty=EmptyRule.OPTIONAL)
     """A declared volume, a relative path or a host path."""
     target = required_key(lambda node: _check_target(node, string(node)), "/path/in/the/container")
     """An absolute path in the container. Required."""
     read_only = key(boolean, False)
     """Mount read-only."""
     consistency = ignored_key("has no effect on Linux")
-    bind = nested_key(BindOptions, nullable=True)
+    bind = nested_key(BindOptions, nullable=True, empty=EmptyRule.COLLECTION)
     """Options for a `bind` mount."""
-    volume = nested_key(VolumeMountOptions, nullable=True)
+    volume = nested_key(VolumeMountOptions, nullable=True, empty=EmptyRule.COLLECTION)
     """Options for a `volume` mount."""
-    tmpfs = nested_key(TmpfsOptions, nullable=True)
+    tmpfs = nested_key(TmpfsOptions, nullable=True, empty=EmptyRule.COLLECTION)
     """Options for a `tmpfs` mount."""
     image = unsupported_key("remove it, build the files into the service's own image", ".subpath")
 
@@ -330,7 +337,7 @@ def _read_tmpfs(node: Node, context: ParseContext) -> ParsedMount:
             remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
             raise compose_error_at(node, f"{quote_for_message(option)} is not a valid tmpfs option, {remedy}")
     if any(option.startswith(("uid=", "gid=")) for option in options):
-        context.warn(node, "Podman cannot set the owner: root owns it, and all users get the owner's permissions")
+        context.warn(node, "Podman cannot set the owner: root owns it, and the service gets the owner's permissions")
     return _build_mount(
         node, MountKind.TMPFS, DeclaredVolume(""), target=_check_target(node, target), options=tuple(options), **fields
     )
@@ -348,11 +355,11 @@ class FileMountFields(ComposeMapping):
 
     source = required_key(string, "its-name")
     """The name of the config or secret. Required."""
-    target = key(string, "")
+    target = key(string, "", empty=EmptyRule.OPTIONAL)
     """The path in the container. Default: `/SOURCE` for a config, `/run/secrets/SOURCE` for a secret."""
-    uid = key(integer(0, _ID_MAX), 0)
+    uid = key(integer(0, _ID_MAX), 0, empty=EmptyRule.OPTIONAL)
     """The owner in the container, as a numeric string. Default: 0."""
-    gid = key(integer(0, _ID_MAX), 0)
+    gid = key(integer(0, _ID_MAX), 0, empty=EmptyRule.OPTIONAL)
     """The group in the container, as a numeric string. Default: 0."""
     mode = key(file_mode, 0o444)
     """Permissions, in octal. Default: 0444, 0555 for an executable, or [the file's own](#configs-and-secrets)."""
@@ -397,23 +404,35 @@ class MountFields(ComposeMapping):
         FileMountFields,
         short="source",
         item_identity=lambda node: join(DEFAULT_TARGET_DIRS["configs"], _file_mount_target(node)),
+        empty=EmptyRule.COLLECTION,
     )
     """Read-only files from `configs`, by name or as a mapping."""
     secrets = list_key(
         FileMountFields,
         short="source",
         item_identity=lambda node: join(DEFAULT_TARGET_DIRS["secrets"], _file_mount_target(node)),
+        empty=EmptyRule.COLLECTION,
     )
     """The same for `secrets`."""
     volumes = list_key(
-        LongMountFields.read, short=_read_short_mount, item_identity=_mount_identity, rebase_path=rebase_mount_source
+        LongMountFields.read,
+        short=_read_short_mount,
+        item_identity=_mount_identity,
+        rebase_path=rebase_mount_source,
+        empty=EmptyRule.COLLECTION,
     )
     r"""`[SOURCE:]TARGET[:ro\|rw]` or a mapping. SOURCE is a declared volume, a [relative path](#relative-paths) or a
     [host path](#host-paths). Without it, each replica gets an anonymous volume.
     """
-    tmpfs = key(list_or_single_reader(_read_tmpfs), (), normalize=wrap_in_list, item_identity=assignment_name)
-    """In-memory mounts, such as `/run:size=64m,mode=1777,noexec`. Podman cannot set the owner, so `uid` or `gid` gives
-    the owner's permissions to all users.
+    tmpfs = key(
+        list_or_single_reader(_read_tmpfs),
+        (),
+        normalize=wrap_in_list,
+        item_identity=assignment_name,
+        empty=EmptyRule.OPTIONAL,
+    )
+    """In-memory mounts, such as `/run:size=64m,mode=1777,noexec`. Podman cannot set the owner, so `uid` or `gid` with a
+    `mode` that keeps out other users needs the service's `user`.
     """
     volumes_from = unsupported_key("mount the same declared volume in both services")
     storage_opt = ignored_key("has no effect, the node's storage decides")
@@ -425,7 +444,10 @@ class MountFields(ComposeMapping):
             if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
                 self.parse_context.warn(item.node, _ENGINE_SOCKET_WARNING)
             earlier = mounts.get(item.mount.target)
-            if earlier is not None and earlier.mount != item.mount:
+            if earlier is not None and item.mount.kind is MountKind.TMPFS and earlier.mount.kind is not MountKind.TMPFS:
+                problem = f"would hide the mount in line {earlier.node.place.line}, so that its data is kept in memory"
+                self.parse_context.report_error(item.node, f"{problem}: remove one of the two")
+            elif earlier is not None and earlier.mount != item.mount:
                 message = f"overrides the mount in line {earlier.node.place.line}, remove one of the two"
                 self.parse_context.warn(item.node, message)
             mounts[item.mount.target] = item

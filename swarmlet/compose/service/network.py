@@ -17,6 +17,7 @@ from ipaddress import IPv4Address
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.ipam import read_static_address
 from swarmlet.compose.keys import (
     EMPTY,
@@ -53,7 +54,7 @@ from swarmlet.compose.yaml_nodes import Mapping, Node, Scalar, Sequence, is_null
 from swarmlet.errors import quote_for_message
 from swarmlet.model.placeholders import VARIABLES, expand_placeholders
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
-from swarmlet.model.spec import ExposedPort, PublishedPort
+from swarmlet.model.spec import WILDCARD_ADDRESSES, ExposedPort, PublishedPort
 
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """Host names per RFC 1123 and RFC 1035, plus `_`, which container engines allow."""
@@ -79,6 +80,7 @@ class ParsedPortRange(Struct, frozen=True):
     protocol: str
     node: Node
     name: str = ""
+    is_host_mode: bool = False
 
 
 class ParsedPort(Struct, frozen=True):
@@ -86,6 +88,7 @@ class ParsedPort(Struct, frozen=True):
 
     port: PublishedPort
     node: Node
+    is_host_mode: bool = False
 
 
 def _read_short_port(node: Node) -> ParsedPortRange:
@@ -130,27 +133,20 @@ def _parse_protocol(node: Node, value: str) -> str:
     return check_pattern(node, value, "(?i)tcp|udp|sctp", "is not a valid protocol, write tcp or udp").lower()
 
 
-def _check_mode(node: Node, context: ParseContext) -> None:
-    if one_of("ingress", "host")(node) == "host":
-        context.warn(
-            node, "host has no effect, the port is published on every node and load-balanced across the service's tasks"
-        )
-
-
 class LongPortFields(ConvertibleMapping[ParsedPortRange]):
     """The long syntax of an item in a service's `ports`."""
 
     target = required_key(port_number, "80")
     """The container port. Required."""
-    published = key(scalar_as_text, "0")
+    published = key(scalar_as_text, "0", empty=EmptyRule.OPTIONAL)
     """The port on every node, or a range to pick from. Default: any free port."""
     host_ip = key(lambda node: _parse_host_address(node, scalar_as_text(node)), "")
     """The local address to listen on. Default: the node's proxy address."""
-    protocol = key(lambda node: _parse_protocol(node, scalar_as_text(node)), "tcp")
+    protocol = key(lambda node: _parse_protocol(node, scalar_as_text(node)), "tcp", empty=EmptyRule.OPTIONAL)
     """`tcp` or `udp`. An `sctp` port is skipped, with a warning."""
-    mode = key(_check_mode, None)
-    """`ingress`. `host` is treated as `ingress`, with a warning."""
-    name = key(scalar_as_text, "")
+    mode = key(one_of("ingress", "host"), "ingress", empty=EmptyRule.OPTIONAL)
+    """`ingress` (the default) listens on every node, and `host` only on nodes that run one of the service's tasks."""
+    name = key(scalar_as_text, "", empty=EmptyRule.ABSENT)
     """A name such as `http` gives the port SRV records: `_http._tcp.SERVICE`."""
     app_protocol = ignored_key("has no effect here, connections are forwarded unchanged")
 
@@ -159,7 +155,8 @@ class LongPortFields(ConvertibleMapping[ParsedPortRange]):
         any_free_port = range(0)  # an empty range
         published = any_free_port if self.published == "0" else _parse_port_range(self.node, self.published)
         targets = range(self.target, self.target + 1)
-        return ParsedPortRange(targets, published, self.host_ip, self.protocol, self.node, self.name)
+        is_host_mode = self.mode == "host"
+        return ParsedPortRange(targets, published, self.host_ip, self.protocol, self.node, self.name, is_host_mode)
 
 
 def _port_identity(node: Node) -> str:
@@ -209,7 +206,7 @@ def check_port_conflicts(services: MappingOf[str, tuple[ParsedPort, ...]], conte
             earlier_claims.append((service, parsed.port))
 
 
-def _read_network_mode(node: Node, context: ParseContext) -> NetworkMode:
+def _read_network_mode(node: Node) -> NetworkMode:
     """Parse `network_mode`. Sharing another service's network is resolved later, into a pod."""
     mode = string(node)
     if mode in list(NetworkMode):
@@ -217,17 +214,24 @@ def _read_network_mode(node: Node, context: ParseContext) -> NetworkMode:
     close_matches = get_close_matches(mode, NetworkMode, n=1)
     if close_matches:
         raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, write {close_matches[0]}")
-    if not mode.startswith(("service:", "container:")) and mode != "default":
-        context.warn(node, "refers to a network that does not exist here, the service uses 'bridge' mode")
+    # A network of Docker's may be a VPN or have no way out, which the ordinary network would not respect.
+    if not re.fullmatch(r"default|(service|container):.+", mode):
+        remedy = "write bridge, host, none or service:NAME, or join a declared network in 'networks'"
+        raise compose_error_at(node, f"cannot be {quote_for_message(mode)}, {remedy}")
     return NetworkMode.BRIDGE
 
 
 class NetworkAttachmentFields(ComposeMapping):
     """A service's settings for one network that it joins."""
 
-    aliases = key(list_reader(lambda item: _check_host_name(item, string(item))), (), item_identity=scalar_text)
+    aliases = key(
+        list_reader(lambda item: _check_host_name(item, string(item))),
+        (),
+        item_identity=scalar_text,
+        empty=EmptyRule.COLLECTION,
+    )
     """Additional DNS names for the service in that network."""
-    ipv4_address = key(read_static_address, "")
+    ipv4_address = key(read_static_address, "", empty=EmptyRule.OPTIONAL)
     """A [static virtual IP](../guides/service-discovery.md#static-ips) for the service in that network. It is not the
     container's own address.
     """
@@ -355,14 +359,16 @@ def _normalize_extra_hosts(node: Node) -> Node:
 class NetworkingFields(ComposeMapping):
     """The service keys for ports, networks, host names and DNS."""
 
-    ports = list_key(LongPortFields.read, short=_read_short_port, item_identity=_port_identity)
+    ports = list_key(
+        LongPortFields.read, short=_read_short_port, item_identity=_port_identity, empty=EmptyRule.COLLECTION
+    )
     """[Ports](../guides/ports.md) that every node forwards to healthy tasks: `[[ADDRESS:]PUBLISHED:]TARGET[/udp]` or a
     mapping. Without PUBLISHED, or with a range for one TARGET (`8000-8010:80`), the cluster picks a free port and keeps
     it. Two ranges must have the same length. `network_mode: host` publishes nothing.
     """
-    expose = key(list_reader(scalar_as_text), ())
+    expose = key(list_reader(scalar_as_text), (), empty=EmptyRule.COLLECTION)
     """Ports for other services. Only rootless Podman needs it."""
-    network = key(_read_network_mode, NetworkMode.BRIDGE, name="network_mode")
+    network = key(_read_network_mode, NetworkMode.BRIDGE, name="network_mode", empty=EmptyRule.OPTIONAL)
     """`bridge` (the default), `host`, `none` or `service:NAME`. `host` tasks with the same port never share a node.
     `service:NAME` forms a [pod](../guides/pods.md), whose ports `NAME` publishes.
     """
@@ -372,32 +378,42 @@ class NetworkingFields(ComposeMapping):
         normalize=names_to_mapping(null_node_at),
         nested_fields=NetworkAttachmentFields,
         path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
     )
     """Declared networks, in which services [resolve each other by name](../guides/service-discovery.md): names or a
     mapping. Default: the stack's own.
     """
-    links = key(_read_links, EMPTY)
+    links = key(_read_links, EMPTY, empty=EmptyRule.COLLECTION)
     """`SERVICE:ALIAS`: a DNS alias for another service, visible only to this one."""
     external_links = ignored_key("have no effect, share an external network with the other stack")
     mac_address = ignored_key("has no effect, the engine assigns one to each container")
-    hostname = key(_read_hostname_template, "")
+    hostname = key(_read_hostname_template, "", empty=EmptyRule.ABSENT)
     """The host name, which tasks in its networks resolve. Templates are expanded. Default: `SERVICE-SLOT` for a
     [replica with data](../concepts/data.md#host-names), otherwise the task's ID.
     """
-    domainname = key(_read_domain_name, "")
+    domainname = key(_read_domain_name, "", empty=EmptyRule.ABSENT)
     """The container's NIS domain."""
-    extra_hosts = key(_read_extra_hosts, (), normalize=_normalize_extra_hosts, item_identity=scalar_text)
+    extra_hosts = key(
+        _read_extra_hosts, (), normalize=_normalize_extra_hosts, item_identity=scalar_text, empty=EmptyRule.COLLECTION
+    )
     """Entries for /etc/hosts: `NAME=ADDRESS`, `NAME:ADDRESS` or a mapping.
 
     `host-gateway` means the task's own node. Naming a node [opens its
     ports](../guides/service-discovery.md#allow-access-to-nodes) to the task, except the agent's.
     """
-    dns = key(_read_name_servers, (), normalize=wrap_in_list, item_identity=assignment_name)
+    dns = key(_read_name_servers, (), normalize=wrap_in_list, item_identity=assignment_name, empty=EmptyRule.OPTIONAL)
     """[DNS servers](../guides/service-discovery.md#use-custom-dns-servers) for names that are not services."""
-    dns_search = key(_read_search_domains, (), normalize=wrap_in_list, item_identity=assignment_name)
+    dns_search = key(
+        _read_search_domains, (), normalize=wrap_in_list, item_identity=assignment_name, empty=EmptyRule.ABSENT
+    )
     """DNS search domains."""
     dns_options = key(
-        list_reader(_read_resolver_option), (), name="dns_opt", normalize=wrap_in_list, item_identity=assignment_name
+        list_reader(_read_resolver_option),
+        (),
+        name="dns_opt",
+        normalize=wrap_in_list,
+        item_identity=assignment_name,
+        empty=EmptyRule.COLLECTION,
     )
     """Resolver options, such as ndots:2."""
 
@@ -453,13 +469,16 @@ class NetworkingFields(ComposeMapping):
                 self.parse_context.ports.consume(len(item.targets), item.node.place, item.node.path)
                 if not on_host:
                     ports = _expand_port_range(item, self.parse_context)
+                elif item.host and item.host not in WILDCARD_ADDRESSES:
+                    problem = f"the program, not {item.host}, decides where it listens with 'network_mode: host'"
+                    raise compose_error_at(item.node, f"{problem}, remove one of the two")
                 else:
                     # Nothing is published on the host's network. The TCP ports are only recorded, so that the scheduler
                     # keeps tasks with equal ports on separate nodes.
                     targets = item.targets if item.protocol == "tcp" else ()
                     ports = [PublishedPort(target=target, published=target) for target in targets]
                 for port in ports:
-                    parsed_ports.append(ParsedPort(port, item.node))
+                    parsed_ports.append(ParsedPort(port, item.node, item.is_host_mode and not on_host))
 
         # Remove duplicates. As in Compose, the last one wins, and a missing host address equals 0.0.0.0.
         distinct_ports: dict[PublishedPort, ParsedPort] = {}

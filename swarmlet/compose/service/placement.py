@@ -2,6 +2,7 @@
 
 import re
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import ComposeMapping, ConvertibleMapping, key, list_key, list_reader, required_key
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.scalars import (
@@ -59,11 +60,11 @@ class SpreadPreferenceFields(ConvertibleMapping[str]):
 class DeployPlacementFields(ComposeMapping):
     """The keys of `deploy.placement`."""
 
-    constraints = key(list_reader(_read_constraint), ())
+    constraints = key(list_reader(_read_constraint), (), empty=EmptyRule.COLLECTION)
     """`ATTRIBUTE==VALUE` or `!=`, for `node.labels.NAME`, `node.id`, `node.hostname`, `node.role` (a manager is a Raft
     voter), `node.platform.os` or `node.platform.arch`. A node must meet all constraints.
     """
-    spread = list_key(SpreadPreferenceFields.read, name="preferences")
+    spread = list_key(SpreadPreferenceFields.read, name="preferences", empty=EmptyRule.COLLECTION)
     """Spread tasks evenly over the values of a label, and then over nodes."""
     per_node_max = key(integer(0, REPLICAS_MAX), 0, name="max_replicas_per_node")
     """The most tasks on one node."""
@@ -148,9 +149,9 @@ class ExtensionPlacementFields(ComposeMapping):
 
     strategy = key(one_of(*model.PlacementStrategy), model.PlacementStrategy.SPREAD)
     """`spread` (the default) uses as many nodes as possible, and `binpack` as few as possible."""
-    affinity = list_key(AffinityFields.read)
+    affinity = list_key(AffinityFields.read, empty=EmptyRule.COLLECTION)
     """Place tasks near another service's tasks, or on certain nodes."""
-    anti_affinity = list_key(AntiAffinityFields.read)
+    anti_affinity = list_key(AntiAffinityFields.read, empty=EmptyRule.COLLECTION)
     """Keep tasks away from another service's tasks."""
 
 

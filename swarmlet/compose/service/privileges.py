@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from posixpath import normpath
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
@@ -93,7 +94,7 @@ class LongDeviceFields(ConvertibleMapping[Device]):
         lambda node: string(node) if _is_cdi(string(node)) else _check_device_path(node, string(node)), "/dev/ttyUSB0"
     )
     """The path on the node. Required."""
-    target = key(lambda node: _check_device_path(node, string(node)), "")
+    target = key(lambda node: _check_device_path(node, string(node)), "", empty=EmptyRule.OPTIONAL)
     """The path in the container. Default: the same as `source`."""
     permissions = key(lambda node: _check_permissions(node, string(node)), "rwm")
     """Any of `rwm`: read, write, mknod."""
@@ -210,38 +211,56 @@ class PrivilegeFields(ComposeMapping):
 
     read_only = key(boolean, False)
     """Mount the container's root file system read-only."""
-    cap_add = key(_distinct_list_reader(_read_capability), (), item_identity=assignment_name)
+    cap_add = key(
+        _distinct_list_reader(_read_capability), (), item_identity=assignment_name, empty=EmptyRule.COLLECTION
+    )
     """Linux capabilities to add, such as NET_ADMIN."""
-    cap_drop = key(_distinct_list_reader(_read_capability), (), item_identity=assignment_name)
+    cap_drop = key(
+        _distinct_list_reader(_read_capability), (), item_identity=assignment_name, empty=EmptyRule.COLLECTION
+    )
     """Linux capabilities to drop, or ALL."""
     privileged = key(boolean, False)
     """**Dangerous**: `true` gives the task root access to its node. `cap_add` or `devices` is nearly always enough."""
-    security = key(_read_security_options, SecurityOptions(), name="security_opt", item_identity=scalar_text)
+    security = key(
+        _read_security_options,
+        SecurityOptions(),
+        name="security_opt",
+        item_identity=scalar_text,
+        empty=EmptyRule.COLLECTION,
+    )
     """`no-new-privileges` (the [default](../guides/hardening.md) with `cap_drop: [ALL]`), `seccomp=…`,
     `apparmor=…`, `label=…`, `mask=…`, `unmask=…` or `systempaths=unconfined`. Profiles are paths on the node.
     """
-    group_add = key(_distinct_list_reader(_read_group), (), normalize=wrap_in_list, item_identity=assignment_name)
+    group_add = key(
+        _distinct_list_reader(_read_group),
+        (),
+        normalize=wrap_in_list,
+        item_identity=assignment_name,
+        empty=EmptyRule.COLLECTION,
+    )
     """Supplementary groups, by name or number."""
     # `_namespace_mode_reader` takes the namespace, its name for error messages, and the modes allowed besides `host`.
-    pid = key(_namespace_mode_reader(Namespace.PID, "process table", "private"), None)
+    pid = key(_namespace_mode_reader(Namespace.PID, "process table", "private"), None, empty=EmptyRule.ABSENT)
     """`host` shares the node's PID namespace. Use it only for tasks that you trust with the node."""
-    ipc = key(_namespace_mode_reader(Namespace.IPC, "memory", "private", "shareable"), None)
+    ipc = key(_namespace_mode_reader(Namespace.IPC, "memory", "private", "shareable"), None, empty=EmptyRule.ABSENT)
     """`host` shares the node's IPC namespace. `private` and `shareable` both select the default."""
-    uts = key(_namespace_mode_reader(Namespace.UTS, "host name", "private"), None)
+    uts = key(_namespace_mode_reader(Namespace.UTS, "host name", "private"), None, empty=EmptyRule.ABSENT)
     """`host` shares the node's host name and domain."""
-    userns_mode = key(_namespace_mode_reader(Namespace.USER, "users", "auto"), None)
+    userns_mode = key(_namespace_mode_reader(Namespace.USER, "users", "auto"), None, empty=EmptyRule.OPTIONAL)
     """`host` shares the node's user namespace.
 
     `auto` gives each task [its own](../guides/hardening.md#user-namespaces).
     """
-    cgroup = key(_namespace_mode_reader(Namespace.CGROUP, "cgroup", "private"), None)
+    cgroup = key(_namespace_mode_reader(Namespace.CGROUP, "cgroup", "private"), None, empty=EmptyRule.ABSENT)
     """`host` shares the node's cgroup namespace. Default: `private`."""
-    devices = list_key(LongDeviceFields.read, short=_read_short_device, item_identity=_device_target)
+    devices = list_key(
+        LongDeviceFields.read, short=_read_short_device, item_identity=_device_target, empty=EmptyRule.COLLECTION
+    )
     """Host devices: `SOURCE[:TARGET[:rwm]]`, a CDI name such as `nvidia.com/gpu=0`, or a mapping.
 
     They must exist on the node.
     """
-    sysctls = key(_read_sysctls, EMPTY, normalize=assignments_to_mapping)
+    sysctls = key(_read_sysctls, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.COLLECTION)
     """Namespaced kernel parameters."""
     device_cgroup_rules = unsupported_key("write `devices`")
     credential_spec = unsupported_key("remove it, it is for Windows", parts=".config .file .registry")

@@ -12,6 +12,7 @@ import re
 import shlex
 from collections.abc import Mapping as MappingOf
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     EMPTY,
     ComposeMapping,
@@ -138,7 +139,7 @@ class EnvFileFields(ComposeMapping):
     """The file, relative to the Compose file."""
     required = key(boolean, True)
     """`false` allows the file to be missing."""
-    format = key(one_of("raw"), "")
+    format = key(one_of("raw"), "", empty=EmptyRule.OPTIONAL)
     """`raw` takes everything after `NAME=` literally, including quotes and dollar signs."""
 
 
@@ -267,24 +268,31 @@ def _read_command(node: Node, context: ParseContext) -> tuple[str, ...] | None:
 class ImageAndCommandFields(ComposeMapping):
     """The service keys for the image, command, environment, labels and user."""
 
-    image = key(_read_image, "")
+    image = key(_read_image, "", empty=EmptyRule.ABSENT)
     """The image to run, pulled by nodes that lack it. Required without `build`."""
-    build = key(read_build, None, nested_fields=BuildFields, normalize=expand_build, rebase_path=rebase_context)
+    build = key(
+        read_build,
+        None,
+        nested_fields=BuildFields,
+        normalize=expand_build,
+        rebase_path=rebase_context,
+        empty=EmptyRule.OPTIONAL,
+    )
     """[Build the image](../guides/building.md) at each deploy, as `swarmlet.internal/STACK/SERVICE`: the context
     directory, or a mapping. Other services with this service's `image` run it too.
     """
-    pull_policy = key(_read_pull_policy, "missing")
+    pull_policy = key(_read_pull_policy, "missing", empty=EmptyRule.ABSENT)
     """[When a deploy pulls again](../guides/images.md#update-an-image): `missing` or `if_not_present` (the default),
     `always`, `never`, `daily`, `weekly`, `every_12h` or the like, or `refresh`. With `build`, all but `build` and
     `never` [prefer the published image](../guides/building.md#build-or-pull).
     """
-    pull_refresh_after = key(_read_pull_interval, None)
+    pull_refresh_after = key(_read_pull_interval, None, empty=EmptyRule.ABSENT)
     """The interval of `pull_policy: refresh`, such as `12h` or `1w`."""
-    command = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
+    command = key(_read_command, None, nullable=True, empty=EmptyRule.KEPT, replace_if=always_replace)
     """Overrides the image's command. A string is split as by a shell."""
-    entrypoint = key(_read_command, None, nullable=True, keep_empty_string=True, replace_if=always_replace)
+    entrypoint = key(_read_command, None, nullable=True, empty=EmptyRule.KEPT, replace_if=always_replace)
     """Overrides the image's entrypoint. An empty list or string clears it."""
-    environment = key(_read_environment, EMPTY, normalize=assignments_to_mapping)
+    environment = key(_read_environment, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.ABSENT)
     """Variables. A name alone takes the deploying shell's value, if set. Swarm templates such as `{{.Task.Slot}}` are
     expanded.
     """
@@ -295,17 +303,24 @@ class ImageAndCommandFields(ComposeMapping):
         normalize=wrap_in_list,
         item_identity=short_or_long_syntax_getter("path"),
         rebase_path=resolve_relative_path,
+        empty=EmptyRule.OPTIONAL,
     )
     """[Files of variables](#env-files), read on the machine that deploys."""
-    labels = key(_read_labels, EMPTY, normalize=assignments_to_mapping)
+    labels = key(_read_labels, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.ABSENT)
     """Container labels."""
-    label_file = key(_read_label_files, EMPTY, normalize=wrap_in_list, rebase_path=resolve_relative_path)
+    label_file = key(
+        _read_label_files, EMPTY, normalize=wrap_in_list, rebase_path=resolve_relative_path, empty=EmptyRule.COLLECTION
+    )
     """Files of labels, in `env_file` format. `labels` overrides them."""
-    annotations = key(_read_annotations, EMPTY, normalize=assignments_to_mapping)
+    annotations = key(_read_annotations, EMPTY, normalize=assignments_to_mapping, empty=EmptyRule.ABSENT)
     """Container annotations for the OCI runtime."""
-    user = key(string, "")
+    user = key(string, "", empty=EmptyRule.OPTIONAL)
     """`name`, `uid` or `uid:gid`, as a string."""
-    working_dir = key(pattern_reader("/.*", "is not an absolute path in the container, write one like /app"), "")
+    working_dir = key(
+        pattern_reader("/.*", "is not an absolute path in the container, write one like /app"),
+        "",
+        empty=EmptyRule.ABSENT,
+    )
     """An absolute path in the container."""
     init = key(boolean, False)
     """`true` runs an init process (the node's catatonit) that reaps orphans."""

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import (
     ComposeKey,
     ComposeMapping,
@@ -22,6 +23,7 @@ from swarmlet.compose.keys import (
     list_reader,
     nested_key,
     read_named_entries,
+    reject_nested_extension,
     required_key,
     unsupported_key,
 )
@@ -100,7 +102,9 @@ def _read_device_ids(node: Node) -> tuple[str, ...]:
 class GpuRequestFields(ConvertibleMapping[Resources]):
     """The keys of a device request in `gpus`."""
 
-    capabilities = key(lambda node: tuple(map(_read_device_kind, expect_sequence(node).items)), ())
+    capabilities = key(
+        lambda node: tuple(map(_read_device_kind, expect_sequence(node).items)), (), empty=EmptyRule.COLLECTION
+    )
     """The first entry is the device kind, as in `[gpu]`. Required, except under `gpus`, where the default is `gpu`."""
     # `docker compose config` writes -1 for "all".
     count = key(lambda node: ALL_DEVICES if scalar_as_text(node) in (ALL, "-1") else _read_count(node), ALL_DEVICES)
@@ -202,7 +206,11 @@ class ReservationFields(ComposeMapping):
     memory = key(byte_size, 0)
     """Memory, such as 256m."""
     devices = key(
-        _summing_reader(DeviceRequestFields.read), Resources(), nested_fields=DeviceRequestFields, path_suffix="[]"
+        _summing_reader(DeviceRequestFields.read),
+        Resources(),
+        nested_fields=DeviceRequestFields,
+        path_suffix="[]",
+        empty=EmptyRule.COLLECTION,
     )
     """[Devices to reserve](../guides/scheduling.md#reserve-gpus-and-other-devices), by the kinds in a node's
     `resources.devices`. Named devices are passed into the container and listed in `SWARMLET_DEVICES_KIND`.
@@ -213,6 +221,7 @@ class ReservationFields(ComposeMapping):
         nested_fields=GenericResourceFields,
         path_suffix="[]",
         item_identity=_generic_resource_kind,
+        empty=EmptyRule.COLLECTION,
     )
     """Docker Swarm's syntax for device reservations."""
 
@@ -220,9 +229,9 @@ class ReservationFields(ComposeMapping):
 class DeployResourceFields(ComposeMapping):
     """The keys of `deploy.resources`."""
 
-    limits = nested_key(ResourceLimitFields)
+    limits = nested_key(ResourceLimitFields, empty=EmptyRule.COLLECTION)
     """The most that a task can use."""
-    reservations = nested_key(ReservationFields)
+    reservations = nested_key(ReservationFields, empty=EmptyRule.COLLECTION)
     """A task is placed only on a node with this much unreserved capacity."""
 
 
@@ -271,6 +280,7 @@ def _expand_ulimit(limit: Node) -> Node:
 def _read_log_size(node: Node, context: ParseContext) -> int:
     """Return `max-size` from the logging options in bytes, or 0 if it is absent. Other options cause a warning."""
     limit = 0
+    reject_nested_extension(node, context)
     for entry in expect_mapping(node).entries:
         if entry.key != "max-size":
             context.warn(entry, "has no effect, only max-size does: one log file is kept per task")
@@ -288,9 +298,9 @@ def _read_log_size(node: Node, context: ParseContext) -> int:
 class LoggingFields(ConvertibleMapping[Logging]):
     """The keys of a service's `logging`."""
 
-    driver = key(string, "json-file")
+    driver = key(string, "json-file", empty=EmptyRule.ABSENT)
     """`json-file`, `local` or `k8s-file` (all equivalent), or `none`. Others mean the default, with a warning."""
-    options = key(_read_log_size, 0)
+    options = key(_read_log_size, 0, empty=EmptyRule.ABSENT)
     """`max-size`, up to 10m. Other options are ignored, with a warning."""
 
     def to_value(self) -> Logging:
@@ -317,7 +327,7 @@ def _changes_log_driver(base: Node, override: Node) -> bool:
 class ServiceResourceFields(ComposeMapping):
     """The service-level keys for resource limits, GPUs, ulimits and logging."""
 
-    gpus = key(_read_gpus, Resources(), nested_fields=GpuRequestFields, path_suffix="[]")
+    gpus = key(_read_gpus, Resources(), nested_fields=GpuRequestFields, path_suffix="[]", empty=EmptyRule.COLLECTION)
     """`all`, or a list like `reservations.devices` whose kind defaults to `gpu`."""
     cpus = key(decimal(CPUS_MAX), None)
     """The same as `deploy.resources.limits.cpus`."""
@@ -329,15 +339,24 @@ class ServiceResourceFields(ComposeMapping):
     """The same as `deploy.resources.reservations.memory`."""
     cpu_shares = key(integer(0, CPU_SHARES_MAX), 0)
     """Relative CPU weight under contention, usually 1024."""
-    cpuset = key(_read_cpuset, "")
+    cpuset = key(_read_cpuset, "", empty=EmptyRule.OPTIONAL)
     """The node's CPUs that the task may use, such as 0-3 or 0,1."""
     shm_size_bytes = key(byte_size, 0, name="shm_size")
     """The size of /dev/shm, such as 128m."""
     oom_score_adj = key(integer(-1000, 1000), 0)
     """-1000 to 1000. When memory runs out, the kernel kills tasks with higher values first."""
-    ulimits = key(_read_ulimits, (), normalize=_normalize_ulimits, nested_fields=UlimitFields, path_suffix=".*")
+    ulimits = key(
+        _read_ulimits,
+        (),
+        normalize=_normalize_ulimits,
+        nested_fields=UlimitFields,
+        path_suffix=".*",
+        empty=EmptyRule.COLLECTION,
+    )
     """Resource limits by name, such as `nofile`: a number or a mapping. -1 means unlimited."""
-    logging = key(LoggingFields.read, Logging(), nullable=True, replace_if=_changes_log_driver)
+    logging = key(
+        LoggingFields.read, Logging(), nullable=True, replace_if=_changes_log_driver, empty=EmptyRule.COLLECTION
+    )
     """With any driver, logs stay on the task's node and are read with `swarmlet logs`."""
     cpu_quota = unsupported_key("write `cpus`: the quota divided by the period")
     cpu_period = unsupported_key("write `cpus`: the quota divided by the period")

@@ -1,11 +1,14 @@
 """Combine all keys of a Compose service into its service spec and task template."""
 
+import re
+
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.compose.empty_values import EmptyRule
 from swarmlet.compose.keys import ComposeMapping, ignored_key, key, nested_key, unsupported_key
 from swarmlet.compose.normalization import assignments_to_mapping
-from swarmlet.compose.parse_context import DEFAULT_NETWORK, ParseContext
+from swarmlet.compose.parse_context import DEFAULT_NETWORK, ParseContext, compose_error_at
 from swarmlet.compose.scalars import NameValuePair, boolean, integer, name_value_pairs, one_of, string
 from swarmlet.compose.service.extension import RollbackConfig, SwarmletExtensionFields, UpdateConfig
 from swarmlet.compose.service.health import HealthcheckFields
@@ -19,6 +22,7 @@ from swarmlet.compose.service.program import ImageAndCommandFields
 from swarmlet.compose.service.relative_paths import RelativePaths, ResolvedMounts
 from swarmlet.compose.service.resources import DeployResourceFields, ServiceResourceFields
 from swarmlet.compose.yaml_nodes import Node
+from swarmlet.errors import quote_for_message
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.service.balancing import ConnectionLimits
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
@@ -35,7 +39,16 @@ from swarmlet.model.spec import (
 )
 
 _JOB_SUFFIX = "-job"
+_ORDINARY_RUNTIME = re.compile(r"runc|crun|youki|nvidia|amd|habana|io\.containerd\.(runc|wasm\w+)\.v[0-9]")
+"""Matches the runtimes that are no sandbox, and those for WebAssembly, whose images would not start without them."""
 _NEVER_RESTART = RestartPolicy(condition=RestartCondition.NEVER)
+
+
+def _check_runtime(node: Node) -> None:
+    """Reject an OCI runtime that may be a sandbox, such as gVisor or Kata Containers."""
+    if not _ORDINARY_RUNTIME.fullmatch(string(node)):
+        problem = f"{quote_for_message(string(node))} is not supported by swarmlet (yet), and may be a sandbox"
+        raise compose_error_at(node, f"{problem}: remove it to run the service in an ordinary container")
 
 
 def _read_deploy_labels(node: Node, context: ParseContext) -> tuple[NameValuePair, ...]:
@@ -53,28 +66,31 @@ class DeployFields(ComposeMapping):
     replicas = key(integer(0, REPLICAS_MAX), None)
     """The number of tasks. Default: 1."""
     written_mode = key(
-        one_of(*ServiceMode, *(f"{mode}{_JOB_SUFFIX}" for mode in ServiceMode)), ServiceMode.REPLICATED, name="mode"
+        one_of(*ServiceMode, *(f"{mode}{_JOB_SUFFIX}" for mode in ServiceMode)),
+        ServiceMode.REPLICATED,
+        name="mode",
+        empty=EmptyRule.OPTIONAL,
     )
     """`replicated` (the default), `global` (one task per node), or the [job](../guides/jobs.md) modes `replicated-job`
     and `global-job`.
     """
-    resources = nested_key(DeployResourceFields)
+    resources = nested_key(DeployResourceFields, empty=EmptyRule.COLLECTION)
     """Resource limits and reservations per task."""
-    restart_policy = key(RestartPolicyFields.read, None)
+    restart_policy = key(RestartPolicyFields.read, None, empty=EmptyRule.COLLECTION)
     """When to restart a task. Overrides `restart`."""
-    update_config = key(UpdateConfig.read, None, nullable=True)
+    update_config = key(UpdateConfig.read, None, nullable=True, empty=EmptyRule.COLLECTION)
     """Without this section, updates are start-first (stop-first for writers of a volume or host path), replace a third
     at a time, and roll back on failure.
     """
-    rollback_config = key(RollbackConfig.read, None, nullable=True)
+    rollback_config = key(RollbackConfig.read, None, nullable=True, empty=EmptyRule.COLLECTION)
     """Settings for rollbacks. Default: the same as for updates."""
-    placement = nested_key(DeployPlacementFields, nullable=True)
+    placement = nested_key(DeployPlacementFields, nullable=True, empty=EmptyRule.COLLECTION)
     """Where tasks may run. A change creates no revision, but [moves
     tasks](../guides/scheduling.md#change-placement-rules) that break the constraints.
     """
-    labels = key(_read_deploy_labels, (), normalize=assignments_to_mapping)
+    labels = key(_read_deploy_labels, (), normalize=assignments_to_mapping, empty=EmptyRule.ABSENT)
     """Only [Traefik labels](../guides/ingress.md#labels-for-traefik) work. Others are ignored, with a warning."""
-    endpoint_mode = key(one_of("vip", "dnsrr"), "vip")
+    endpoint_mode = key(one_of("vip", "dnsrr"), "vip", empty=EmptyRule.ABSENT)
     """`vip` (the default), or `dnsrr`, which resolves the service's name to its task IPs, like `tasks.NAME`."""
 
     @property
@@ -93,21 +109,21 @@ class ServiceFields(
 ):
     """All keys of a Compose service."""
 
-    deploy = nested_key(DeployFields, nullable=True)
+    deploy = nested_key(DeployFields, nullable=True, empty=EmptyRule.COLLECTION)
     """Replicas, resources, placement and update settings."""
     scale = key(integer(0, REPLICAS_MAX), None)
     """The same as `deploy.replicas`. Set only one of the two."""
-    platform = key(platform, "")
+    platform = key(platform, "", empty=EmptyRule.ABSENT)
     """Run only on nodes of this platform, such as `linux/arm64`."""
-    healthcheck = nested_key(HealthcheckFields)
+    healthcheck = nested_key(HealthcheckFields, empty=EmptyRule.COLLECTION)
     """Only healthy tasks get connections. While there is none, [connections by name](../guides/service-discovery.md) go
     to starting tasks.
     """
-    extension = nested_key(SwarmletExtensionFields, name="x-swarmlet")
+    extension = nested_key(SwarmletExtensionFields, name="x-swarmlet", empty=EmptyRule.COLLECTION)
     """Swarmlet's extensions to Compose."""
-    container_name = key(string, "")
+    container_name = key(string, "", empty=EmptyRule.ABSENT)
     """An additional DNS name. Containers are named after their tasks."""
-    runtime = ignored_key("has no effect, containers run in each node's own OCI runtime", reader=string)
+    runtime = ignored_key("has no effect, containers run in each node's own OCI runtime", reader=_check_runtime)
     isolation = ignored_key("has no effect on Linux")
     attach = ignored_key("has no effect, read output with `swarmlet logs`", reader=boolean)
     develop = ignored_key(
@@ -161,6 +177,7 @@ class ServiceFields(
             balancing=extension.balance,
             connections=extension.connections.build_model(ConnectionLimits),
             port_names=self.port_names(),
+            host_mode_ports=tuple(port.port for port in ports if port.is_host_mode),
             rollout=rollout,
             placement=build_placement(deploy.placement, self.platform, extension.placement, extension.tolerations),
             job=job,

@@ -87,6 +87,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "VolumeBackups.duration_s": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.obstacle": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
+    "ServiceSpec.host_mode_ports": VersionedFeature(2, "a port with 'mode: host'"),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
     "StackVariables.unset_names": VersionedFeature(2, "unset variables", instead=DowngradeAction.DEFAULT),
     "StackVariables.waivers": VersionedFeature(2, "a variable's return to its default"),

@@ -16,7 +16,7 @@ class PlainHttpMode(StrEnum):
     """The handling of requests that arrive without TLS."""
 
     AUTO = "auto"
-    """Redirect to HTTPS if clients trust the host's certificate; otherwise serve the request."""
+    """Redirect to HTTPS if clients trust the host's certificate or the route has a login; otherwise serve it."""
     SERVE = "serve"
     REDIRECT = "redirect"
 
@@ -92,6 +92,16 @@ class HttpMiddleware(FrozenModel):
     response_headers: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Headers to override in responses. An empty value removes the header."""
     compresses: bool = False
+
+    @property
+    def has_login(self) -> bool:
+        """Whether clients must send a password or a session."""
+        return bool(self.users or self.forward_auth)
+
+    @property
+    def restricts_clients(self) -> bool:
+        """Whether some clients are refused."""
+        return self.has_login or self.is_denied or self.is_internal or bool(self.allow_from)
 
 
 class SharedMiddleware(HttpMiddleware):

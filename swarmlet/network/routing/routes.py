@@ -287,7 +287,11 @@ def _build_service_routes(
     # Each published port gets its own route.
     routes = {}
     published_routes = _build_published_routes(service, spec, running, observed, local)
+    has_local_task = any(task.node == local for task in running)
+    closed_ports = set() if has_local_task else _find_host_mode_ports(spec, running)
     for published, (unbalanced_route, container_ports) in published_routes.items():
+        if published in closed_ports:
+            continue
         route = _apply_balancing(unbalanced_route, spec.balancing, locality, state, observed, local)
         route = _apply_limits(route, spec.connections)
         routes[published] = route._replace(
@@ -413,6 +417,17 @@ def _map_published_to_container_ports(template: TaskTemplate) -> dict[PublishedA
         for port in template.published_ports
         if port.published is not None
     }
+
+
+def _find_host_mode_ports(spec: ServiceSpec, running: list[Task]) -> set[PublishedAddress]:
+    """Return the published ports of all revisions in use that listen only on the nodes of the service's tasks."""
+    addresses = set()
+    for declared in spec.host_mode_ports:
+        for template in (spec.template, *(task.template for task in running)):
+            for port in template.published_ports:
+                if port.published is not None and port.is_declared_by(declared):
+                    addresses.add(PublishedAddress(port.host_address, port.published, port.protocol))
+    return addresses
 
 
 def _build_published_routes(

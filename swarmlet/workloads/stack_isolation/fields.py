@@ -92,6 +92,7 @@ _NESTED = "The value is a model, which has its own entry in this table."
 FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     ServiceSpec: {
         **_keep("name has_dns_round_robin connections port_names rollout pin_to_data job written_image pull_refresh_s"),
+        **_keep("host_mode_ports"),
         **_keep("auto_update"),  # it has no effect in a copy
         **_rewrite("template placement", _NESTED),
         **_rewrite("replicas volume_mode", _ONE_REPLICA),

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.model.spec import Mount, MountKind, PublishedPort
-from tests.compose.compose_builders import a_file, a_template, parse, parse_error, parse_warnings
+from tests.compose.compose_builders import a_file, a_service, a_template, parse, parse_error, parse_warnings
 
 
 def ports(*triples: tuple[str, int, int]) -> tuple[PublishedPort, ...]:
@@ -36,7 +36,9 @@ def test_port_forms_are_parsed(written: str, expected: tuple[PublishedPort, ...]
 
 
 def test_tmpfs_options_are_parsed() -> None:
-    (mount,) = parse(a_file("tmpfs: '/run:size=16m,mode=755,uid=7,gid=7,noexec'")).spec.services["web"].template.mounts
+    text = a_file("user: '7'\ntmpfs: '/run:size=16m,mode=755,uid=7,gid=7,noexec'")
+
+    (mount,) = parse(text).spec.services["web"].template.mounts
 
     assert mount == Mount(
         kind=MountKind.TMPFS, target="/run", size_bytes=16 << 20, mode=0o755, options=("uid=7", "gid=7", "noexec")
@@ -95,7 +97,7 @@ def test_mounting_the_engine_socket_warns() -> None:
         ("80", [PublishedPort(target=80, published=None)]),
         ("80-81/tcp", [PublishedPort(target=80, published=None), PublishedPort(target=81, published=None)]),
         ("127.0.0.1::80", [PublishedPort(target=80, published=None, host_address="127.0.0.1")]),
-        ("${PORT}:80", [PublishedPort(target=80, published=None)]),
+        ("${PORT:-}:80", [PublishedPort(target=80, published=None)]),
         ("8000-8010:80", [PublishedPort(target=80, published=None, choice=(8000, 8010))]),
         ("{target: 80}", [PublishedPort(target=80, published=None)]),
         ("{target: 80, published: 8000-8010}", [PublishedPort(target=80, published=None, choice=(8000, 8010))]),
@@ -199,10 +201,8 @@ def test_undeclared_volume_is_rejected_even_with_an_empty_volumes_section(rest: 
     assert error.message == "the volume 'data' is not declared, write 'data:' below 'volumes:' at the top level"
 
 
-def test_a_port_of_mode_host_is_published_as_any_other_with_a_warning() -> None:
-    text = a_file("ports: [{target: 80, published: 8080, mode: host}]")
+def test_mode_host_is_recorded_outside_the_template_so_that_it_replaces_no_task() -> None:
+    service = a_service("ports: [{target: 80, published: 8080, mode: host}, '8081:81']")
 
-    (warning,) = parse_warnings(text)
-
-    assert "the port is published on every node" in warning
-    assert parse(text).spec.services["web"].template.ports == a_template("ports: ['8080:80']").ports
+    assert service.host_mode_ports == (PublishedPort(target=80, published=8080),)
+    assert service.template == a_template("ports: ['8080:80', '8081:81']")

@@ -171,6 +171,6 @@ def test_the_stacks_name_is_a_variable() -> None:
 
 
 def test_unset_variables_are_reported_in_one_warning() -> None:
-    (warning,) = parse_warnings(a_file("user: $A\nhostname: $B$A\n"))
+    (warning,) = parse_warnings(a_file("domainname: $A\nhostname: $B$A\n"))
 
     assert "2 variables are not set (A, B) and treated as empty" in warning

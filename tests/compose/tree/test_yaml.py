@@ -128,10 +128,9 @@ def test_extension_keys_are_ignored_at_every_level() -> None:
     assert service == a_service("healthcheck: {test: a}")
 
 
-def test_x_swarmlet_outside_a_service_warns() -> None:
-    (warning,) = parse(a_file("deploy: {x-swarmlet: {health: {}}}")).warnings
-
-    assert str(warning).endswith("x-swarmlet: has no effect here, write it inside of a service or a top-level volume")
+def test_x_swarmlet_outside_a_service_is_refused() -> None:
+    with pytest.raises(ComposeError, match=r"deploy\.x-swarmlet: would be ignored here"):
+        parse(a_file("deploy: {x-swarmlet: {health: {}}}"))
 
 
 def test_a_service_s_key_in_the_stack_s_x_swarmlet_is_refused() -> None:

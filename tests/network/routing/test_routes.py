@@ -61,6 +61,19 @@ def test_published_port_routes_to_local_and_remote_tasks() -> None:
     )
 
 
+@pytest.mark.parametrize("declared_number", [80, None])
+def test_port_with_mode_host_listens_only_on_nodes_with_a_task(declared_number: int | None) -> None:
+    template = a_template((80, 8080), (81, 8081))
+    service, task = a_service("web", template), a_task("t1", BOB, template)
+    host_mode_ports = (PublishedPort(target=8080, published=declared_number),)
+    service = service.model_copy(update={"spec": service.spec.model_copy(update={"host_mode_ports": host_mode_ports})})
+    state = a_state(service, task)
+    observed = observed_nodes({ALICE: [], BOB: [a_status(task, (8080, THERE), (8081, THERE))]})
+
+    assert [address.port for address in RouteTable.from_state(state, observed, ALICE).routes] == [81]
+    assert [address.port for address in RouteTable.from_state(state, observed, BOB).routes] == [80, 81]
+
+
 def test_t3_11_status_is_accepted_only_from_the_assigned_node() -> None:
     task = a_task("t1", BOB, TEMPLATE)
     state = a_state(a_service("web", TEMPLATE), task)

@@ -50,7 +50,7 @@ EXPLAINED = (
     Explained("Health checks", "failures.unhealthy", "deploy", "runs", "2"),
     Explained("Health checks", "failures.unhealthy", "deploy", "signals", "TERM"),
     Explained("Owners and modes", "everyday.plain", "deploy restart", "owner /", "0:0 555"),
-    Explained("Owners and modes", "process.memory", "deploy", "owner /owned", "0:0 707", "Podman cannot set the owner"),
+    Explained("Owners and modes", "process.memory", "deploy", "owner /owned", "0:0 777", "Podman cannot set the owner"),
     Explained("Owners and modes", "storage.named-as-user", "deploy restart", "owner /new", "1000:1000 755"),
     Explained("Owners and modes", "storage.files", "deploy edit restart", "owner /from-file", "0:0 444"),
     Explained("Owners and modes", "storage.relative-data", "deploy restart", "owner /seeded", "1000:1000 755"),

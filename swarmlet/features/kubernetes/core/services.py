@@ -192,6 +192,8 @@ def note_service_discovery(member: PodMember) -> None:
     notes.add_if(
         spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no limits", LOSES_PROTECTION
     )
+    message = "a port with 'mode: host' is published by a Service, and so not only on the nodes of its pods"
+    notes.add_if(spec.host_mode_ports, "ports", message, LOSES_PROTECTION)
     notes.add_if(spec.port_names, "ports", "their names, and so those of their SRV records, differ in Kubernetes")
 
 

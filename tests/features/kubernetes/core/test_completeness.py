@@ -94,6 +94,7 @@ SERVICES: list[dict[str, Any]] = [
         "depends_on": {"db": "service_started"}, "optional_dependencies": ["db"], "restarts_with": ["db"],
         "networks": {"n": ["a"]}, "links": {"b": "web"}, "allow_to_nodes": [1], "fixed_addresses": {"n": "10.0.0.1"},
         "port_names": {"_a._tcp": 1}, "volume_mode": "per-replica", "balancing": {"prefer": "node"},
+        "host_mode_ports": [{"target": 1, "published": 1}],
         "volume_options": {"v": {"backup": {"schedule": "@daily"}}},
         "ingress": [
             {"port": 80, "policy": {**MIDDLEWARE, "middlewares": ["m"]}},

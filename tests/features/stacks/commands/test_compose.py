@@ -144,7 +144,7 @@ def test_all_errors_are_reported(tmp_path: Path) -> None:
 
 def test_findings_are_available_as_json(tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
-    file.write_text("services:\n  web: {image: x, runtime: x, colour: blue}\n")
+    file.write_text("services:\n  web: {image: x, runtime: runc, colour: blue}\n")
 
     done = RUN.invoke(app, ["config", "--quiet", "-f", str(file), "--output", "json"])
 
@@ -154,7 +154,7 @@ def test_findings_are_available_as_json(tmp_path: Path) -> None:
     assert [
         (finding["severity"], finding["line"], finding["column"], finding["key"]) for finding in view["findings"]
     ] == [
-        ("error", 2, 31, "services.web.colour"),
+        ("error", 2, 34, "services.web.colour"),
         ("warning", 2, 19, "services.web.runtime"),
     ]
 

@@ -129,6 +129,6 @@ services:
     command: [cgroup pids.max pids.max, has_memory_limit]
   memory:
     <<: *probe
-    tmpfs: [/seeded, /new, "/options:size=1m,mode=700,exec", "/owned:uid=1000,gid=1000,mode=700"]
+    tmpfs: [/seeded, /new, "/options:size=1m,mode=700,exec", "/owned:uid=1000,gid=1000,mode=777"]
     volumes: [{type: tmpfs, target: /long, tmpfs: {size: 2m, mode: 01770}}]
     command: [ls /seeded, owner /seeded, owner /new /options /long, owner /owned, flags /new, flags /options, flags /long]
