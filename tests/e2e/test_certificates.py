@@ -75,7 +75,8 @@ def test_non_public_hosts_get_a_certificate_from_the_cluster_ca(five: Cluster) -
     five.deploy("shop", COMPOSE.format(hosts=INTERNAL))
 
     own = eventually(
-        "there is an authority", lambda: five.agents[1].cli("network", "cert", "authority", check=False).stdout
+        "there is an authority",
+        lambda: five.agents[1].cli("network", "cert", "authority", "--any-domain", check=False).stdout,
     )
 
     answers_everywhere(five, INTERNAL, own)

@@ -36,11 +36,12 @@ WITHOUT_ARGUMENTS = (
     "plan, ps, status, diagnose, ls, config, service ls, task crashes, job ls, image ls, "
     "image logins, image scan, image db inspect, volume ls, backup ls, backup repository ls, secret ls, "
     "machine ls, machine pool ls, network ls, network ports, network ingress ls, network cert ls, "
-    "network cert authority, alert ls, alert receiver ls, alert silence ls, cluster voters, cluster metrics, "
+    "alert ls, alert receiver ls, alert silence ls, cluster voters, cluster metrics, "
     "cluster join-token ls, cluster ca status, cluster settings ls, context ls, auth whoami, "
     "auth ls, auth roots, auth audit, policy inspect, policy check, agent example-config"
 )
 ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
+    "network cert authority": "--domain internal",
     "logs": "shop.report",
     "events": "shop",
     "top": "--sort cpu",

@@ -201,18 +201,12 @@ class Ingress:
             ):
                 raise IngressGeneratedResponse(400, AMBIGUOUS_ROUTE)
 
-        if (
-            not client.is_secure
-            and self._setup.https_port
-            and self._should_redirect_to_https(dispatcher.rule.plain, request.host)
-        ):
+        if not client.is_secure and self._setup.https_port and self._should_redirect_to_https(dispatcher.rule, request):
             raise redirect_to_https(request, self._setup.https_port)
         return dispatcher
 
-    def _should_redirect_to_https(self, plain_http_mode: str, host: bytes) -> bool:
-        return plain_http_mode == "redirect" or (
-            plain_http_mode == "auto" and self.certificates.is_trusted(host.decode())
-        )
+    def _should_redirect_to_https(self, rule: Rule, request: RequestHead) -> bool:
+        return rule.requires_https or (rule.plain == "auto" and self.certificates.is_trusted(request.host.decode()))
 
     def _record_request(self, exchange: HttpExchange) -> None:
         """Record a finished request in the metrics, the sample and the access log."""

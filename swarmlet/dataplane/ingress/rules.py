@@ -67,7 +67,9 @@ class Rule(NamedTuple):
     redirect: str = ""
     """Target of a 308 redirect, to which the rest of the path and the query are appended."""
     plain: str = "auto"
-    """Handling of plain HTTP: `serve`, `redirect` to HTTPS, or `auto` to redirect if the certificate is trusted."""
+    """Handling of plain HTTP: `serve`, `redirect` to HTTPS, or `auto` to redirect if the certificate is trusted or
+    the rule has a login.
+    """
     request_headers: tuple[tuple[str, str], ...] = ()
     """Request headers to replace. An empty value removes the header."""
     response_headers: tuple[tuple[str, str], ...] = ()
@@ -122,6 +124,16 @@ class Rule(NamedTuple):
         """True if the rule may deny or redirect a request instead of forwarding it to its service."""
         checks = self.denial, self.allow_from, self.is_internal, self.users, self.auth_services
         return any((*checks, self.redirect, self.regex_redirects))
+
+    @property
+    def has_login(self) -> bool:
+        """True if clients must send a password or a session."""
+        return bool(self.users or self.auth_services)
+
+    @property
+    def requires_https(self) -> bool:
+        """True if plain HTTP is redirected even while clients do not trust the host's certificate."""
+        return self.plain == "redirect" or (self.plain == "auto" and self.has_login)
 
     @property
     def all_backends(self) -> tuple[Backend, ...]:

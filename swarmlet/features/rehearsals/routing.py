@@ -103,7 +103,7 @@ class ReleaseRouter:
             return Response(404)
         if rule.is_passthrough or rule.is_http2 or rule.tls is not None:
             return Response(Omission.PROTOCOL)
-        if rule.plain == "redirect" and self._https_port and not client.is_secure:
+        if rule.requires_https and self._https_port and not client.is_secure:
             raise redirect_to_https(head, self._https_port)
 
         active = ActiveRule(rule, (), self._budgets)

@@ -61,6 +61,9 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
             other_auth_services = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
             middleware = middleware.model_copy(update={"forward_auth": other_auth_services})
         rule = _prepend_middleware(rule, middleware)
+        # A shared login also opens other routes, so no single route may have it sent in the clear.
+        if middleware.has_login:
+            rule = rule._replace(plain="redirect")
 
     if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects):
         rule = rule._replace(denial="a middleware needs decrypted requests, which TLS passthrough lacks")

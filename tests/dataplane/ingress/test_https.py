@@ -1,12 +1,15 @@
 """Tests for HTTPS, the redirect from plain HTTP, and ACME HTTP-01 responses."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
+from swarmlet.dataplane.ingress.rules import AuthService
 from tests.dataplane.ingress.ingress_builders import (
     HOST,
     PEM,
+    WEB,
     RunningIngress,
     a_request,
     a_rule,
@@ -34,6 +37,18 @@ async def test_https_is_served_and_http_redirects_with_a_trusted_certificate() -
 
     assert b"308" in plain and b"Location: https://" + HOST.encode() in plain
     assert len(web.asked) == 1
+
+
+@pytest.mark.parametrize("login", [{"users": (("ann", "hash"),)}, {"auth_services": (AuthService(WEB, 80),)}])
+async def test_login_is_never_asked_for_over_plain_http_even_with_an_untrusted_certificate(login: Any) -> None:
+    rules = a_rule("/admin", **login), a_rule()
+    async with a_service() as web, an_ingress(*rules, to=[web.address], certificates={HOST: (PEM, False)}) as served:
+        protected = await served.ask(a_request("/admin"), b"\r\n\r\n")
+        assert web.asked == []
+        public = await served.ask(a_request("/"), b"\r\n\r\n")
+
+    assert protected.startswith(b"HTTP/1.1 308") and b"Location: https://" + HOST.encode() in protected
+    assert public.startswith(b"HTTP/1.1 200")
 
 
 async def test_closing_an_upgraded_tls_connection_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:

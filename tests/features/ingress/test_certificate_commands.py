@@ -78,12 +78,15 @@ def test_a_certificate_is_imported_from_files_renewed_and_removed(
     ]
 
 
-def test_ca_certificate_is_printed_verbatim() -> None:
-    assert CliRunner().invoke(app, ["network", "cert", "authority"]).stdout == "-----BEGIN"
-
-
-@pytest.mark.parametrize("options", [(), ("--domain", "internal")])
-def test_unconstrained_ca_certificate_comes_with_a_warning(options: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("options", [("--domain", "internal"), ("--any-domain",)])
+def test_ca_certificate_is_printed_verbatim(options: tuple[str, ...]) -> None:
     result = CliRunner().invoke(app, ["network", "cert", "authority", *options])
 
-    assert result.exit_code == 0 and ("impersonate any website" in result.stderr) == (not options)
+    assert (result.stdout, result.stderr) == ("-----BEGIN", "")
+
+
+@pytest.mark.parametrize("options", [(), ("--domain", ""), ("--domain", "internal", "--any-domain")])
+def test_ca_certificate_for_every_website_is_printed_only_on_request(options: tuple[str, ...]) -> None:
+    result = CliRunner().invoke(app, ["network", "cert", "authority", *options])
+
+    assert result.exit_code != 0 and result.stdout == ""

@@ -16,6 +16,7 @@ from swarmlet.model.service.ingress import (
     ForwardAuth,
     HttpPolicy,
     HttpRoute,
+    PlainHttpMode,
     RequestRateLimit,
     SharedMiddleware,
 )
@@ -191,3 +192,15 @@ def test_rules_tell_a_stack_from_an_earlier_one_of_the_same_name() -> None:
     (later,) = RouteTable.from_state(a_state(web, stack), observed_nodes({}), ALICE).rules
 
     assert earlier.stack_created < later.stack_created
+
+
+@pytest.mark.parametrize("plain", list(PlainHttpMode))
+@pytest.mark.parametrize("is_default", [True, False])
+def test_shared_login_requires_https_whatever_the_route_says(plain: PlainHttpMode, is_default: bool) -> None:
+    login = SharedMiddleware(users={"ann": "hash"}, is_default=is_default)
+    route = SHOP.model_copy(update={"policy": HttpPolicy(plain=plain, middlewares=() if is_default else ("sso",))})
+    state = a_state(answering(route, middlewares={"sso": login}))
+
+    (rule,) = RouteTable.from_state(state, observed_nodes({ALICE: []}), ALICE).rules
+
+    assert rule.requires_https

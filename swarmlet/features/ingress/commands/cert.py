@@ -1,6 +1,5 @@
 """`swarmlet network cert`: manage the ingress's HTTPS certificates. Private keys are never printed."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -84,15 +83,18 @@ def authority(
         list[str] | None,
         typer.Option(metavar="DOMAIN", help="Make it valid only for this domain and its subdomains. Repeatable."),
     ] = None,
+    any_domain: Annotated[
+        bool,
+        typer.Option(
+            "--any-domain",
+            help="Make it valid for every website, which deployers and ingress nodes can then impersonate. "
+            "Never import this into a browser or a system.",
+        ),
+    ] = False,
 ) -> None:
-    """Print the certificate of the cluster's own CA, for clients to trust.
-
-    Pass --domain before you import it into a browser or a system. Without it, every deployer and every ingress node
-    can impersonate any website to that client.
-    """
+    """Print the certificate of the cluster's own CA, for clients to trust for some domains."""
     domains = ",".join(domain or ()) or None
+    if bool(domains) == any_domain:
+        raise typer.BadParameter("pass either --domain, as in '--domain internal', or --any-domain")
     reply = connect().call(GET_INGRESS_CA, query=DomainsQuery(domains=domains))
     print(reply.certificate, end="")
-    if not domain:
-        warning = "every deployer can impersonate any website to a client that trusts this: limit it with --domain"
-        print(f"warning: {warning}", file=sys.stderr)
