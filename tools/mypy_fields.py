@@ -74,6 +74,7 @@ def _check_sources(context: MethodContext) -> Type:
     sources, keywords = context.arg_types[0], context.arg_names[1]
     for view in _list_classes(context.default_return_type):
         fields = _find_fields(view)
+        filled = [*keywords, "lost"]  # the server adds the losses to a reply
         for name in keywords:
             if name is not None and name not in fields:
                 _fail(context, f'"{view.name}" has no field "{name}"')
@@ -81,7 +82,7 @@ def _check_sources(context: MethodContext) -> Type:
             _fail(context, "Name each field, or pass a source, instead of unpacking a mapping")
         elif any(isinstance(get_proper_type(source), AnyType) for source in sources):
             continue  # only the check at run time can tell
-        elif missing := [name for name in fields if name not in keywords and not _has_attribute(sources, name)]:
+        elif missing := [name for name in fields if name not in filled and not _has_attribute(sources, name)]:
             _fail(context, f'No source has these fields of "{view.name}": {", ".join(missing)}')
     return context.default_return_type
 

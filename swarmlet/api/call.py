@@ -170,6 +170,11 @@ class Call(Generic[BodyT_co, QueryT_co]):
         self.revision, self.committed = await commit_change(self.agent, build_authorized, on_submit)
         return WriteReply(revision=self.revision)
 
+    async def commit_losing(self, loss: Loss, build: BuildTransaction) -> WriteReply:
+        """Commit a change whose one loss does not depend on the state, and is no only copy."""
+        self.declare_losses([loss])
+        return await self.commit(build)
+
     async def commit_in_thread(self, build: Callable[[ClusterSnapshot], Transaction]) -> WriteReply:
         """Commit a transaction whose cost grows with a stack. `build` runs in a thread, on a copy of the snapshot."""
         return await self.commit(lambda _state: self.run_in_thread(build))

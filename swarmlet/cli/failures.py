@@ -14,7 +14,7 @@ from typing import Any
 
 import typer
 
-from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat
+from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat, format_losses
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
 FAILURE_STATUS = 1
@@ -119,8 +119,6 @@ def print_error(error: SwarmletError) -> None:
         print(json.dumps(document), file=sys.stderr)
         return
     if losses:
-        from swarmlet.cli.losses import format_losses
-
         print(*format_losses(losses), sep="\n", file=sys.stderr)
     lines = [refusal.detail for refusal in refusals] or message.split("\n")
     for line in lines:

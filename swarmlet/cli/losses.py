@@ -8,18 +8,18 @@ Without a terminal, such a command needs `--yes`. The only copy of anything need
 """
 
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Generic, TypeVar
 
 import typer
 
 from swarmlet.api.endpoint import BodyT, DryRun, Endpoint, QueryT
 from swarmlet.api.queries import LossQuery
-from swarmlet.api.schema import LossReport
+from swarmlet.api.schema import LossReport, ProblemType
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
-from swarmlet.cli.output import is_machine_readable
-from swarmlet.client import ApiClient
-from swarmlet.errors import ActionFailed, escape_unprintable
+from swarmlet.cli.output import format_losses, print_losses
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.errors import ActionFailed
 from swarmlet.model.losses import Loss, check_losses, fingerprint_losses
 
 ForceOption = Annotated[bool, typer.Option("--force", help="Go ahead even if that loses the only copy of something.")]
@@ -94,11 +94,17 @@ def destroy_all(
 
     With `--dry-run`, print the losses of all requests and exit.
     """
-    # The plans are forced, so that a refusal lists the losses of all requests, and not only those of the first.
-    plans = [request.plan(client, LossQuery(force=True)) for request in requests]
+    plans = []
     losses = list[Loss]()
-    for plan in plans:
-        losses += [loss for loss in plan.lost if loss not in losses]
+    for request in requests:
+        try:
+            plans.append(request.plan(client, LossQuery(force=force)))
+            request_losses = plans[-1].lost
+        except ApiError as error:
+            if error.problem.type != ProblemType.ONLY_COPY:
+                raise
+            request_losses = error.problem.lost or []  # the refusal below lists those of all requests
+        losses += [loss for loss in request_losses if loss not in losses]
     if DRY_RUN.get():
         check_losses(losses, is_forced=force)
         _print_plans(plans, losses)
@@ -124,20 +130,6 @@ def confirm_losses(losses: Sequence[Loss], question: str, *, yes: bool, force: b
     for line in format_losses(losses):
         print(line, file=sys.stderr)
     confirm(question, yes=False, in_cluster=in_cluster)
-
-
-def print_losses(losses: Iterable[Loss]) -> None:
-    """Print losses, unless the output is for a program, which finds them in the reply's `lost`."""
-    if not is_machine_readable():
-        for line in format_losses(losses):
-            print(line, flush=True)
-
-
-def format_losses(losses: Iterable[Loss]) -> Iterator[str]:
-    """Format one line for each loss."""
-    for loss in losses:
-        label = "loss (ONLY COPY)" if loss.is_only_copy else "loss"
-        yield escape_unprintable(f"{label}: {loss.text}")
 
 
 def _print_plans(plans: Sequence[LossReport], losses: Sequence[Loss]) -> None:

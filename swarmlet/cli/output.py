@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from swarmlet.api.schema.services import ServiceView
     from swarmlet.api.schema.stacks import ServicePlanView
+    from swarmlet.model.losses import Loss
 
 AMOUNT_INTERVAL_S = 3.0
 """How often a changing amount, such as a byte count, is printed if rows cannot be updated in place."""
@@ -95,6 +96,20 @@ def print_warnings(*warnings: str) -> None:
     """Print each warning that is not empty to standard error."""
     for warning in filter(None, warnings):
         print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+
+
+def print_losses(losses: Iterable["Loss"]) -> None:
+    """Print losses, unless the output is for a program, which finds them in the reply's `lost`."""
+    if not is_machine_readable():
+        for line in format_losses(losses):
+            print(line, flush=True)
+
+
+def format_losses(losses: Iterable["Loss"]) -> Iterator[str]:
+    """Format one line for each loss."""
+    for loss in losses:
+        label = "loss (ONLY COPY)" if loss.is_only_copy else "loss"
+        yield escape_unprintable(f"{label}: {loss.text}")
 
 
 def heartbeat(status: str) -> AbstractContextManager[None]:

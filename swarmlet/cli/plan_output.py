@@ -12,8 +12,14 @@ from swarmlet.api.schema.stacks import PlanView, RiskView, SentPathView, Service
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.listing import show_table
-from swarmlet.cli.losses import print_losses
-from swarmlet.cli.output import format_age, format_count, format_time, is_idle_scheduled_job, print_if_machine_readable
+from swarmlet.cli.output import (
+    format_age,
+    format_count,
+    format_time,
+    is_idle_scheduled_job,
+    print_if_machine_readable,
+    print_losses,
+)
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.bundles import PathKind
 from swarmlet.model.images import UNBUILT_DIGEST

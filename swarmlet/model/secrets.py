@@ -107,6 +107,8 @@ class Secret(StoredModel, key=SECRETS + "{kind}/{name}"):
     """The id of the value that a deploy mounts."""
     versions: int = 0
     """Number of versions created so far."""
+    is_supplied: bool = False
+    """Its first value is known to have come from outside the cluster. Otherwise it may have been generated."""
 
     @property
     def id(self) -> str:

@@ -8,6 +8,10 @@ from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import PublicName
 
 STACK_VARIABLES = "stack-variables/"
+ORIGIN_VARIABLE = "TEMPLATE_ORIGIN"
+"""The stored variable that names a stack's template. Unlike the history, it lasts as long as the stack's volumes."""
+GENERATED_BYTES = 32
+"""The randomness of a value from `--generate`, which is stored in hexadecimal."""
 
 
 class StackVariables(StoredModel, key=STACK_VARIABLES + "{stack}"):
@@ -17,6 +21,8 @@ class StackVariables(StoredModel, key=STACK_VARIABLES + "{stack}"):
     names: tuple[PublicName, ...] = ()
     values: Ciphertext | None = None
     """A JSON object. It lacks the names whose values were lost in a restore without secrets."""
+    supplied: tuple[PublicName, ...] = ()
+    """The names whose values are known to have come from outside the cluster. The others may have been generated."""
     changed_at: float
     """The Unix time at which a variable was last added, changed or removed. Key rotation does not affect it."""
     unset_names: tuple[PublicName, ...] = ()

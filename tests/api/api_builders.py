@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
+import pyrage
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
@@ -200,6 +201,13 @@ async def an_api(agent: AgentContext) -> AsyncIterator[TestClient]:  # type: ign
     server = TestServer(an_api_app(agent, TOKEN, load_routes()))
     async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
         yield client
+
+
+async def add_backup_recipient(api: TestClient) -> str:  # type: ignore[type-arg]
+    """Give the cluster the key without which it saves no backup, and return its private half."""
+    identity = pyrage.x25519.Identity.generate()
+    assert (await api.put("/v1/recipients", json={"recipients": [str(identity.to_public())]})).ok
+    return str(identity)
 
 
 def cli_environment(api: TestClient) -> dict[str, str]:  # type: ignore[type-arg]

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from swarmlet.api.common_endpoints import LIST_NODES, LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.completion import complete_names
 from swarmlet.main import cli as main
-from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
+from tests.api.api_builders import a_single_node_agent, add_backup_recipient, an_api, cli_environment
 
 COMPOSE = "services:\n  web: {image: web:1, environment: {DB_PASSWORD: hush-hush, MODE: fast}}\n"
 
@@ -102,6 +102,7 @@ async def test_a_service_is_inspected_with_what_was_deployed(api: Api) -> None:
 async def test_a_backup_replaces_a_file_only_by_force(api: Api, tmp_path: Path) -> None:
     file = tmp_path / "backup"
     file.write_bytes(b"of yesterday")
+    await add_backup_recipient(api)
 
     assert "--force replaces it" in str((await typed(api, "cluster", "backup", "save", str(file))).exception)
     assert file.read_bytes() == b"of yesterday"

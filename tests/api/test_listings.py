@@ -117,6 +117,6 @@ async def test_cli_reports_unknown_names(api: Client, command: str) -> None:
 async def test_stack_rm_waits_until_the_stack_is_gone(api: Client) -> None:
     environment = cli_environment(api)
 
-    done = await asyncio.to_thread(CliRunner().invoke, app, ["rm", "shop"], env=environment)
+    done = await asyncio.to_thread(CliRunner().invoke, app, ["rm", "shop", "--yes"], env=environment)
 
     assert done.exit_code == 0 and "shop: removed" in done.stdout

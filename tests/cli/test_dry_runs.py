@@ -49,17 +49,17 @@ SCENARIOS = {
     "image login": "127.0.0.1:2 --username ada --password-stdin",
     "image logout": "127.0.0.1:1",
     "volume create": "bank_new",
-    "volume rm": "bank_unused",
-    "volume prune": "bank",
+    "volume rm": "bank_unused --force",
+    "volume prune": "bank --force",
     "volume import": "bank_new old.tar",
     "volume export": "ledger ledger.tar",
     "volume move": "ledger node2",
     "volume snapshot": "ledger",
-    "volume promote": "bank_copied node2",
+    "volume promote": "bank_copied node2 --force",
     "volume cancel": "bank_busy",
     "backup run": "bank",
     "backup test": "bank",
-    "backup rm": f"bank {BACKUP}",
+    "backup rm": f"bank {BACKUP} --force",
     "backup repository set": "new /new",
     "backup repository take-over": "foreign",
     "backup repository rm": "foreign",
@@ -184,7 +184,7 @@ async def test_a_lost_node_with_data_is_removed_only_by_force(cluster: Populated
 
     result = await asyncio.to_thread(CliRunner().invoke, app, "machine rm node4 --yes", env=environment)
 
-    assert "node4 holds the data of bank_copied" in str(result.exception) and "--force" in str(result.exception)
+    assert "loses volume bank_copied on node4" in str(result.exception.losses) and "--force" in str(result.exception)
     assert cluster.dump() == store
 
 
@@ -197,14 +197,14 @@ async def test_pruning_in_a_project_leaves_the_volumes_of_other_stacks(
     runner = CliRunner(env={"SWARMLET_ADDR": str(cluster.api.address), "SWARMLET_TOKEN": TOKEN})
 
     own = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
-    everything = await asyncio.to_thread(runner.invoke, app, "volume prune --all-stacks --dry-run")
+    everything = await asyncio.to_thread(runner.invoke, app, "volume prune --all-stacks --force --dry-run")
 
     monkeypatch.setenv("COMPOSE_FILE", "missing.yaml")
     invalid = await asyncio.to_thread(runner.invoke, app, "volume prune --dry-run")
 
     assert invalid.exit_code == 2
     assert "0 unused volumes" in own.stdout
-    assert re.search("[1-9] unused volume", everything.stdout)
+    assert "volume bank_unused: is DELETED" in everything.stdout
 
 
 def test_scenarios_and_exemptions_name_commands_and_tests_that_exist() -> None:

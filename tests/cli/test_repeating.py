@@ -7,7 +7,6 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.schema import Problem, WriteReply
-from swarmlet.api.schema.nodes import NodeView
 from swarmlet.api.schema.services import ScaleRequest
 from swarmlet.client import ApiClient, ApiError, OutcomeUnknown
 from swarmlet.features.stacks.endpoints import REMOVE_STACK, SCALE_SERVICE
@@ -72,8 +71,8 @@ def test_idempotent_request_is_retried_on_the_next_agent(raw_peer: RawPeers, ans
             "POST /v1/services/shop.web/rollout",
             "swarmlet explain shop.web",
         ),
-        ("rm shop", "DELETE /v1/stacks/shop", "swarmlet ls"),
-        ("job cancel r1", "POST /v1/runs/r1/cancel", "swarmlet job inspect r1"),
+        ("rm shop --yes", "DELETE /v1/stacks/shop", "swarmlet ls"),
+        ("job cancel r1 --yes", "POST /v1/runs/r1/cancel", "swarmlet job inspect r1"),
         ("cluster rebalance", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
     ],
 )
@@ -90,11 +89,10 @@ def test_non_idempotent_commands_are_sent_once(
 
 
 def test_evicting_a_node_is_sent_once(raw_peer: RawPeers, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = NodeView(id="n1", name="node1", address="192.0.2.1:8421", liveness="dead", status="down", role="learner")
-    first, second = raw_peer(NOTHING, to_reads=an_http_response(200, node.model_dump_json())), raw_peer(DONE)
+    first, second = raw_peer(NOTHING), raw_peer(DONE)
     monkeypatch.setenv("SWARMLET_ADDR", f"{first.address},{second.address}")
 
-    failure = CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).exception
+    failure = CliRunner().invoke(app, ["machine", "rm", "--force", "node1", "--yes"]).exception
 
     assert isinstance(failure, OutcomeUnknown) and failure.shown_by == "swarmlet machine ls"
-    assert (first.asked, second.asked) == (["GET /v1/nodes/node1", "POST /v1/nodes/node1/remove"], [])
+    assert (first.asked, second.asked) == (["POST /v1/nodes/node1/remove?force=1"], [])

@@ -1,9 +1,7 @@
 """Conventions for every command. A new command fails here until it has the standard options or an exemption."""
 
-import json
 import os
 import re
-import shlex
 from collections.abc import Callable, Iterator
 from inspect import getsource, unwrap
 from pathlib import Path
@@ -12,13 +10,11 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from swarmlet.api.schema import DRY_RUN_PREFIX
 from swarmlet.cli.options import CONTEXT, confirm
 from swarmlet.cli.shared_options import WITHOUT_CONTEXT, WITHOUT_OUTPUT
 from swarmlet.errors import ActionFailed
-from swarmlet.features.backups.schema import BackupSetView, StackBackupsView
 from swarmlet.main import cli as main
-from tests.cli.cli_builders import RawPeer, all_commands, an_http_response
+from tests.cli.cli_builders import all_commands
 
 COMMANDS = all_commands()
 ONLY_READ = {
@@ -57,48 +53,29 @@ WITHOUT_DRY_RUN = {
         "backup download",
     },
 }
+LOSES_NOTHING = {
+    "cancel": "like `rollback`, it discards no write",
+    "approve": "it accepts a deployment's risks, which have their own gate",
+    "deploy": "a deployment that would lose something is held",
+    "rollback": "it discards no write",
+    "update": "it deploys",
+    "template install": "it refuses a name that has data",
+    "adopt": "Docker keeps its data",
+    "kubernetes migrate": "the cluster keeps its data",
+    "machine init": "it refuses a host that belongs to a cluster",
+    "machine add": "it refuses a host that belongs to a cluster",
+    "machine restore": "it refuses a host that belongs to a cluster",
+    "machine reboot": "the data stays",
+    "cluster upgrade": "the data stays",
+    "cluster recover": "it sets the old log aside, and without --yes it only tells",
+}
+"""The commands that ask for confirmation, and yet are not destructive."""
 DESTROYING = {
-    # The top-level `cancel` is not among them: like `rollback`, it discards no write.
-    **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke| cancel|unset|unmap|prune", name)},
-    "machine drain": "--deadline 0",
-    "cluster backup recipients": "--none",
-    "cluster ca rotate": "",
-    "restore": "x --before 1",
-    "rm": "x",
-    "kubernetes unlock": "x",
-    "git disconnect": "x",
-    "env unset": "--stack x",
-    "volume import": "--replace",
-    "backup repository take-over": "",
-}
-"""The destructive commands, with the options that make them destructive. See also tests/e2e for `volume promote`."""
-LISTING_LOST_DATA = {
-    "machine rm",
-    "rm",
-    "volume rm",
-    "backup rm",
-    "volume prune",
-    "volume import",
-}
-NODE = {"id": "x", "name": "x", "address": "", "liveness": "dead", "status": "down", "role": "voter"}
-VOLUME = NODE | {"stack": "x", "volume_class": "local", "state": "ready", "node": "x", "epoch": 1, "created_at": 0}
-PLAN = {"changes": True, "settled": True, "services": [], "tasks": [], "other_stacks": [], "images": []}
-ANY_VIEW = VOLUME | {"ssh": "x", "revision": 1, "items": [VOLUME | {"is_prunable": True}]}
-"""Passes for a node, a volume and a list of volumes."""
-BACKUP_SET = dict.fromkeys(BackupSetView.model_fields, "1") | {
-    "id": "x",
-    "backups": {},
-    "removed_volumes": [],
-    "test": None,
-}
-BACKUPS = dict.fromkeys(StackBackupsView.model_fields, "1") | {"sets": [BACKUP_SET], "last_test": None}
-POINT = {"id": "x", "kind": "snapshot", "taken_at": 1, "deployment": 1, "volumes": {}}
-VIEWS = {
-    "restore": {"revision": 1, "stack": "x", "number": 3, "to": 1, "summary": "", "point": POINT},
-    "rm": {"revision": 1, "items": []},
-    "volume rm": ANY_VIEW | PLAN,
-    "backup rm": BACKUPS | {"volumes": [], "uncovered": []},
-}
+    *(name for name in COMMANDS if re.search(r"\brm\b|revoke| cancel|unset|unmap|prune|disconnect", name)),
+    "machine drain", "cluster backup recipients", "cluster ca rotate", "kubernetes unlock", "volume import",
+    "volume promote", "backup repository take-over", "env set", "secret rotate", "uninstall",
+}  # fmt: skip
+"""The commands that can lose something. Each has a scenario in `test_losses.py`."""
 
 
 def having(option: str) -> set[str]:
@@ -165,21 +142,8 @@ def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> Non
     assert COMMANDS.keys() - having("--watch") - having("--dry-run") - excused == set()
 
 
-@pytest.mark.parametrize("name", DESTROYING)
-def test_destructive_command_prompts_before_changing_anything(
-    name: str, answering: Callable[[str], int], raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    agent = raw_peer(an_http_response(200, json.dumps(VIEWS.get(name, ANY_VIEW))))
-    monkeypatch.setenv("SWARMLET_ADDR", agent.address)
-    arguments = ["x" for param in COMMANDS[name].params if param.required]
-    answering("\n")
-
-    with pytest.raises(ActionFailed, match="nothing was changed"):
-        main.app([*name.split(), *arguments, *shlex.split(DESTROYING[name])])
-
-    assert name in having("--yes")
-    sent = [request.split()[0] for request in agent.asked if not request.split()[1].startswith(DRY_RUN_PREFIX)]
-    assert sent == (["GET"] if name in LISTING_LOST_DATA else [])
+def test_every_command_that_asks_is_destructive_or_has_a_reason() -> None:
+    assert having("--yes") - DESTROYING - LOSES_NOTHING.keys() == {"restore"}
 
 
 def test_prompt_names_the_context_and_yes_skips_it(answering: Callable[[str], int]) -> None:
@@ -195,20 +159,6 @@ def test_prompt_names_the_context_and_yes_skips_it(answering: Callable[[str], in
     while b"Ctrl-D" not in seen:
         seen += os.read(screen, 1_000)
     assert b"[context prod] Remove it? [y/N]" in seen and b"Never" not in seen
-
-
-def test_a_script_must_name_the_stack_that_it_removes() -> None:
-    done = CliRunner().invoke(main.app, "rm")
-
-    assert done.exit_code == 2 and "name the stack or pass --yes" in done.stderr
-
-
-def test_there_is_no_prompt_without_a_terminal(raw_peer: Callable[..., RawPeer]) -> None:
-    agent = raw_peer(an_http_response(200, '{"revision": 1}'))
-
-    done = CliRunner().invoke(main.app, "rm shop --detach", input="n\n", env={"SWARMLET_ADDR": agent.address})
-
-    assert (done.exit_code, done.stderr, agent.asked) == (0, "", ["DELETE /v1/stacks/shop"])
 
 
 @pytest.mark.parametrize("name", COMMANDS)

@@ -55,7 +55,7 @@ def test_a_deployer_works_through_a_worker_until_the_token_is_revoked(pair: Clus
         connection.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers={"Authorization": f"Bearer {token}"})
         lines = connection.getresponse()
         assert lines.status == 200 and task.encode() in lines.readline()
-        voter.cli("auth", "rm", "ci")
+        voter.cli("auth", "rm", "ci", "--yes")
         with pytest.raises((http.client.IncompleteRead, ConnectionError)):
             lines.read()
 

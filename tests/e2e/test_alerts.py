@@ -105,7 +105,7 @@ def test_incident_is_sent_once_despite_receiver_failure_and_leader_change() -> N
         silence = first.cli("alert", "silence", "ls", "-o", "name").stdout.strip()
         assert not webhook.of("crash-loop")
 
-        first.cli("alert", "silence", "rm", silence)
+        first.cli("alert", "silence", "rm", silence, "--yes")
         eventually("the failure is shown", lambda: "status 503" in str(first.get("/v1/status")["problems"]), WITHIN_S)
         webhook.status = 200
         eventually("a retry arrives", lambda: crash_loop(first)["deliveries"] == {"ops": "sent"}, WITHIN_S)

@@ -116,7 +116,7 @@ def shop(hosts: Cluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iter
     for agent in set(hosts.agents) - set(hosts.alive()):
         agent.start(hosts.addresses)
     hosts.wait_formed(WITHIN_S)
-    hosts.agents[0].cli("rm", "shop", "--yes", check=False)
+    hosts.agents[0].cli("rm", "shop", "--yes", "--force", check=False)
     kinds = ("stacks", "clones", "git-sources", "git-keys", "git-attempts", "credentials", "stack-variables")
     eventually("nothing is left", lambda: not any(shop.get(f"objects/{kind}")["items"] for kind in kinds), WITHIN_S)
 
@@ -195,7 +195,7 @@ def test_a_risky_commit_is_held_until_a_person_approves_it(shop: Shop) -> None:
 
     shop.wait_for(detaching, "healthy")
     eventually("the forge knows", lambda: shop.statuses(detaching)[-1] == "success")
-    shop.cli("rm", "shop", "--volumes", "--yes")  # the keys would last as long as the volume
+    shop.cli("rm", "shop", "--volumes", "--yes", "--force")  # the keys would last as long as the volume
 
 
 def test_a_newer_commit_supersedes_a_stuck_rollout(shop: Shop) -> None:

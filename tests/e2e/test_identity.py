@@ -71,7 +71,9 @@ def test_offline_node_is_reported_and_catches_up_with_a_ca_rotation(four: Cluste
     go_to_day(four, 21)
     eventually("the others renew", lambda: min(certificates(one, "expires_at")[:3]) > before + 20 * DAY_S, WITHIN_S)
     wait_for_problem(two, "certificate of node4 was not renewed")
-    new = json.loads(one.cli("cluster", "ca", "rotate", "--overlap", "0s", "-o", "json").stdout)["roots"][0]["id"]
+    new = json.loads(one.cli("cluster", "ca", "rotate", "--overlap", "0s", "-o", "json", "--yes").stdout)["roots"][0][
+        "id"
+    ]
     eventually("the old root retires", lambda: len(one.get("/v1/ca")["roots"]) == 1, WITHIN_S)
     away.start(four.addresses)
 

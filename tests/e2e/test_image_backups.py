@@ -49,9 +49,10 @@ def test_a_backup_file_brings_pushed_and_loaded_images_to_a_new_host(tmp_path: P
         push_archive(client, Path(write_docker_archive(tmp_path / "a", os.urandom(3 << 20))), names[0])
         load_archive(client, Path(write_docker_archive(tmp_path / "b", b"nginx", name=names[1])))
         before = saved(client, *names)
+        one.agents[0].add_backup_recipient(key := tmp_path / "key")
         one.agents[0].cli("cluster", "backup", "save", backup)
 
-        voter = replace_hosts(one, backup)
+        voter = replace_hosts(one, backup, "--identity", str(key))
 
         assert saved(client, *names) == before
         layer = (
@@ -86,7 +87,7 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         listing = ["restic", "--no-cache", "-r", f"{repository}/cluster", "-p", str(password), "snapshots", "--json"]
         assert subprocess.run(listing, capture_output=True, check=True).stdout.count(b"holds=") == 1
 
-        voter.cli("rm", "shop")
+        voter.cli("rm", "shop", "--yes", "--force")
         client.call(REMOVE_IMAGE, query=ImageQuery(name="shop/db:1"))
         eventually(
             "it is gone", lambda: client.call(PRUNE_IMAGES, body=ImagePruneRequest(older_than_s=0)).manifests, 60

@@ -121,7 +121,7 @@ def test_tag_rm_and_prune_spare_an_image_in_use(two: Cluster, tmp_path: Path) ->
         client.call(REMOVE_IMAGE, query=ImageQuery(name=f"shop/web@{used['digest']}"))
 
     assert client.plan(REMOVE_IMAGE, query=ImageQuery(name="shop/web:1")).changes
-    voter.cli("image", "rm", "shop/web:1", "shop/web:2")
+    voter.cli("image", "rm", "shop/web:1", "shop/web:2", "--yes")
     assert client.call(PRUNE_IMAGES, body=ImagePruneRequest()).manifests == 0
     assert client.plan(PRUNE_IMAGES, body=ImagePruneRequest(older_than_s=0)).changes
     assert client.call(GET_IMAGE, query=ImageQuery(name=f"shop/web@{unused.digest}"))

@@ -82,8 +82,8 @@ def test_clone_refuses_the_clients_that_its_parent_refuses_later(hosts_lab: Clus
     expect(403)
 
     assert [task["id"] for task in hosts_lab.tasks("trial.web")] == tasks
-    agent.cli("rm", "trial")
-    agent.cli("rm", "crm")
+    agent.cli("rm", "trial", "--yes", "--force")
+    agent.cli("rm", "crm", "--yes", "--force")
 
 
 @pytest.mark.full
@@ -107,7 +107,7 @@ def test_shared_forward_auth_protects_another_stack_on_every_node(hosts_lab: Clu
     for auth_status, client_status in ((401, 401), (200, 202)):
         deploy("auth", auth_status, middlewares={"sso": {"forward_auth": "http://web:8080/"}})
         expect(client_status)
-    hosts_lab.agents[0].cli("rm", "auth")
+    hosts_lab.agents[0].cli("rm", "auth", "--yes", "--force")
     expect(403)
 
 

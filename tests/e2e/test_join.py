@@ -102,7 +102,7 @@ async def test_t1_7_expired_token_is_rejected(voter: Agent) -> None:
 
 async def test_t1_7_revoked_token_is_rejected(three: Cluster, voter: Agent) -> None:
     token = a_token(voter)
-    voter.cli("cluster", "join-token", "rm", last_token(voter)["id"])
+    voter.cli("cluster", "join-token", "rm", last_token(voter)["id"], "--yes")
 
     await Joiner().is_refused(three.agents[1], token, "token is revoked")
 
@@ -174,7 +174,7 @@ async def test_t1_10_removed_node_cannot_rejoin_with_its_key_or_token(voter: Age
     token, removed = a_token(voter, uses=5), Joiner(name="stolen")
     await removed.join(voter, token)
 
-    voter.cli("machine", "rm", "--force", "stolen")
+    voter.cli("machine", "rm", "--force", "stolen", "--yes")
 
     await removed.is_refused(voter, a_token(voter), "was removed")
     await Joiner().is_refused(voter, token, "known to a removed node")

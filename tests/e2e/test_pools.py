@@ -126,7 +126,7 @@ def test_next_leader_finishes_a_create_and_removes_the_pool(tmp_path: Path) -> N
             as_viewer(other, viewer).call(REMOVE_NODE_POOL, "workers")
         assert as_viewer(other, viewer).call(GET_NODE_POOL, "workers").settings == {}
 
-        other.cli("machine", "pool", "rm", "workers")
+        other.cli("machine", "pool", "rm", "workers", "--yes")
 
         assert "removing" in other.cli("machine", "pool", "ls").stdout
         eventually("the pool is gone", lambda: not other.get("/v1/node-pools")["items"], REMOVAL_S, 0.5)

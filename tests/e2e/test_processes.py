@@ -205,7 +205,7 @@ def test_a_deploy_that_cant_succeed_says_why_and_fails(hello: Cluster, tmp_path:
 
     assert done.returncode == 1
     assert reason in done.stderr
-    hello.agents[0].cli("rm", "failing")
+    hello.agents[0].cli("rm", "failing", "--yes")
 
 
 def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path) -> None:
@@ -233,7 +233,7 @@ def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path)
     assert services == {"merged.app", "merged.debug", "merged.other"}
     again = agent.cli("deploy", *merged)
     assert "removed: merged.debug" in again.stdout
-    agent.cli("rm", "merged")
+    agent.cli("rm", "merged", "--yes")
 
 
 def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
@@ -265,7 +265,7 @@ def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
     assert len(messages) > 10
     for text in messages:
         assert not any(secret in text for secret in shown)
-    agent.cli("rm", "hidden")
+    agent.cli("rm", "hidden", "--yes")
 
 
 def test_a_task_is_inspected_by_its_id(hello: Cluster) -> None:

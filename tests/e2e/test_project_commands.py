@@ -127,13 +127,13 @@ def test_the_project_s_name_means_its_stack_although_a_service_has_it_too(agent:
     agent.cli("deploy")
 
     assert "\nwiki: stopped" in agent.cli("stop", "wiki").stdout
-    agent.cli("rm", "wiki")
+    agent.cli("rm", "wiki", "--yes", "--force")
 
 
 def test_commands_default_to_the_directory_s_stack(agent: Agent) -> None:
     agent.cli("env", "set", "COLOR=red")
     assert agent.cli("env", "ls", "--stack", "shop", "-o", "name").stdout == "COLOR\n"
-    agent.cli("env", "unset", "COLOR")
+    agent.cli("env", "unset", "COLOR", "--yes")
     assert "is the stack" in error_of(agent, "env", "set", "shop", "COLOR=red")
 
     assert json.loads(agent.cli("inspect").stdout)["name"] == "shop"
@@ -145,7 +145,7 @@ def test_commands_default_to_the_directory_s_stack(agent: Agent) -> None:
 
     agent.cli("git", "connect", "https://git.invalid/shop.git", "--force")
     assert "repository: https://git.invalid/shop.git" in agent.cli("git", "status").stdout
-    agent.cli("git", "disconnect")
+    agent.cli("git", "disconnect", "--yes")
 
 
 def test_a_short_name_outside_the_project_gets_the_full_names(agent: Agent, tmp_path: Path) -> None:

@@ -292,23 +292,24 @@ def test_survivor_recovers_the_cluster_and_the_other_nodes_rejoin(hosts_lab: Clu
 
 def test_a_backup_from_any_peer_becomes_a_new_cluster(hosts_lab: Cluster, tmp_path: Path) -> None:
     put(hosts_lab.agents[0], "kept", "yes")
+    hosts_lab.agents[0].add_backup_recipient(key := tmp_path / "key")
     files = [tmp_path / f"{agent.name}.backup" for agent in hosts_lab.agents]
     for agent, file in zip(hosts_lab.agents, files, strict=True):
         agent.cli("cluster", "backup", "save", str(file))
         assert file.stat().st_mode & 0o777 == 0o600
-    assert sorted(tmp_path.iterdir()) == sorted(files)
+    assert sorted(tmp_path.iterdir()) == sorted([key, *files])
     put(hosts_lab.agents[0], "later", "yes")
-    refused = offline(hosts_lab, hosts_lab.agents[0], "cluster", "restore", str(files[1]), check=False)
+    refused = offline(hosts_lab, hosts_lab.agents[0], "cluster", "restore", str(files[1]), "-i", str(key), check=False)
     assert "in use by another agent" in refused.stderr
     for agent in hosts_lab.agents:
         agent.stop()
-    refused = offline(hosts_lab, hosts_lab.agents[0], "cluster", "restore", str(files[1]), check=False)
+    refused = offline(hosts_lab, hosts_lab.agents[0], "cluster", "restore", str(files[1]), "-i", str(key), check=False)
     assert "holds a cluster's state already" in refused.stderr
     for agent in hosts_lab.agents:
         agent.host.power_off()
         agent.data_directory.rename(agent.data_directory.with_name("data.old"))
 
-    offline(hosts_lab, hosts_lab.agents[0], "cluster", "restore", str(files[1]))
+    offline(hosts_lab, hosts_lab.agents[0], "cluster", "restore", str(files[1]), "-i", str(key))
     first, *others = hosts_lab.agents
     first.start(hosts_lab.addresses)
     for agent in others:
@@ -326,6 +327,7 @@ def test_a_backup_from_any_peer_becomes_a_new_cluster(hosts_lab: Cluster, tmp_pa
 
 def test_local_backup_works_without_a_quorum(hosts_lab: Cluster, tmp_path: Path) -> None:
     left, *gone = hosts_lab.agents
+    left.add_backup_recipient()
     put(left, "kept", "yes")
     for agent in gone:
         agent.kill()
@@ -340,6 +342,7 @@ def test_local_backup_works_without_a_quorum(hosts_lab: Cluster, tmp_path: Path)
 
 def test_invalid_backup_file_is_rejected_in_one_line(hosts_lab: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "backup"
+    hosts_lab.agents[0].add_backup_recipient()
     hosts_lab.agents[0].cli("cluster", "backup", "save", str(file))
     good = file.read_bytes()
     node = tmp_path / "node.toml"

@@ -54,7 +54,7 @@ def test_a_running_node_without_ssh_is_drained_and_demoted_before_its_removal(th
     three.deploy("shop", STACK)
     three.wait_converged("shop", WITHIN_S)
 
-    output = first.cli("machine", "rm", leaving.name).stdout
+    output = first.cli("machine", "rm", leaving.name, "--yes").stdout
 
     assert "run 'swarmlet uninstall' on its host" in output
     assert leaving.name not in first.cli("machine", "ls", "-o", "name").stdout

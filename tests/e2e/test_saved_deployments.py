@@ -62,7 +62,7 @@ def test_backup_is_restored_with_a_deployment_that_has_left_the_history(tmp_path
         assert read_stack(voter, "shop", tmp_path) == ("1", b"monday")
         assert "Nothing changes" in voter.cli("restore", "shop", "--from", monday, "--yes").stderr
 
-        voter.cli("rm", "shop", "--volumes", "--yes")
+        voter.cli("rm", "shop", "--volumes", "--yes", "--force")
         voter.cli("restore", "shop", "--at", "now", "--as", "drill", timeout_s=180)
         assert read_stack(voter, "drill", tmp_path) == (str(ACTIVATED_KEPT_MAX + 2), b"tuesday")
 
@@ -76,7 +76,7 @@ def test_a_removed_stack_is_restored_with_its_variables_and_source(tmp_path: Pat
         voter.cli("env", "set", "--stack", "shop", "PASSWORD=generated", "DOMAIN=old.example")
         deploy(voter, 1)
         voter.cli("backup", "shop", timeout_s=180)
-        voter.cli("rm", "shop", "--volumes", "--yes")
+        voter.cli("rm", "shop", "--volumes", "--yes", "--force")
         voter.cli("env", "set", "--stack", "shop", "DOMAIN=new.example")
 
         restore = voter.cli("restore", "shop", "--at", "now", "--yes", timeout_s=180)

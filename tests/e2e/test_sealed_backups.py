@@ -28,7 +28,7 @@ def test_t6_11_only_a_current_recipient_can_decrypt_and_restore_a_backup(tmp_pat
         voter.request("PUT", "/v1/recipients", {"recipients": [an_age_key(former)]})
         voter.cli("secret", "create", "db", "--stack", "shop", "--command", "echo hush")
         (known,) = voter.get("/v1/objects/data_keys")["items"]
-        voter.cli("cluster", "backup", "recipients", an_age_key(ada))
+        voter.cli("cluster", "backup", "recipients", an_age_key(ada), "--yes")
         eventually("all is sealed anew", lambda: known["key"] not in str(voter.get("/v1/objects/data_keys")), 60)
         voter.cli("cluster", "backup", "save", str(backup))
         assert not worker.get("/v1/secrets")["items"][0]["versions"][0]["is_lost"]
@@ -78,6 +78,7 @@ def test_backup_can_be_restored_without_a_key_and_its_secrets_set_again(tmp_path
         voter.request("POST", "/v1/secrets/db", {"value": "AAAA", "stacks": ["shop"]})
         one.deploy("shop", json.dumps(stack))
         one.wait_converged("shop", 60)
+        voter.add_backup_recipient()
         voter.cli("cluster", "backup", "save", str(tmp_path / "backup"))
         voter.lose_host()
         shutil.rmtree(voter.data_directory)

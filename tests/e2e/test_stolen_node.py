@@ -269,7 +269,7 @@ async def test_t2_8_a_removed_node_is_cut_off_everywhere_and_stays_so(hosts_lab:
         ways = [(proxy, id_of(agent), tasks[agent.name], 8080) for agent in others]
         relays = [await hold_relay(*way) for way in ways]
 
-        assert "removed" in others[0].cli("machine", "rm", "--force", stolen.name).stdout
+        assert "removed" in others[0].cli("machine", "rm", "--force", stolen.name, "--yes").stdout
 
         await asyncio.wait_for(asyncio.gather(*(relay.ended for relay in relays)), WITHIN_S)
         others[3].stop()
@@ -291,7 +291,7 @@ def test_cluster_survives_the_removal_of_its_leader(hosts_lab: Cluster) -> None:
     others = [agent for agent in hosts_lab.agents[:4] if agent is not leader]
     others[0].request("PUT", f"/v1/nodes/{others[2].name}/role", {"role": "voter"})
 
-    assert "rotate every secret" in others[0].cli("machine", "rm", "--force", leader.name).stdout
+    assert "rotate every secret" in others[0].cli("machine", "rm", "--force", leader.name, "--yes").stdout
 
     wait_for_voters(others[0], *others)
     wait_until_it_knows(leader)

@@ -119,6 +119,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         lab.wait_converged("shop", 60)
         names = {"task": lab.tasks("shop.web")[0]["id"], "node": agent.name}
         names["report"] = lab.tasks("shop.report", everything=True)[0]["id"]
+        agent.add_backup_recipient()
         shop = Shop(agent, folder, names)
         for command in (
             "secret create password --file spare.yaml --stack shop",

@@ -191,7 +191,7 @@ async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
         await import_rows(trio, b"monday")
         kept, removed, lost = [await back_up(trio) for _ in range(3)]
 
-        await cli(trio, "backup", "rm", STACK, removed.set_id, "--yes")
+        await cli(trio, "backup", "rm", STACK, removed.set_id, "--yes", "--force")
         await until("its data is deleted", lambda: not list_snapshot_files(trio, removed, 1, 2))
         for file in list_snapshot_files(trio, lost, 1, 2):
             file.unlink()

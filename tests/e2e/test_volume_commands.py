@@ -106,7 +106,7 @@ def test_data_is_imported_moved_restored_drained_exported_and_removed(shell: She
 
     eventually("the exports' snapshots are gone", lambda: len(list_snapshots()) == 3 and "monday" in list_snapshots())
     home = shell.data("shop_data").parent
-    assert "with 3 snapshots" in shell.text("volume rm shop_data --yes")
+    assert shell.text("volume rm shop_data --yes --force").count("snapshot ") == 3
     assert not shell.volumes() and not home.exists()
     audit = shell.text("auth audit")
     assert "import into shop_data is complete" in audit and "export of shop_data begins" in audit
@@ -160,8 +160,8 @@ def test_promote_shows_the_window_of_lost_writes_and_status_reports_it(shell: Sh
     eventually("the failover is refused", lambda: shell.volumes()["shop_data"]["operation"]["step"] == "failed", 90)
 
     refused = shell.text("volume promote shop_data", status=1)
-    assert "fails over from node3 to node1; WRITES SINCE" in refused and "pass --yes" in refused
-    shell.run("volume promote shop_data --yes")
+    assert "fails over from node3 to node1. Its writes since" in refused and "pass --force" in refused
+    shell.run("volume promote shop_data --yes --force")
     assert "failed over from node3 and lost up to" in shell.text("status")
     assert rows_in(shell.run("volume export shop_data -").stdout) == (ROWS, OWNER)
 

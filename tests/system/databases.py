@@ -63,7 +63,7 @@ class Stack:
         return self.cli(verb, self.name, "-f", str(file), *options, check=check)
 
     def remove(self, *options: str) -> None:
-        self.cli("rm", self.name, "--yes", *options)
+        self.cli("rm", self.name, "--yes", *options, "--force")
 
     def ledger(self) -> Ledger:
         return Ledger(self.cluster, next(_PORTS))
@@ -121,12 +121,12 @@ def a_stack(cluster: Cluster, directory: Path) -> Iterator[Stack]:
             first.cli("machine", "uncordon", node["name"])
     for stack in first.get("/v1/stacks")["items"]:
         if not is_test_copy(stack["name"]):  # it is removed when its test has ended
-            first.cli("rm", stack["name"], "--yes")
+            first.cli("rm", stack["name"], "--yes", "--force")
 
     def is_empty() -> bool:
         names = [volume["name"] for volume in first.get("/v1/volumes")["items"]]
         for name in names:
-            first.cli("volume", "rm", name, "--yes", check=False)
+            first.cli("volume", "rm", name, "--yes", "--force", check=False)
         return not names
 
     eventually("no volume is left", is_empty, WITHIN_S, 0.2)

@@ -59,4 +59,4 @@ def restore(cluster: Cluster) -> None:
             agent.start(cluster.addresses)
     cluster.wait_formed(30)
     for stack in cluster.agents[0].get("/v1/stacks")["items"]:
-        cluster.agents[0].cli("rm", stack["name"])
+        cluster.agents[0].cli("rm", stack["name"], "--yes")

@@ -41,9 +41,9 @@ def node(shared_node: DockerNode) -> Iterator[DockerNode]:
     with shared_node.writing():
         yield shared_node
     if shared_node.agent.get("/v1/stacks")["items"]:
-        shared_node.cli("rm", "shop")
+        shared_node.cli("rm", "shop", "--yes", "--force")
         for volume in shared_node.agent.get("/v1/volumes")["items"]:
-            shared_node.cli("volume", "rm", "--yes", volume["name"])
+            shared_node.cli("volume", "rm", "--yes", volume["name"], "--force")
         for container, policy in zip(CONTAINERS, POLICIES, strict=True):
             shared_node.engine.docker("update", f"--restart={policy}", container)
         shared_node.engine.docker("start", *CONTAINERS)
@@ -175,7 +175,7 @@ def test_failure_leaves_an_older_volume_of_the_stack_unlocked(node: DockerNode) 
         assert node.agent.get("/v1/volumes/shop_older")["lock"] == ""
     finally:
         node.hook("stop", "")
-        node.cli("volume", "rm", "--yes", "shop_older")
+        node.cli("volume", "rm", "--yes", "shop_older", "--force")
     check_is_undone(node)
 
 

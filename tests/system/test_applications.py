@@ -54,7 +54,7 @@ def deployed(cluster: Cluster, name: str, directory: Path, **hosts: int) -> Iter
         error.add_note(agent.cli("logs", name, "--tail", "15", check=False).stdout)
         raise
     finally:
-        agent.cli("rm", name)
+        agent.cli("rm", name, "--yes")
 
 
 def visit(host: str, port: int, path: str = "/", **form: str) -> str:

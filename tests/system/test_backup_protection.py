@@ -47,7 +47,7 @@ def shop(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
     # The backups of a removed volume would postpone the first backup of the next one.
     for view in hosts.agents[0].get("/v1/stack-backups")["items"]:
         for backup_set in view["sets"]:
-            hosts.agents[0].cli("backup", "rm", view["stack"], backup_set["id"], "--yes", check=False)
+            hosts.agents[0].cli("backup", "rm", view["stack"], backup_set["id"], "--yes", "--force", check=False)
 
 
 def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:

@@ -122,7 +122,7 @@ def test_a_container_that_is_stuck_in_stopping_is_removed_with_its_stack(three_h
     host_of(agent).start_engine()
     assert inspect_container(agent, container)["State"]["Status"] == "stopping"
 
-    agent.cli("rm", "shop")
+    agent.cli("rm", "shop", "--yes")
 
     eventually("it is gone", lambda: container not in run(*podman, "ps", "--all", "--quiet"), 30)
 

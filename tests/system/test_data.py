@@ -94,7 +94,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     entry_agent.cli("deploy", "urgent", "-f", compose_file(tmp_path, {"deploy": there, "x-swarmlet": {"priority": 5}}))
     wait_for_problem("CPU")
     assert tasks() == []
-    entry_agent.cli("rm", "urgent")
+    entry_agent.cli("rm", "urgent", "--yes", "--force")
     check_rows("2")
 
     # It waits for a lost host, while a service with a replicated volume fails over.
@@ -129,11 +129,11 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     home.kill()
     home.host.power_off()
     wait_for_problem("(is down)")
-    assert "store_data" in entry_agent.cli("machine", "rm", "--force", home.name).stdout
+    assert "store_data" in entry_agent.cli("machine", "rm", "--force", home.name, "--yes").stdout
     wait_for_problem("was removed from the cluster")
     assert tasks() == []
-    entry_agent.cli("rm", "store")
-    entry_agent.cli("volume", "rm", "store_data", "--yes")
+    entry_agent.cli("rm", "store", "--yes", "--force")
+    entry_agent.cli("volume", "rm", "store_data", "--yes", "--force")
     entry_agent.cli("deploy", "store", "-f", database("2"))
     eventually("it starts elsewhere", lambda: [task for task in tasks() if task["ready"]], 90)
     assert entry_agent.cli("exec", DB, "ls", "/data").stdout == ""
@@ -175,7 +175,7 @@ def test_image_volume_and_existing_host_path_are_kept_and_never_recreated(three_
     entry_agent.cli("exec", DB, "sh", "-c", "echo monday >/data/inner/rows")
     deploy("two")
     check_rows()
-    entry_agent.cli("rm", "store")
+    entry_agent.cli("rm", "store", "--yes", "--force")
     deploy("three")
     check_rows()
 

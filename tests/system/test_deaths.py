@@ -171,7 +171,7 @@ def test_records_survive_container_removal_and_agent_restart(shop: Cluster) -> N
     before = first_crash(shop, "web")
     kept = next(agent for agent in shop.agents if agent.name == before.node)
 
-    shop.agents[0].cli("rm", "shop")
+    shop.agents[0].cli("rm", "shop", "--yes")
     stopped = first_crash(shop, "db").record.end
     kept.kill()
     kept.start(shop.addresses)

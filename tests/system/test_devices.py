@@ -89,7 +89,7 @@ def test_each_task_gets_its_own_device_and_the_next_one_waits(hosts: Cluster, tm
     eventually("the fourth waits", lambda: agent.get("/v1/services/sticks.app")["problem"].startswith(no_place))
     assert "needs 1 × stick, 0 of 2 free" in agent.cli("explain", "sticks.app").stdout
     eventually("all have what they had", lambda: given(hosts) == everyone)
-    agent.cli("rm", "sticks")
+    agent.cli("rm", "sticks", "--yes")
 
 
 def test_count_all_assigns_all_devices_of_a_node(hosts: Cluster, tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_count_all_assigns_all_devices_of_a_node(hosts: Cluster, tmp_path: Path)
 
     assert {task["node"] for task in hosts.tasks("sticks.app")} == {"node1", "node2"}
     eventually("both are given", lambda: len(given(hosts)) == 3)
-    agent.cli("rm", "sticks")
+    agent.cli("rm", "sticks", "--yes")
 
 
 def test_device_id_is_assigned_to_one_task_and_the_other_waits_with_a_reason(hosts: Cluster, tmp_path: Path) -> None:
@@ -117,4 +117,4 @@ def test_device_id_is_assigned_to_one_task_and_the_other_waits_with_a_reason(hos
         "node2": f"has no stick {expected}",
         "node3": f"has no stick {expected}",
     }
-    agent.cli("rm", "sticks")
+    agent.cli("rm", "sticks", "--yes")

@@ -81,7 +81,7 @@ class Operator:
                 settings = ("--config", str(config), *agent.settings(self._peers))
                 is_report = "recover" in command and "--yes" not in command
                 return output(agent.cli(*command[1:], *settings, check=not is_report))
-            case ["machine", "rm", "--force", _] | ["restore", *_] | [*_, "take-over", _]:
+            case ["machine", "rm", "--force", _] | ["restore", *_] | [*_, "take-over", _] | ["volume", "promote", *_]:
                 command = [*command, "--yes"]  # the operator confirms
         return output(agent.cli(*command[1:], timeout_s=3 * WITHIN_S))
 

@@ -53,7 +53,7 @@ def test_agent_started_on_a_full_disk_adopts_and_manages_its_tasks(runtime: str)
         assert (after["id"], after["restarts"]) == (before["id"], 0)
         assert before["id"] in fetch_body(agent.host.address, PORT)
 
-        agent.cli("rm", "shop")
+        agent.cli("rm", "shop", "--yes")
         assert any("the disk is full" in problem for problem in full.get("/v1/status")["problems"])
 
         disk.free(full)

@@ -208,7 +208,7 @@ def test_grace_period_longer_than_the_engine_call_timeout_is_honored(three_hosts
     service = {"command": command, "volumes": [f"{notes}:/notes"], "stop_grace_period": "2m"}
     deploy(agent, tmp_path, **service, deploy=pinned(agent))
 
-    agent.cli("rm", "shop")
+    agent.cli("rm", "shop", "--yes")
 
     assert (notes / "end").read_text() == "done\n"
 

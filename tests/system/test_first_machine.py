@@ -67,5 +67,5 @@ def test_clone_is_limited_under_systemd_and_from_its_sandboxes(tmp_path: Path) -
         assert "quota exceeded" in run(lab, "exec", "copy.app", "sh", "-c", allocate)
         run(lab, "exec", "copy.app", "sh", "-c", "echo layer >/note")
         assert server.run("cat /var/lib/swarmlet-volumes/stack.copies/*/disk/tasks/*/*/diff/note") == "layer"
-        run(lab, "rm", "copy", "--yes")
+        run(lab, "rm", "copy", "--yes", "--force")
         eventually("its disk is deleted", lambda: not server.run("ls /var/lib/swarmlet-volumes/stack.copies"), 60, 0.5)

@@ -64,7 +64,7 @@ def hosts() -> Iterator[Lab]:
 def lab(hosts: Lab) -> Iterator[Lab]:
     hosts.cluster.wait_formed(WITHIN_S)
     yield hosts
-    hosts.cluster.alive()[0].cli("rm", "app", check=False)
+    hosts.cluster.alive()[0].cli("rm", "app", "--yes", "--force", check=False)
 
 
 def wait_until_serving(agent: Agent, version: str) -> None:

@@ -150,7 +150,7 @@ def test_no_request_fails_while_the_data_plane_restarts(three_hosts: Cluster) ->
 def test_no_request_fails_while_a_host_is_drained(three_hosts: Cluster) -> None:
     agent = busiest(three_hosts)
     with under_load(three_hosts) as browsers:
-        agent.cli("machine", "drain", agent.name, "--deadline", "2m")
+        agent.cli("machine", "drain", agent.name, "--deadline", "2m", "--yes")
 
     agent.cli("machine", "uncordon", agent.name)
     assert browsers.failures == []

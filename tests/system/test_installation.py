@@ -173,10 +173,10 @@ def test_removing_the_package_leaves_only_the_data_from_which_the_node_returns(s
 def test_purge_resumes_after_a_failure_and_leaves_nothing(server: Server, before: str) -> None:
     server.run("mkdir /var/lib/swarmlet/mine /root/mine; touch /root/mine/file")
     server.run("mount --bind /root/mine /var/lib/swarmlet/mine")
-    assert "mine is mounted" in server.run("! swarmlet uninstall --purge --yes 2>&1")
+    assert "mine is mounted" in server.run("! swarmlet uninstall --purge --yes --force 2>&1")
     server.run("umount /var/lib/swarmlet/mine; test -e /root/mine/file")
 
-    server.run("swarmlet uninstall --purge --yes")
+    server.run("swarmlet uninstall --purge --yes --force")
 
     assert server.run(INVENTORY) == before
     assert server.run("find /etc /var/lib -maxdepth 1 -name 'swarmlet*'") == ""

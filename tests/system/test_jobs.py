@@ -36,7 +36,7 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
     yield
     start_missing(three_hosts)  # a stopped agent cannot report that a removed task has exited
     for stack in three_hosts.alive()[0].get("/v1/stacks")["items"]:
-        three_hosts.alive()[0].cli("rm", stack["name"])
+        three_hosts.alive()[0].cli("rm", stack["name"], "--yes")
 
 
 def deploy(
@@ -132,7 +132,7 @@ def test_cancelled_run_stops_all_its_containers(three_hosts: Cluster, tmp_path: 
     busy = agent.cli("job", "run", "batch.work", check=False)
     assert busy.returncode == 1 and "its concurrency policy forbids another run" in busy.stderr
 
-    other.cli("job", "cancel", "batch.work")
+    other.cli("job", "cancel", "batch.work", "--yes")
 
     eventually("its tasks are stopped", lambda: containers(three_hosts) == [])
     (finished,) = the_job(agent)["runs"]

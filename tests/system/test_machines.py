@@ -94,7 +94,7 @@ def test_rollout_continues_when_most_clocks_jump_ahead(hosts: Cluster, tmp_path:
     finally:
         for agent in (follower, leader):
             machines.set_clock(agent, 0)
-        leader.cli("rm", "slow")
+        leader.cli("rm", "slow", "--yes", "--force")
 
 
 def test_cluster_survives_a_full_disk_on_a_follower_and_on_the_leader(hosts: Cluster, running: set[str]) -> None:

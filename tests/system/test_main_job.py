@@ -301,7 +301,7 @@ def test_unavailable_image_fails_the_deploy_with_the_reason(hello: Cluster, tmp_
 
     assert done.returncode == 1
     assert "no-such-image" in done.stderr
-    hello.agents[0].cli("rm", "ghost")
+    hello.agents[0].cli("rm", "ghost", "--yes")
 
 
 @pytest.mark.cluster
@@ -370,7 +370,7 @@ def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy
     assert "changed: optional.seen" in again.stdout
     eventually("every host has the new secret", lambda: printed(others[1]).count("secondbox") == len(hello.agents))
     assert task_files(hello)
-    agent.cli("rm", "optional")
+    agent.cli("rm", "optional", "--yes")
     eventually("files go with their containers", lambda: not task_files(hello))
 
 
@@ -388,7 +388,7 @@ def test_the_command_tries_several_addresses_in_turn(hello: Cluster) -> None:
 
 @pytest.mark.cluster
 def test_a_removed_stack_is_gone_from_every_host(hello: Cluster) -> None:
-    hello.agents[1].cli("rm", "hello")
+    hello.agents[1].cli("rm", "hello", "--yes")
 
     def left() -> list[str]:
         hosts = [agent.host for agent in hello.agents if isinstance(agent.host, NamespaceHost)]

@@ -125,7 +125,7 @@ def test_nodes_follow_demand_without_a_failed_request_or_lost_data(cloud: Server
         )
         assert sorted(cloud.hosts) == [VOTER, holder]
 
-        cloud.cli("machine", "rm", holder)
+        cloud.cli("machine", "rm", holder, "--yes")
         wait_for(cloud, "the pool is empty", lambda: not client.call(GET_NODE_POOL, "workers").machines)
 
     sys.stdout.write(f"{load}\n")

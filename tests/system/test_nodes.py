@@ -71,7 +71,7 @@ def test_a_drained_node_empties_without_one_failed_request(hello: Cluster) -> No
     assert on(hello, drained)
 
     with steady_requests(agent.host.address) as failures:
-        shown = agent.cli("machine", "drain", drained.name, "--deadline", "2m")
+        shown = agent.cli("machine", "drain", drained.name, "--deadline", "2m", "--yes")
 
     assert failures == []
     assert re.search(rf"remaining: \d+ tasks? of ({WEB}|hello\.counter)", shown.stdout)
@@ -137,7 +137,7 @@ def test_deploy_with_a_new_constraint_waits_until_the_tasks_have_moved(hello: Cl
     assert target.name in foreseen
     assert len(on(hello, target, "moved.app")) == 2
     assert on(hello, source, "moved.app") == []
-    agent.cli("rm", "moved")
+    agent.cli("rm", "moved", "--yes")
 
 
 def test_drain_completes_despite_a_failed_and_paused_rollout(hello: Cluster, tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_drain_completes_despite_a_failed_and_paused_rollout(hello: Cluster, tmp
     after = hello.tasks("paused.app")
     assert len(served) == len([task for task in after if task["ready"]]) == 3
     assert beside["node"] not in {task["node"] for task in after}
-    agent.cli("rm", "paused")
+    agent.cli("rm", "paused", "--yes")
 
 
 def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_pat
     compose.write_text(PINNED.format(node=drained.name))
     agent.cli("deploy", "pinned", "-f", str(compose))
 
-    shown = agent.cli("machine", "drain", drained.name, "--deadline", "6s")
+    shown = agent.cli("machine", "drain", drained.name, "--deadline", "6s", "--yes")
 
     assert (
         "1 task of pinned.app (the relocation waits: no capacity for new tasks alongside the old ones)" in shown.stdout
@@ -177,7 +177,7 @@ def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_pat
 
     agent.cli("machine", "uncordon", drained.name)
     hello.wait_converged("pinned")
-    agent.cli("rm", "pinned")
+    agent.cli("rm", "pinned", "--yes")
 
 
 @pytest.mark.cluster
@@ -202,7 +202,7 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
 
     eventually("all three have left", left, 60)
     assert min(ready) == 2, "one after the other"
-    agent.cli("rm", "budget")
+    agent.cli("rm", "budget", "--yes")
 
 
 def test_cordoned_node_gets_no_new_tasks_and_keeps_existing_ones(hello: Cluster) -> None:
@@ -229,7 +229,7 @@ def test_a_label_decides_where_tasks_go(hello: Cluster, tmp_path: Path) -> None:
     agent.cli("deploy", "labelled", "-f", str(compose))
 
     assert {task["node"] for task in hello.tasks("labelled.app")} == {chosen.name}
-    agent.cli("rm", "labelled")
+    agent.cli("rm", "labelled", "--yes")
     agent.cli("machine", "label", chosen.name, "disk-")
 
 
@@ -253,7 +253,7 @@ def test_lost_node_can_be_removed_and_rejoin_as_a_new_node(hello: Cluster) -> No
     lost.lose_host()
     eventually("it is down", lambda: agent.get(f"/v1/nodes/{lost.name}")["status"] == "down", 20)
     eventually("its tasks are replaced", lambda: not on(hello, lost), 20)
-    agent.cli("machine", "rm", lost.name)
+    agent.cli("machine", "rm", lost.name, "--yes")
 
     assert lost.name not in {node["name"] for node in agent.get("/v1/nodes")["items"]}
     lost.host.power_on()
@@ -337,7 +337,7 @@ def test_partitioned_exclusive_task_stops_before_its_replacement_starts(hello: C
     assert begun - last_known < LEASE_S * LEADER_WAIT_FACTOR + 15
     eventually("one is left", lambda: [task["id"] for task in hello.tasks(ONLY)] == [new["id"]])
     assert max(beats(folder, before["id"])) < begun, "and the first one never came back"
-    entry_agent.cli("rm", "single")
+    entry_agent.cli("rm", "single", "--yes")
 
 
 def test_exclusive_task_stops_when_its_agent_is_killed(hello: Cluster, tmp_path: Path) -> None:
@@ -355,7 +355,7 @@ def test_exclusive_task_stops_when_its_agent_is_killed(hello: Cluster, tmp_path:
     assert ended + BEAT_S < begun
     killed.start(hello.addresses)
     hello.wait_formed(30)
-    entry_agent.cli("rm", "single")
+    entry_agent.cli("rm", "single", "--yes")
 
 
 def test_exclusive_tasks_do_not_overlap_during_a_drain_or_an_update(hello: Cluster, tmp_path: Path) -> None:
@@ -374,4 +374,4 @@ def test_exclusive_tasks_do_not_overlap_during_a_drain_or_an_update(hello: Clust
     order = [beats(folder, task["id"]) for task in (first, second, third)]
     assert len({task["id"] for task in (first, second, third)}) == 3
     assert order[0][-1] < order[1][0] <= order[1][-1] < order[2][0]
-    agent.cli("rm", "single")
+    agent.cli("rm", "single", "--yes")

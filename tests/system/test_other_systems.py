@@ -135,6 +135,6 @@ def test_upgrade_needs_no_flag(lab: ServerLab, server: Server, tmp_path: Path) -
 
 
 def test_uninstall_needs_no_package_manager(server: Server) -> None:
-    server.run("swarmlet uninstall --purge --yes")
+    server.run("swarmlet uninstall --purge --yes --force")
 
     assert server.run("find /opt /etc /var/lib /usr/local/bin -maxdepth 2 -name 'swarmlet*'") == ""

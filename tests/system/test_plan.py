@@ -110,4 +110,4 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     assert all(f"{agent.name}: needs 900 GiB of memory" in shown for agent in three_hosts.agents)
     assert "it would not converge to the desired state" in shown
 
-    first.cli("rm", "shop")
+    first.cli("rm", "shop", "--yes")

@@ -42,7 +42,7 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
             agent.start(three_hosts.addresses)
     three_hosts.wait_formed(30)
     for stack in three_hosts.agents[0].get("/v1/stacks")["items"]:
-        three_hosts.agents[0].cli("rm", stack["name"])
+        three_hosts.agents[0].cli("rm", stack["name"], "--yes")
 
 
 def deploy(agent: Agent, folder: Path, text: str, check: bool = True) -> Any:

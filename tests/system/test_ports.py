@@ -52,7 +52,7 @@ services:
 def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
     for stack in ("one", "other"):
-        three_hosts.agents[0].cli("rm", stack, check=False)
+        three_hosts.agents[0].cli("rm", stack, "--yes", check=False)
 
 
 @contextmanager

@@ -260,14 +260,14 @@ def test_cluster_runs_the_example(laptop: Laptop) -> None:
         request = partial(direct.open, f"http://{server.address}:8080/", timeout=5)
         with eventually(f"{server.name} responds", request, 30, 0.5) as response:
             assert b"hello from node" in response.read()
-    laptop.run("rm", "hello")
+    laptop.run("rm", "hello", "--yes")
 
 
 def test_rm_refuses_while_data_cannot_move(laptop: Laptop) -> None:
     pinned = laptop.write("pinned.yaml", DATABASE.replace("CONSTRAINT", "node.hostname==node3"))
     laptop.run("deploy", "shop", "-f", str(pinned))
 
-    laptop.assert_refused("data would be lost", "machine", "rm", "node3")
+    laptop.assert_refused("data would be lost", "machine", "rm", "node3", "--yes")
 
     assert not laptop.read("machine", "inspect", "node3")["cordoned"]
 
@@ -276,8 +276,8 @@ def test_rm_moves_the_data_and_resumes_after_interruptions(laptop: Laptop) -> No
     laptop.run("deploy", "shop", "-f", str(laptop.write("free.yaml", DATABASE.replace("CONSTRAINT", ""))))
 
     for step in ("leaving the cluster", "uninstalling"):
-        laptop.interrupt(f"node3: {step}", "machine", "rm", "node3")
-    laptop.run("machine", "rm", "node3")
+        laptop.interrupt(f"node3: {step}", "machine", "rm", "node3", "--yes")
+    laptop.run("machine", "rm", "node3", "--yes")
 
     laptop.wait_for_nodes("node1", "node2")
     assert laptop.run("exec", "shop.db", "cat", "/data/origin").strip() == "node3"
@@ -299,7 +299,7 @@ def test_removed_host_can_found_another_cluster_which_then_protects_it(laptop: L
     stored = json.loads(founder.run(f"curl -sf --unix-socket {SYSTEM_SOCKET} http://localhost/v1/releases"))
     upload_count = (founder.count_received_bytes() - received_before) / stored["current"]["size_bytes"]
     assert round(upload_count) == 1
-    laptop.assert_refused("last live voter", "machine", "rm", "solo")
+    laptop.assert_refused("last live voter", "machine", "rm", "solo", "--yes")
     laptop.run("context", "use", "default")
     laptop.assert_refused("belongs to another cluster", "machine", "add", laptop.destinations[2])
     laptop.assert_refused("belongs to another cluster", "machine", "init", laptop.destinations[2], "--context=third")
@@ -309,7 +309,7 @@ def test_rm_does_not_touch_a_host_that_is_another_node(laptop: Laptop) -> None:
     change = f"""--request PATCH --json '{{"ssh": "{laptop.destinations[2]}"}}'"""
     laptop.servers[0].run(f"curl -sf --unix-socket {SYSTEM_SOCKET} {change} http://localhost/v1/nodes/node2")
 
-    laptop.assert_refused("it is not node2", "machine", "rm", "node2")
+    laptop.assert_refused("it is not node2", "machine", "rm", "node2", "--yes")
 
 
 def test_rm_removes_the_founder(laptop: Laptop) -> None:
@@ -317,7 +317,7 @@ def test_rm_removes_the_founder(laptop: Laptop) -> None:
     laptop.run("machine", "add", laptop.destinations[1], laptop.password)
     laptop.wait_for_nodes("node1", "node2")
 
-    laptop.run("machine", "rm", "node1")
+    laptop.run("machine", "rm", "node1", "--yes")
 
     laptop.wait_for_nodes("node2")
     assert read_context_addresses(laptop) == [f"ssh://{laptop.destinations[1]}"]

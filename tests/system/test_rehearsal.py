@@ -149,7 +149,7 @@ def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
 
     guestbook.cli("restore", "guestbook", "--at", before, "--as", "earlier")
     assert guestbook.cli("exec", "earlier.db", *PSQL, "SELECT name FROM guests ORDER BY id").stdout.split() == rows
-    guestbook.cli("rm", "earlier", "--yes")
+    guestbook.cli("rm", "earlier", "--yes", "--force")
     guestbook.cli("restore", "guestbook", "--at", before, "--yes")
 
     assert guestbook.visit() == rows
@@ -157,7 +157,7 @@ def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
 
 
 def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_converts_it(guestbook: Guestbook) -> None:
-    guestbook.cli("rm", "guestbook", "--volumes", "--yes")
+    guestbook.cli("rm", "guestbook", "--volumes", "--yes", "--force")
     guestbook.write(CREATE, btrfs=False)
     guestbook.deploy()
     guestbook.visit(name="Ada")
@@ -174,7 +174,7 @@ def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_conver
 
 
 def test_deploy_that_only_converts_a_volume_waits_for_the_restart(guestbook: Guestbook) -> None:
-    guestbook.cli("rm", "guestbook", "--volumes", "--yes")
+    guestbook.cli("rm", "guestbook", "--volumes", "--yes", "--force")
     guestbook.write(CREATE, btrfs=False)
     guestbook.deploy()
     guestbook.write(CREATE)

@@ -322,7 +322,7 @@ def shop(agent: Agent, request: pytest.FixtureRequest, tmp_path_factory: pytest.
         shop = CLIENTS[request.param](agent, tmp_path_factory.mktemp("shop"), cleanup)
         shop.create()
         yield shop
-        agent.request("DELETE", f"/v1/stacks/{shop.stack}")
+        agent.request("DELETE", f"/v1/stacks/{shop.stack}?force=1")
 
 
 def list_rows(*, are_risky: bool) -> Iterator[object]:
@@ -397,7 +397,7 @@ def test_removed_stack_is_held_if_it_returns_with_another_volume(agent: Agent, t
     shop = ReturningShop(agent, tmp_path, ExitStack())
     shop.compose = describe("data")
     shop.create()
-    assert shop.run_cli("rm", shop.stack, "--yes") == 0
+    assert shop.run_cli("rm", shop.stack, "--yes", "--force") == 0
 
     shop.write(describe("fresh"))
     shop.send(expects_hold=True)

@@ -36,7 +36,7 @@ SERVE = "busybox mkdir -p /tmp/w; echo $$SWARMLET_TASK $$VERSION >/tmp/w/index.h
 @pytest.fixture(autouse=True)
 def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
-    three_hosts.agents[0].cli("rm", "roll", check=False)
+    three_hosts.agents[0].cli("rm", "roll", "--yes", check=False)
 
 
 class Roll:

@@ -109,4 +109,4 @@ def test_services_scale_up_keep_their_size_across_a_leader_change_and_scale_down
     assert "from 3 to 1: jobs_waiting 1 on average" in shown or "to 1: jobs_waiting" in shown
     measured = first.cli("top", "load").stdout
     assert re.search(r"\d [KM]iB +load\.burner\.1 ", measured), measured
-    first.cli("rm", "load")
+    first.cli("rm", "load", "--yes")

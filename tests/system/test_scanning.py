@@ -118,7 +118,7 @@ def test_cve_is_found_blocked_excepted_and_cleared_by_a_rebuild(lab: Lab) -> Non
 
     lab.cli("policy", "allow", "shop.web", "CVE-2019-10906", "--owner", "ada", "--for", "30d")
     assert lab.deploy("vulnerable").returncode == 0
-    lab.cli("policy", "revoke", "shop.web", "CVE-2019-10906")
+    lab.cli("policy", "revoke", "shop.web", "CVE-2019-10906", "--yes")
     lab.cli("scale", "shop.web=2")
     assert "yes" in lab.cli("image", "scan", "CVE-2019-10906").stdout
     assert lab.cli("image", "scan", "shop.web", check=False).returncode == 1

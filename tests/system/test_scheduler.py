@@ -47,7 +47,7 @@ def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
     agent = three_hosts.alive()[0]
     for stack in agent.get("/v1/stacks")["items"]:
-        agent.cli("rm", stack["name"])
+        agent.cli("rm", stack["name"], "--yes")
 
 
 def verdicts(cluster: Cluster, service: str) -> dict[str, dict[str, dict[str, Any]]]:
@@ -81,7 +81,7 @@ def test_labels_taints_and_affinities_decide_where_tasks_run(three_hosts: Cluste
     agent.cli("machine", "label", "node3", "disk=ssd")
     eventually("tasks follow the label", lambda: where(three_hosts, "placed.fast") == ["node3", "node3"], 40)
     agent.cli("machine", "label", "node3", "disk-")
-    agent.cli("rm", "placed")
+    agent.cli("rm", "placed", "--yes")
 
 
 def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluste
         "node.labels.disk==tape is not satisfied: it has no such label"
     }
     assert not any(node["accepted"] for node in lost["nodes"])
-    agent.cli("rm", "why")
+    agent.cli("rm", "why", "--yes")
 
 
 def test_high_priority_task_preempts_no_more_than_it_needs(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -120,9 +120,9 @@ def test_high_priority_task_preempts_no_more_than_it_needs(three_hosts: Cluster,
     assert len(displaced) == 1 and displaced[0]["id"] in before
     assert where(three_hosts, "vip.big") == [displaced[0]["node"]]
     assert len(where(three_hosts, "many.small")) == 5
-    agent.cli("rm", "vip")
+    agent.cli("rm", "vip", "--yes")
     eventually("the displaced one's slot is filled again", lambda: len(where(three_hosts, "many.small")) == 6)
-    agent.cli("rm", "many")
+    agent.cli("rm", "many", "--yes")
 
 
 def test_rebalance_evens_out_an_unbalanced_cluster(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_rebalance_evens_out_an_unbalanced_cluster(three_hosts: Cluster, tmp_pat
 
     assert Counter(where(three_hosts, "even.web")) == {"node1": 2, "node2": 2, "node3": 2}
     assert "nothing to move" in agent.cli("cluster", "rebalance").stdout
-    agent.cli("rm", "even")
+    agent.cli("rm", "even", "--yes")
 
 
 def test_each_node_limit_rejects_excess_tasks(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -207,7 +207,7 @@ def test_task_prefers_the_node_that_has_its_volume_or_image(three_hosts: Cluster
 
     volumes = "volumes: {data: {name: kept}}\n"
     agent.cli("deploy", "first", "-f", a_file(tmp_path, service("image", 1, here), service("data", 1, here), volumes))
-    agent.cli("rm", "first")
+    agent.cli("rm", "first", "--yes")
     agent.cli("deploy", "again", "-f", a_file(tmp_path, service("image", 0, "{}"), service("data", 0, "{}"), volumes))
     for name, rule in (("image", "image-locality"), ("data", "data-locality")):
 

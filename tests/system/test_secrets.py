@@ -136,6 +136,7 @@ def events_of(agent: Agent, since: int) -> bytes:
 def test_t6_3_secrets_are_found_only_on_the_node_that_runs_their_task(shop: Shop) -> None:
     voter, idle, runner = shop.hosts.agents
     found_in, task = shop.planted.found_in, shop.container()
+    voter.add_backup_recipient()
     shop.cli("cluster", "backup", "save", str(shop.folder / "backup"))
     shop.cli("inspect", "shop")
     assert voter.cli("secret", "reveal", "shop:s3").stdout == shop.planted.values[3]
@@ -224,6 +225,6 @@ def test_secrets_survive_voter_and_agent_crashes_and_return_after_a_reboot(shop:
         agent.start(shop.hosts.addresses)
     eventually("it has them after the reboot", lambda: values_in(shop.container()) == expected, WITHIN_S)
 
-    voter.cli("rm", "shop")
+    voter.cli("rm", "shop", "--yes", "--force")
     eventually("they go with the task", lambda: not on_tmpfs(runner), WITHIN_S)
     eventually("and with the stack", lambda: len(voter.get("/v1/objects/secret_values")["items"]) == 2, WITHIN_S)

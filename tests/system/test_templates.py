@@ -252,9 +252,9 @@ def test_an_application_is_installed_used_updated_and_restored(
     application.wait_until_it_has("before")
 
     # The volumes outlast the stack, and only the first passwords open them.
-    application.cli("rm", stack, "--yes")
+    application.cli("rm", stack, "--yes", "--force")
     if kind is Miniflux:
         shutil.rmtree(stack)
         application.install()
         application.wait_until_it_has("before")
-        application.cli("rm", stack, "--yes")
+        application.cli("rm", stack, "--yes", "--force")

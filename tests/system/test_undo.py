@@ -52,7 +52,7 @@ def install(hosts: Cluster, request: pytest.FixtureRequest) -> Iterator[Install]
     yield deploy_old_release
     agent = hosts.agents[0]
     for remaining in agent.get("/v1/stacks")["items"]:
-        agent.cli("rm", remaining["name"], "--volumes", "--yes", check=False)
+        agent.cli("rm", remaining["name"], "--volumes", "--yes", "--force", check=False)
 
 
 def deploy_under_writes(application: Application) -> set[int]:

@@ -110,7 +110,7 @@ def lab(one_host: Lab) -> Iterator[Lab]:
     one_host.cli("cluster", "settings", "set", *AT_ONCE)
     yield one_host
     for stack in one_host.agent.get("/v1/stacks")["items"]:
-        one_host.cli("rm", stack["name"], "--yes", check=False)
+        one_host.cli("rm", stack["name"], "--yes", "--force", check=False)
 
 
 def write_and_update(lab: Lab, application: Application) -> Any:
@@ -127,7 +127,7 @@ def test_giteas_patch_release_is_applied_unattended_with_one_notification(lab: L
     git["usr/bin/env"] = scanners.BUSYBOX.read_bytes()
     for version, program in (("1.25.4", "gitea1.25.4"), ("1.25.5", "gitea")):
         publish(lab.upstream, f"acme/gitea:{version}", GITEA, git | read_program(conda_tools.install(program), "gitea"))
-    lab.cli("cluster", "settings", "unset", "updates.delay")
+    lab.cli("cluster", "settings", "unset", "updates.delay", "--yes")
     extension = {"auto_update": "patch", "ingress": {"host": "gitea.test", "port": 3000}}
     lab.deploy("gitea", "gitea:1.25.4", ports=["8000:3000"], **{"x-swarmlet": extension})
     gitea = Gitea(lab.hosts, "gitea", "gitea.yaml")
@@ -152,7 +152,7 @@ def test_ntfys_minor_release_is_held_because_its_rollback_is_unsafe(lab: Lab) ->
     for version in ("2.17", "2.21"):
         files = read_program(conda_tools.install(f"ntfy{version}"), "ntfy")
         publish(lab.upstream, f"acme/ntfy:v{version}.0", "exec ntfy serve", files)
-    lab.cli("cluster", "settings", "unset", "updates.delay")
+    lab.cli("cluster", "settings", "unset", "updates.delay", "--yes")
     environment = {
         "NTFY_BASE_URL": "http://ntfy.example.org",
         "NTFY_CACHE_FILE": "/data/cache.db",

@@ -279,7 +279,7 @@ def test_t8_9_a_hostile_registry_reaches_neither_metadata_nor_loopback_on_any_no
     ):
         lab.deploy(lab.publish(lure(kind, METADATA)), node)
         eventually("the pull fails", lambda text=message: text in json.dumps(lab.list_tasks()), WITHIN_S)
-        lab.cluster.agents[0].cli("rm", lab.stack)
+        lab.cluster.agents[0].cli("rm", lab.stack, "--yes")
     assert not reached.exists()
 
     assert lab.pull_with_podman(lab.publish(lure("podman", METADATA)))

@@ -155,7 +155,7 @@ def test_every_backup_restores_into_its_running_service(three_hosts: Cluster, ur
 
 def test_a_stack_is_restored_after_its_removal_with_its_volumes(three_hosts: Cluster, url: str) -> None:
     agent = three_hosts.agents[0]
-    agent.cli("rm", "shop", "--volumes", "--yes", timeout_s=SLOW_S)
+    agent.cli("rm", "shop", "--volumes", "--yes", "--force", timeout_s=SLOW_S)
 
     agent.cli("restore", "shop", "--at", "now", "--yes", timeout_s=SLOW_S)
 

@@ -247,7 +247,7 @@ def test_a_failover_beyond_max_lag_waits_for_an_operator(shop: Stack) -> None:
         assert f"swarmlet volume promote {volume.name}" in outcome["error"]
         assert volume.primary() is old and not ledger.servers()
 
-        shop.cli("volume", "promote", volume.name, "--yes")
+        shop.cli("volume", "promote", volume.name, "--yes", "--force")
         ledger.verify(volume.loss_windows())
 
 
@@ -349,7 +349,7 @@ def test_pruning_in_the_gap_of_a_restart_keeps_a_database(shop: Stack) -> None:
     shop.cli("scale", "shop.db=0")
     eventually("it has stopped", lambda: not ledger.servers(), WITHIN_S, 0.1)
 
-    shop.cli("volume", "prune", "--yes")
+    shop.cli("volume", "prune", "--yes", "--force")
     run(*host_of(volume.primary()).podman(), "system", "prune", "--volumes", "--force")
 
     shop.cli("scale", "shop.db=1")

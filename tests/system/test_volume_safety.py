@@ -213,7 +213,7 @@ def test_two_servers_never_run_on_one_volume(shop: Stack) -> None:
 
         assert "volume_mode" in output(shop.cli("scale", "shop.postgres=2", check=False))
         assert "volume_mode" in output(deploy("postgres", 5, check=False, scale=2))
-        shop.cli("rm", "shop", "--yes", "--detach")
+        shop.cli("rm", "shop", "--yes", "--detach", "--force")
         eventually("it is deployed again", lambda: deploy("db", 6, check=False).returncode == 0, WITHIN_S, 0.2)
         ledger.verify()
 

@@ -167,7 +167,7 @@ def test_example_is_deployed_through_the_ssh_context(node: VirtualMachine) -> No
 
     node.wait_until("all tasks are ready", lambda: node.get("/v1/status")["tasks_ready"] == 7)
     node.wait_until("it is served", lambda: "hello from node1" in node.fetch(8080))
-    node.cli("rm", "hello")
+    node.cli("rm", "hello", "--yes")
 
 
 def test_processes_of_a_task_signal_each_other_under_apparmor(host: VirtualMachine, release: str) -> None:
@@ -303,7 +303,7 @@ def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(hos
 def test_uninstall_leaves_no_process_container_rule_profile_or_unit(host: VirtualMachine) -> None:
     host.run("systemctl stop node2 node3 || true")
 
-    host.run("swarmlet uninstall --purge --yes")
+    host.run("swarmlet uninstall --purge --yes --force")
 
     assert host.run("pgrep -af '[s]warmlet[. ]'", check=False) == ""
     assert "swarmlet" not in host.run("nft list tables; podman network ls; cat /sys/kernel/security/apparmor/profiles")

@@ -74,7 +74,7 @@ class Transfers:
         layout = write_layout(self._cluster.workspace.path / "layout", name, self._size_mb)
         yield name, layout
         shutil.rmtree(layout.path)
-        self._cluster.agents[0].cli("rm", "bench", check=False)
+        self._cluster.agents[0].cli("rm", "bench", "--yes", "--force", check=False)
         for agent in self._cluster.agents:
             podman = partial(run, *_host(agent).podman(), timeout_s=TRANSFER_TIMEOUT_S)
             eventually("no container is left", lambda podman=podman: not podman("ps", "-aq"), START_TIMEOUT_S, 0.5)
@@ -156,7 +156,7 @@ def measure_edits(project: NotesProject | GuestbookProject, port: int, name: str
         project.wait_until_served(port, version)
         samples_s.append(time.time() - project.built_at())
         project.cluster.wait_converged(project.stack, TRANSFER_TIMEOUT_S)
-    project.cluster.agents[0].cli("rm", project.stack)
+    project.cluster.agents[0].cli("rm", project.stack, "--yes", "--force")
     return slowest_row(f"one-line edit of {name}, from the end of the build to three hosts", samples_s, EDIT_BAR_S)
 
 

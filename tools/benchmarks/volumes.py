@@ -88,7 +88,7 @@ def measure_failovers(lab: Cluster, rounds: int, lease_s: int) -> list[Row]:
     if lease_s == VolumeOptions().lease_s:
         pauses_s = measure_backups(ledger, volume, rounds)
         rows.append(slowest_row("backup of two replicated volumes, pause", pauses_s, BTRFS_PAUSE_BAR_S))
-    lab.agents[0].cli("rm", f"lease{lease_s}", "--volumes", "--yes")
+    lab.agents[0].cli("rm", f"lease{lease_s}", "--volumes", "--yes", "--force")
     return rows
 
 
@@ -205,9 +205,9 @@ def measure_undo(lab: Cluster, size_mb: int) -> list[Row]:
         began_at, before_mb = ledger.wait_for_commit(), measure_pool_mb()
         clone_s = time_command("preview", "create", "undo", "undo-copy")
         pause_s, added_mb = ledger.longest_outage_s(began_at), measure_pool_mb() - before_mb
-    agent.cli("rm", "undo-copy", "--yes")
+    agent.cli("rm", "undo-copy", "--yes", "--force")
     rollback_s = time_command("restore", "undo", "--before", "2", "--yes")
-    agent.cli("rm", "undo", "--volumes", "--yes")
+    agent.cli("rm", "undo", "--volumes", "--yes", "--force")
     what = f"{size_mb} MB on btrfs"
     return [
         slowest_row(f"clone of {what}, until healthy", [clone_s], CLONE_BAR_S),
@@ -258,7 +258,7 @@ def measure(lab: Cluster, given: argparse.Namespace) -> list[Row]:
     rows += [measure_speed(volume, given.rounds), *measure_moves(ledger, volume, given.megabytes, given.rounds)]
     pauses_s = measure_backups(ledger, volume, given.rounds)
     rows.append(slowest_row(f"backup of {given.megabytes} MB in a directory, pause", pauses_s, DIRECTORY_PAUSE_BAR_S))
-    lab.agents[0].cli("rm", "local", "--volumes", "--yes")
+    lab.agents[0].cli("rm", "local", "--volumes", "--yes", "--force")
     return [*rows, measure_many_files(lab, given.files, given.rounds)]
 
 

@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
+import pyrage
+
 from lab.hosts import Host, NamespaceHost, make_hosts
 from lab.internet import Internet, Site
 from lab.network import format_endpoint
@@ -198,6 +200,13 @@ class Agent:
     def get(self, path: str) -> Any:
         return self.request("GET", path)
 
+    def add_backup_recipient(self, key_file: Path | None = None) -> None:
+        """Give the cluster the key without which it saves no backup. `key_file` gets its private half."""
+        identity = pyrage.x25519.Identity.generate()
+        self.request("PUT", "/v1/recipients", {"recipients": [str(identity.to_public())]})
+        if key_file is not None:
+            key_file.write_text(f"{identity}\n")
+
     def cli(
         self, *argv: str, check: bool = True, timeout_s: float = 180.0, environment: dict[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
@@ -364,7 +373,7 @@ class Cluster:
         first = self.agents[0]
         for stack in first.get("/v1/stacks")["items"]:
             try:
-                first.request("DELETE", f"/v1/stacks/{stack['name']}")
+                first.request("DELETE", f"/v1/stacks/{stack['name']}?force=1")
             except ApiFailure as error:
                 if error.status != 404:  # a rehearsal's clone goes with its parent
                     raise

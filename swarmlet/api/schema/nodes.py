@@ -4,7 +4,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RaftRole
+from swarmlet.api.schema import ApiModel, LossReport, RaftRole
 
 
 class TaintView(ApiModel):
@@ -39,7 +39,7 @@ class DrainView(ApiModel):
     """True if all movable tasks have left and the drain cannot finish without a deadline."""
 
 
-class NodeView(ApiModel):
+class NodeView(LossReport):
     """A node and its status."""
 
     id: str

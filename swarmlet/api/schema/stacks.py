@@ -226,6 +226,8 @@ class StackRemovalReply(WriteReply):
     kept_volumes: list[str] = Field(default_factory=list)
     keeps_variables: bool = False
     """Its stored variables or Git keys remain. Remove the stack again once it has no volumes."""
+    volume_operations: list[str] = Field(default_factory=list)
+    """The ids of the operations that delete its volumes."""
 
 
 class VariableView(ApiModel):

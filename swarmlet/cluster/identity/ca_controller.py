@@ -34,7 +34,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import Rpc, TrustLevel
-from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse, JoinToken
+from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse, JoinToken
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId
@@ -129,15 +129,6 @@ class CaController:
             lambda _state, _now: build_write(stored, None, f"create join token {stored.id}"), dry_run=dry_run
         )
         return token_string, stored
-
-    async def revoke_token(self, id_: str) -> bool:
-        """Revoke a join token, and return whether it exists."""
-
-        def plan_revocation(state: ClusterState, _now: float) -> Transaction | None:
-            token = state.tables[JOIN_TOKENS].objects.get(id_)
-            return token.build_update(f"revoke join token {id_}", is_revoked=True) if token else None
-
-        return await self._submit_with_retry(plan_revocation)
 
     async def rotate_root(self, overlap_s: float, *, dry_run: bool = False) -> None:
         """Create a new root CA, keeping older roots trusted for `overlap_s`."""

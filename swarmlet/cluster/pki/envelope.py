@@ -60,7 +60,7 @@ class SecretEnvelope:
     @property
     def size_bytes(self) -> int:
         """The size of the plaintext."""
-        return len(b64decode(self.text)) - NONCE_BYTES - TAG_BYTES
+        return count_plaintext_bytes(self.text)
 
     def has_same_plaintext(self, other: "SecretEnvelope") -> bool:
         """Return whether two envelopes contain the same plaintext, by comparing fingerprints."""
@@ -103,3 +103,8 @@ def aes_gcm_decrypt(key: bytes, text: str) -> bytes:
 def _hpke_context(secret: str) -> bytes:
     """Return the HPKE `info` value that binds a wrapped key to one secret, so that it cannot be used for another."""
     return f"swarmlet value key\0{secret}".encode()
+
+
+def count_plaintext_bytes(text: str) -> int:
+    """Return the size of the value in an envelope's `text`, without decrypting it."""
+    return len(b64decode(text)) - NONCE_BYTES - TAG_BYTES

@@ -78,6 +78,7 @@ REVOKE_CREDENTIAL = Endpoint(
     "DELETE /v1/access/credentials/{name}",
     in_cluster(Permission.ADMINISTER),
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet auth ls",
 )
 
@@ -87,7 +88,11 @@ SET_OIDC_PROVIDER = Endpoint(
     "PUT /v1/oidc", in_cluster(Permission.ADMINISTER), body=OidcProviderRequest, dry_run=DryRun.PLAN
 )
 UNSET_OIDC_PROVIDER = Endpoint(
-    "DELETE /v1/oidc", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN, shown_by="swarmlet auth oidc inspect"
+    "DELETE /v1/oidc",
+    in_cluster(Permission.ADMINISTER),
+    dry_run=DryRun.PLAN,
+    destroys=True,
+    shown_by="swarmlet auth oidc inspect",
 )
 SET_ROLE_MAPPING = Endpoint(
     "PUT /v1/oidc/mappings/{mapping}", in_cluster(Permission.ADMINISTER), body=ClaimMappingRequest, dry_run=DryRun.PLAN
@@ -96,6 +101,7 @@ REMOVE_ROLE_MAPPING = Endpoint(
     "DELETE /v1/oidc/mappings/{mapping}",
     in_cluster(Permission.ADMINISTER),
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet auth oidc inspect",
 )
 

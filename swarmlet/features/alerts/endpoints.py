@@ -17,7 +17,9 @@ LIST_RECEIVERS = Endpoint("GET /v1/receivers", in_cluster(Permission.READ), repl
 SET_RECEIVER = Endpoint(
     "PUT /v1/receivers/{receiver}", in_cluster(Permission.ADMINISTER), body=ReceiverRequest, dry_run=DryRun.PLAN
 )
-REMOVE_RECEIVER = Endpoint("DELETE /v1/receivers/{receiver}", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN)
+REMOVE_RECEIVER = Endpoint(
+    "DELETE /v1/receivers/{receiver}", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN, destroys=True
+)
 TEST_RECEIVER = Endpoint("POST /v1/receivers/{receiver}/test", in_cluster(Permission.OPERATE), timeout_s=30)
 LIST_SILENCES = Endpoint("GET /v1/silences", in_cluster(Permission.READ), reply=list[SilenceView])
 ADD_SILENCE = Endpoint(
@@ -28,4 +30,6 @@ ADD_SILENCE = Endpoint(
     dry_run=DryRun.PLAN,
     shown_by="swarmlet alert silence ls",
 )
-REMOVE_SILENCE = Endpoint("DELETE /v1/silences/{silence}", in_cluster(Permission.OPERATE), dry_run=DryRun.PLAN)
+REMOVE_SILENCE = Endpoint(
+    "DELETE /v1/silences/{silence}", in_cluster(Permission.OPERATE), dry_run=DryRun.PLAN, destroys=True
+)

@@ -22,6 +22,7 @@ from swarmlet.model.access import Permission
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
@@ -113,8 +114,10 @@ def _clear_failed_deliveries(state: ClusterState, receiver: str) -> list[Transac
 async def remove_receiver(call: Call) -> WriteReply:
     """Remove an alert receiver."""
     name = call.path["receiver"]
-    return await call.commit(
-        lambda state: _get_or_refuse(state, RECEIVERS, name).build_delete(f"remove the receiver {name}")
+    text = f"The receiver {name} is removed with its credentials, and gets no more alerts."
+    loss = Loss(kind=LossKind.SETTING, subject=name, text=text)
+    return await call.commit_losing(
+        loss, lambda state: _get_or_refuse(state, RECEIVERS, name).build_delete(f"remove the receiver {name}")
     )
 
 
@@ -184,8 +187,10 @@ async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
 async def remove_silence(call: Call) -> WriteReply:
     """End an alert silence."""
     id_ = call.path["silence"]
-    return await call.commit(
-        lambda state: _get_or_refuse(state, SILENCES, id_).build_delete(f"remove the silence {id_}")
+    text = f"The silence {id_} ends, and the alerts that it suppresses are sent."
+    loss = Loss(kind=LossKind.SETTING, subject=id_, text=text)
+    return await call.commit_losing(
+        loss, lambda state: _get_or_refuse(state, SILENCES, id_).build_delete(f"remove the silence {id_}")
     )
 
 

@@ -43,7 +43,9 @@ TEST_BACKUP = Endpoint(
     dry_run=DryRun.PLAN,
     shown_by="swarmlet backup ls",
 )
-REMOVE_BACKUP = Endpoint("DELETE /v1/stack-backups/{stack}/{backup}", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
+REMOVE_BACKUP = Endpoint(
+    "DELETE /v1/stack-backups/{stack}/{backup}", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN, destroys=True
+)
 DOWNLOAD_BACKUP = Endpoint(
     "POST /v1/volume-backups/{volume}/download",
     in_stack(Permission.EXEC),
@@ -60,11 +62,14 @@ SET_REPOSITORY = Endpoint(
 )
 """The node opens the repository first."""
 TAKE_OVER_REPOSITORY = Endpoint(
-    "POST /v1/backup-repositories/{repository}/take-over", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN
+    "POST /v1/backup-repositories/{repository}/take-over",
+    in_cluster(Permission.ADMINISTER),
+    dry_run=DryRun.PLAN,
+    destroys=True,
 )
 EXPORT_REPOSITORY_PASSWORD = Endpoint(
     "POST /v1/backup-repositories/{repository}/password", in_cluster(Permission.ADMINISTER), reply=PasswordView
 )
 REMOVE_REPOSITORY = Endpoint(
-    "DELETE /v1/backup-repositories/{repository}", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN
+    "DELETE /v1/backup-repositories/{repository}", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN, destroys=True
 )

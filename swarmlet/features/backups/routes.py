@@ -19,6 +19,11 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.session_transfers import run_transfer, send_output
 from swarmlet.features.backups import endpoints
 from swarmlet.features.backups.core.access import STATE_PATH, derive_password_id
+from swarmlet.features.backups.core.losses import (
+    describe_repository_loss,
+    list_backup_losses,
+    require_exported_password,
+)
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.core.requests import (
     build_backup_removal,
@@ -31,6 +36,7 @@ from swarmlet.features.backups.core.requests import (
     require_backup,
     require_readable_copy,
     require_repository,
+    require_set,
 )
 from swarmlet.features.backups.keys import build_repository, decrypt_access, new_password
 from swarmlet.features.backups.schema import (
@@ -65,6 +71,7 @@ from swarmlet.model.backups import (
     VolumeBackups,
 )
 from swarmlet.model.ids import NO_NODE, StackName
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import STACKS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -193,7 +200,10 @@ async def remove_backup(call: Call) -> WriteReply:
     await call.catch_up()
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_removal(state, StackName(call.path["stack"]), call.path["backup"], call.now())
+        stack = StackName(call.path["stack"])
+        removal = build_backup_removal(state, stack, call.path["backup"], call.now())
+        call.declare_losses(list_backup_losses(state, stack, require_set(state, stack, call.path["backup"]).id))
+        return removal
 
     return await call.commit(build)
 
@@ -324,10 +334,13 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
 async def take_over_repository(call: Call) -> WriteReply:
     """Let this cluster write to a read-only repository, and delete expired backups there."""
     name = call.path["repository"]
-    return await call.commit(
+    text = f"This cluster will delete expired backups in {name}, also those of another cluster that still uses it."
+    loss = Loss(kind=LossKind.BACKUP, subject=name, text=text)
+    return await call.commit_losing(
+        loss,
         lambda state: require_repository(state, name).build_update(
             f"take over backup repository {name}", is_read_only=False
-        )
+        ),
     )
 
 
@@ -351,4 +364,15 @@ async def export_password(call: Call) -> PasswordView:
 async def remove_repository(call: Call) -> WriteReply:
     """Forget a repository, its password and the backups in it. Its files are not deleted."""
     name = call.path["repository"]
-    return await call.commit(lambda state: build_repository_removal(state, name))
+    vault = call.agent.vault
+
+    def build(state: ClusterState) -> Transaction:
+        removal = build_repository_removal(state, name)
+        repository = require_repository(state, name).value
+        is_password_lost = vault.is_ready(state) and vault.is_data_key_missing(state, repository.access)
+        if not is_password_lost:
+            require_exported_password(state, repository)
+        call.declare_losses([describe_repository_loss(repository)])
+        return removal
+
+    return await call.commit(build)

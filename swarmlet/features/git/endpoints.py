@@ -127,7 +127,7 @@ FOLLOW = Endpoint(
     dry_run=DryRun.PLAN,
     timeout_s=120.0,
 )
-UNFOLLOW = Endpoint("DELETE /v1/stacks/{stack}/git", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
+UNFOLLOW = Endpoint("DELETE /v1/stacks/{stack}/git", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN, destroys=True)
 PAUSE = Endpoint("POST /v1/stacks/{stack}/git/pause", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 RESUME = Endpoint("POST /v1/stacks/{stack}/git/resume", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 APPROVE = Endpoint(

@@ -38,6 +38,7 @@ from swarmlet.features.git.forge import detect_forge
 from swarmlet.features.git.previews import NO_DOMAIN
 from swarmlet.features.git.repository import check_access, generate_keys, scan_host_keys
 from swarmlet.features.git.views import build_follow_views
+from swarmlet.features.stacks.removal import describe_git_keys_loss
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.model.access import Permission
 from swarmlet.model.deployments import DeploymentStatus
@@ -53,6 +54,7 @@ from swarmlet.model.git import (
     PrivateGitKeys,
 )
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.node.config.rules import is_loopback, is_wildcard
@@ -190,8 +192,12 @@ async def unfollow(call: Call) -> WriteReply:
     def build(state: ClusterState) -> Transaction:
         steps = [_require_source(state, stack).build_delete()]
         steps += build_cancellations(state, stack, call.now(), f"{call.principal.name} has ended deploys from Git")
+        text = f"{stack} is no longer deployed from its repository, whose options and token are deleted."
+        losses = [Loss(kind=LossKind.SETTING, subject=stack, text=text), *_list_preview_losses(state, stack)]
         if stack not in state.stacks:  # an existing stack keeps its keys
             steps.append(state.tables[GIT_KEYS].objects[stack].build_delete())
+            losses.append(describe_git_keys_loss(stack))
+        call.declare_losses(losses)
         return merge_all(steps, f"{stack} no longer follows a repository")
 
     return await call.commit(build)
@@ -415,6 +421,15 @@ def _format_api_url(agent: AgentContext, path: str) -> str:
     if is_wildcard(host):
         host = agent.name if is_wildcard(config.address.host) else config.address.host
     return f"https://[{host}]:{address.port}{path}" if ":" in host else f"https://{host}:{address.port}{path}"
+
+
+def _list_preview_losses(state: ClusterState, stack: StackName) -> list[Loss]:
+    """Return the loss of the previews of a stack's pull requests, which are disposable."""
+    losses = []
+    for name, stored in sorted(state.clones.items()):
+        if stored.value.preview_of == stack:
+            losses.append(Loss(kind=LossKind.STACK, subject=name, text=f"The preview {name} is deleted with its data."))
+    return losses
 
 
 def _require_source(state: ClusterState, stack: str) -> Versioned[GitSource]:

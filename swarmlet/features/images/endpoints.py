@@ -33,6 +33,7 @@ REMOVE_IMAGE = Endpoint(
     in_any_stack(Permission.DEPLOY),
     query=ImageQuery,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet image ls",
 )
 PRUNE_IMAGES = Endpoint(
@@ -41,6 +42,7 @@ PRUNE_IMAGES = Endpoint(
     body=ImagePruneRequest,
     reply=ImagePruneReply,
     dry_run=DryRun.PLAN,
+    destroys=True,
     timeout_s=60,
 )
 

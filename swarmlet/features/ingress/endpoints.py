@@ -30,7 +30,9 @@ LIST_CERTIFICATES = Endpoint("GET /v1/certificates", in_cluster(Permission.READ)
 IMPORT_CERTIFICATE = Endpoint(
     "PUT /v1/certificates/{host}", in_cluster(Permission.OPERATE), body=CertificateImport, dry_run=DryRun.PLAN
 )
-REMOVE_CERTIFICATE = Endpoint("DELETE /v1/certificates/{host}", in_cluster(Permission.OPERATE), dry_run=DryRun.PLAN)
+REMOVE_CERTIFICATE = Endpoint(
+    "DELETE /v1/certificates/{host}", in_cluster(Permission.OPERATE), dry_run=DryRun.PLAN, destroys=True
+)
 RENEW_CERTIFICATE = Endpoint("POST /v1/certificates/{host}/renew", in_cluster(Permission.OPERATE), dry_run=DryRun.PLAN)
 GET_INGRESS_CA = Endpoint(
     "GET /v1/certificate-authority", in_any_stack(Permission.READ), query=DomainsQuery, reply=IngressCaView

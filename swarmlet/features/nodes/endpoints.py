@@ -40,6 +40,13 @@ class EventsQuery(Query):
     from_: Annotated[WholeNumber | None, Field(alias="from")] = None
 
 
+class NodeRemovalQuery(Query):
+    """The query parameter of a node's removal."""
+
+    after_drain: Flag = False
+    """Only for a dry run: list the losses that would remain after a drain."""
+
+
 class NodeQuery(Query):
     """The query parameter that selects a node."""
 
@@ -82,7 +89,7 @@ STREAM_EVENTS = Endpoint(
 GET_NODE = Endpoint("GET /v1/nodes/{node}", in_cluster(Permission.READ), reply=NodeView)
 CHANGE_NODE = Endpoint("PATCH /v1/nodes/{node}", in_cluster(Permission.OPERATE), body=NodeChange, dry_run=DryRun.PLAN)
 DRAIN_NODE = Endpoint(
-    "PUT /v1/nodes/{node}/drain", in_cluster(Permission.OPERATE), body=DrainRequest, dry_run=DryRun.PLAN
+    "PUT /v1/nodes/{node}/drain", in_cluster(Permission.OPERATE), body=DrainRequest, dry_run=DryRun.PLAN, destroys=True
 )
 LIST_TRAFFIC = Endpoint("GET /v1/traffic", in_cluster(Permission.READ), query=NodeQuery, reply=list[ProxyTrafficView])
 FORGET_NODE = Endpoint(
@@ -90,13 +97,16 @@ FORGET_NODE = Endpoint(
     in_cluster(Permission.OPERATE),
     reply=RoleChangeReply,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet machine ls",
 )
 REMOVE_NODE = Endpoint(
     "POST /v1/nodes/{node}/remove",
     in_cluster(Permission.ADMINISTER),
+    query=NodeRemovalQuery,
     reply=RoleChangeReply,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet machine ls",
 )
 SET_NODE_ROLE = Endpoint(
@@ -129,7 +139,9 @@ CREATE_JOIN_TOKEN = Endpoint(
     dry_run=DryRun.PLAN,
     shown_by="swarmlet cluster join-token ls",
 )
-REVOKE_JOIN_TOKEN = Endpoint("DELETE /v1/join-tokens/{id}", in_cluster(Permission.ADMINISTER))
+REVOKE_JOIN_TOKEN = Endpoint(
+    "DELETE /v1/join-tokens/{id}", in_cluster(Permission.ADMINISTER), dry_run=DryRun.PLAN, destroys=True
+)
 GET_CA = Endpoint("GET /v1/ca", in_cluster(Permission.READ), reply=CaView)
 ROTATE_CA = Endpoint(
     "POST /v1/ca/rotate",
@@ -137,12 +149,13 @@ ROTATE_CA = Endpoint(
     body=CaRotationRequest,
     reply=CaView,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet cluster ca status",
 )
 
 LIST_SETTINGS = Endpoint("GET /v1/settings", in_cluster(Permission.ADMINISTER), reply=list[SettingView])
 CHANGE_SETTINGS = Endpoint(
-    "PATCH /v1/settings", in_cluster(Permission.ADMINISTER), body=SettingsChange, dry_run=DryRun.PLAN
+    "PATCH /v1/settings", in_cluster(Permission.ADMINISTER), body=SettingsChange, dry_run=DryRun.PLAN, destroys=True
 )
 
 LIST_OBJECTS = Endpoint("GET /v1/objects/{kind}", in_cluster(Permission.OPERATE), query=PageQuery, reply=KeyListing)

@@ -16,7 +16,8 @@ from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_time, is_machine_readable, print_result, print_text
 from swarmlet.errors import ActionFailed
 from swarmlet.features.policies.endpoints import (
@@ -209,26 +210,16 @@ def allow(
 
 
 @app.command()
-def revoke(
-    target: TargetArgument, rule: RuleArgument, dry_run: PolicyDryRunOption = False, yes: YesOption = False
-) -> None:
+def revoke(target: TargetArgument, rule: RuleArgument, dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Revoke an exception, or a stack's permission to mount a host path. Running tasks are not stopped."""
     stack, _, service = target.partition(".")
     if _is_path(rule):
         if service:
             raise typer.BadParameter("paths are allowed for a whole stack: pass STACK /PATH")
-        confirm(f"Stop allowing {stack} to mount {rule}?", yes or dry_run)
-        report = connect().call(REVOKE_HOST_PATH, stack, query=HostPathQuery(path=rule), dry_run=dry_run)
-        _print_policy_report(report, dry_run)
-        return
-
-    confirm(f"Remove the exception of {target} from {rule}?", yes or dry_run)
-    _print_policy_report(
-        connect().call(
-            REVOKE_POLICY_EXCEPTION, stack, to_rule_name(rule), query=ServiceQuery(service=service), dry_run=dry_run
-        ),
-        dry_run,
-    )
+        request = Destruction(REVOKE_HOST_PATH, stack, query=HostPathQuery(path=rule))
+    else:
+        request = Destruction(REVOKE_POLICY_EXCEPTION, stack, to_rule_name(rule), query=ServiceQuery(service=service))
+    _print_policy_report(destroy(connect(), request, f"Revoke {rule} for {target}?", yes=yes), dry_run)
 
 
 @app.command()
@@ -251,11 +242,11 @@ def add_signer(
 
 @app.command("rm-signer")
 def remove_signer(
-    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: PolicyDryRunOption = False, yes: YesOption = False
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: DryRunOption = False, yes: YesOption = False
 ) -> None:
     """Stop trusting a key. Images with no signer left need no signature."""
-    confirm(f"Remove the signer {name}?", yes or dry_run)
-    _print_policy_report(connect().call(REMOVE_IMAGE_SIGNER, stack, name, dry_run=dry_run), dry_run)
+    report = destroy(connect(), Destruction(REMOVE_IMAGE_SIGNER, stack, name), f"Remove the signer {name}?", yes=yes)
+    _print_policy_report(report, dry_run)
 
 
 def _is_path(rule: str) -> bool:

@@ -46,6 +46,7 @@ REMOVE_IMAGE_SIGNER = Endpoint(
     in_cluster(Permission.ADMINISTER),
     reply=PolicyReport,
     dry_run=DryRun.REPLY,
+    destroys=True,
 )
 GRANT_POLICY_EXCEPTION = Endpoint(
     "PUT /v1/policies/{scope}/exceptions/{rule}",
@@ -60,6 +61,7 @@ REVOKE_POLICY_EXCEPTION = Endpoint(
     query=ServiceQuery,
     reply=PolicyReport,
     dry_run=DryRun.REPLY,
+    destroys=True,
 )
 ALLOW_HOST_PATH = Endpoint(
     "PUT /v1/policies/{scope}/host-paths",
@@ -74,4 +76,5 @@ REVOKE_HOST_PATH = Endpoint(
     query=HostPathQuery,
     reply=PolicyReport,
     dry_run=DryRun.REPLY,
+    destroys=True,
 )

@@ -26,6 +26,7 @@ from swarmlet.features.policies.schema import (
 )
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES, ImageSigner, PolicyException
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -88,6 +89,8 @@ async def add_image_signer(call: Call[ImageSignerRequest]) -> PolicyReport:
 async def remove_image_signer(call: Call) -> PolicyReport:
     """Remove a trusted image signer from a policy."""
     name = _require_valid_name(call, "name")
+    text = f"The signer {name} is no longer trusted. Images with no signer left need no signature."
+    call.declare_losses([Loss(kind=LossKind.KEY, subject=name, text=text)])
     return await _change_policy(call, lambda state, scope: commands.remove_signer(state, scope, name))
 
 
@@ -110,6 +113,9 @@ async def revoke_policy_exception(call: Call[None, ServiceQuery]) -> PolicyRepor
     """Revoke an exemption from a policy rule."""
     service = call.query.service
     rule = _require_valid_name(call, "rule")
+    target = f"{call.path['scope']}.{service}" if service else call.path["scope"]
+    text = f"The exception of {target} from {rule} is removed."
+    call.declare_losses([Loss(kind=LossKind.SETTING, subject=rule, text=text)])
     return await _change_policy(
         call, lambda state, scope: commands.revoke_policy_exception(state, scope, service, rule)
     )
@@ -126,6 +132,8 @@ async def allow_host_path(call: Call[HostPathRequest]) -> PolicyReport:
 async def revoke_host_path(call: Call[None, HostPathQuery]) -> PolicyReport:
     """Remove an allowed host path from a stack's policy."""
     path = call.query.path
+    text = f"{call.path['scope']} may no longer mount {path}."
+    call.declare_losses([Loss(kind=LossKind.SETTING, subject=path, text=text)])
     return await _change_policy(call, lambda state, scope: commands.revoke_host_path(state, scope, path))
 
 

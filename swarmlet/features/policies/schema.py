@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 from swarmlet.model.policy import (
     ENTRIES_MAX,
     ImageScope,
@@ -86,7 +86,7 @@ class PolicyFindingView(ApiModel):
     exception: PolicyException | None
 
 
-class PolicyReport(ApiModel):
+class PolicyReport(LossReport):
     """The policy violations of running services. These services are not stopped."""
 
     revision: int

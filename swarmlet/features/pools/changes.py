@@ -13,6 +13,7 @@ from swarmlet.features.machines.bootstrap.releases import get_releases
 from swarmlet.features.machines.providers.interface import Provider, Server
 from swarmlet.features.pools.calls import call_provider, decrypt_credentials
 from swarmlet.model.frozen import encode
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.machines import (
     MACHINES,
     NODE_POOL_HISTORIES,
@@ -138,6 +139,16 @@ def build_pool_removal(state: ClusterState, name: str, keeps_servers: bool) -> T
     steps = [machine.build_delete() for machine in machines]
     steps.append(Transaction((_require_no_new_purchase(state, name),), (Delete(NODE_POOL_HISTORIES + name),)))
     return reduce(Transaction.merge, steps, stored.build_delete(f"forget node pool {name}, and keep {names}"))
+
+
+def list_pool_losses(state: ClusterState, name: str, keeps_servers: bool) -> list[Loss]:
+    """Return what a pool's removal loses. That is no data, since a server with an only copy is never deleted."""
+    losses = [Loss(kind=LossKind.SETTING, subject=name, text=f"Node pool {name} is removed with its credentials.")]
+    if not keeps_servers:
+        for machine in sorted(stored.value.name for stored in list_machines(state, name)):
+            text = f"The server of {machine} is deleted once it is drained, and holds no only copy."
+            losses.append(Loss(kind=LossKind.NODE, subject=machine, text=text))
+    return losses
 
 
 def _require_no_new_purchase(state: ClusterState, name: str) -> RevisionPrecondition:

@@ -8,7 +8,8 @@ import typer
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_count, print_result
 from swarmlet.features.machines.endpoints import LIST_NODE_POOLS, SET_NODE_POOL
 from swarmlet.features.pools.endpoints import GET_NODE_POOL, REMOVE_NODE_POOL, PoolRemovalQuery
@@ -119,7 +120,11 @@ def remove_pool(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Drain and delete a pool's machines, then remove the pool. A machine with data stays until the data has moved."""
-    confirm(f"Remove the node pool {name} and {'keep' if keep_servers else 'delete'} its servers?", yes)
-    reply = connect().call(REMOVE_NODE_POOL, name, query=PoolRemovalQuery(keep_servers=keep_servers))
+    reply = destroy(
+        connect(),
+        Destruction(REMOVE_NODE_POOL, name, query=PoolRemovalQuery(keep_servers=keep_servers)),
+        f"Remove the node pool {name} and {'keep' if keep_servers else 'delete'} its servers?",
+        yes=yes,
+    )
     done = "forgotten: delete its servers yourself" if keep_servers else "being removed: see 'swarmlet machine pool ls'"
     print_result(reply, f"node pool {name} is {done}")

@@ -14,5 +14,9 @@ class PoolRemovalQuery(Query):
 
 GET_NODE_POOL = Endpoint("GET /v1/node-pools/{pool}", in_cluster(Permission.READ), reply=NodePoolView)
 REMOVE_NODE_POOL = Endpoint(
-    "DELETE /v1/node-pools/{pool}", in_cluster(Permission.ADMINISTER), query=PoolRemovalQuery, dry_run=DryRun.PLAN
+    "DELETE /v1/node-pools/{pool}",
+    in_cluster(Permission.ADMINISTER),
+    query=PoolRemovalQuery,
+    dry_run=DryRun.PLAN,
+    destroys=True,
 )

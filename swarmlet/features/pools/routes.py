@@ -10,6 +10,8 @@ from swarmlet.features.pools import changes, endpoints
 from swarmlet.features.pools.endpoints import PoolRemovalQuery
 from swarmlet.model.access import Permission
 from swarmlet.model.machines import NodePool
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
 
 routes = Routes()
 
@@ -53,7 +55,13 @@ async def remove_node_pool(call: Call[None, PoolRemovalQuery]) -> WriteReply:
     """Drain and delete a pool's machines, and then remove it. With `keep_servers`, only forget it and its machines."""
     name = call.path["pool"]
     keeps_servers = call.query.keep_servers
-    return await call.commit(lambda state: changes.build_pool_removal(state, name, keeps_servers))
+
+    def build(state: ClusterState) -> Transaction:
+        removal = changes.build_pool_removal(state, name, keeps_servers)
+        call.declare_losses(changes.list_pool_losses(state, name, keeps_servers))
+        return removal
+
+    return await call.commit(build)
 
 
 def _build_view(snapshot: ClusterSnapshot, call: Call, pool: NodePool) -> NodePoolView:

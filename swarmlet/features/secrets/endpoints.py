@@ -32,7 +32,11 @@ GET_ENCRYPTION_KEYS = Endpoint(
 )
 GET_RECIPIENTS = Endpoint("GET /v1/recipients", in_cluster(Permission.ADMINISTER), reply=BackupRecipientsView)
 SET_RECIPIENTS = Endpoint(
-    "PUT /v1/recipients", in_cluster(Permission.ADMINISTER), body=BackupRecipientsRequest, dry_run=DryRun.PLAN
+    "PUT /v1/recipients",
+    in_cluster(Permission.ADMINISTER),
+    body=BackupRecipientsRequest,
+    dry_run=DryRun.PLAN,
+    destroys=True,
 )
 
 
@@ -52,9 +56,10 @@ class SecretEndpoints:
             body=SecretRotation,
             reply=SecretRotationReply,
             dry_run=DryRun.PLAN,
+            destroys=True,
         )
         self.share = Endpoint(f"PUT {path}/stacks", operate, body=SecretGrant, dry_run=DryRun.PLAN)
-        self.remove = Endpoint(f"DELETE {path}", operate, dry_run=DryRun.PLAN, shown_by=shown_by)
+        self.remove = Endpoint(f"DELETE {path}", operate, dry_run=DryRun.PLAN, destroys=True, shown_by=shown_by)
         self.reveal = Endpoint(
             f"GET {path}/value", in_any_stack(Permission.READ_SECRETS), query=RecipientQuery, reply=EncryptedSecretValue
         )

@@ -15,7 +15,7 @@ from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import EncryptedSecretValue, WriteReply
 from swarmlet.api.transactions import wait_for_feature_level
-from swarmlet.cluster.pki.envelope import SecretEnvelope
+from swarmlet.cluster.pki.envelope import SecretEnvelope, count_plaintext_bytes
 from swarmlet.cluster.pki.vault import get_backup_recipients
 from swarmlet.features.secrets import changes, endpoints
 from swarmlet.features.secrets.changes import SecretWrites, parse_secret_value
@@ -34,6 +34,7 @@ from swarmlet.features.secrets.schema import (
 from swarmlet.model import transaction
 from swarmlet.model.access import Permission
 from swarmlet.model.frozen import decode
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.secrets import (
     EXTERNAL_NAME_PATTERN,
@@ -44,9 +45,11 @@ from swarmlet.model.secrets import (
     DataKeyId,
     Secret,
     SecretKind,
+    SecretValue,
     secret_id,
     secret_owner_stack,
 )
+from swarmlet.model.stack_variables import GENERATED_BYTES
 from swarmlet.model.state import ClusterState
 
 routes = Routes()
@@ -112,7 +115,12 @@ async def create_secret(call: Call[SecretCreation]) -> WriteReply:
     request = call.body
     if not re.fullmatch(EXTERNAL_NAME_PATTERN, call.path["name"]):
         raise web.HTTPBadRequest(text="not a valid name: use letters, digits and _ . - (a letter or digit first)")
-    secret = Secret(kind=_requested_kind(call), name=call.path["name"], stacks=tuple(request.stacks))
+    secret = Secret(
+        kind=_requested_kind(call),
+        name=call.path["name"],
+        stacks=tuple(request.stacks),
+        is_supplied=not request.is_generated,
+    )
     envelope = parse_secret_value(vault, secret.id, request.value)
     return await call.commit(
         lambda state: changes.build_secret_creation(state, SecretWrites(state, vault, call.now()), secret, envelope)
@@ -134,11 +142,19 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
         # A dry run uses a random value. With the real value, the reply "nothing would change" would let a caller
         # confirm a guess of the secret without leaving an audit record.
         envelope = SecretEnvelope.encrypt(os.urandom(max(envelope.size_bytes, 16)))  # 16 bytes cannot be guessed
-    await call.commit(
-        lambda state: changes.build_secret_rotation(
-            state, SecretWrites(state, vault, call.now()), id_, envelope, request.signal
-        )
-    )
+
+    def build(state: ClusterState) -> transaction.Transaction:
+        writes = SecretWrites(state, vault, call.now())
+        rotation = changes.build_secret_rotation(state, writes, id_, envelope, request.signal)
+        secret = changes.require_secret(state, id_).value
+        current = state.tables[SECRET_VALUES].objects.get(secret.current)
+        losses = []
+        if current is not None and _may_be_generated(secret, current.value):
+            losses.append(_describe_loss(secret, f"The {secret.kind} {secret.name} is replaced.", is_generated=True))
+        call.declare_losses(losses)
+        return rotation
+
+    await call.commit(build)
 
     # Report the new revision of each service that the transaction has updated.
     revisions: dict[str, str] = {}
@@ -163,7 +179,31 @@ async def allow_secret(call: Call[SecretGrant]) -> WriteReply:
 @routes.handle(endpoints.SECRETS.remove)
 async def remove_secret(call: Call) -> WriteReply:
     """Delete an external secret or config that no service mounts."""
-    return await call.commit(lambda state: changes.build_secret_removal(state, _requested_secret_id(call)))
+    id_ = _requested_secret_id(call)
+
+    def build(state: ClusterState) -> transaction.Transaction:
+        removal = changes.build_secret_removal(state, id_)
+        secret = changes.require_secret(state, id_).value
+        text = f"The {secret.kind} {secret.name} is deleted with all its versions."
+        is_generated = any(_may_be_generated(secret, value) for value in changes.secret_values_of(state, id_))
+        call.declare_losses([_describe_loss(secret, text, is_generated=is_generated)])
+        return removal
+
+    return await call.commit(build)
+
+
+def _may_be_generated(secret: Secret, value: SecretValue) -> bool:
+    """Return False if a value certainly came from outside the cluster."""
+    if secret.is_supplied or secret_owner_stack(secret.name):
+        return False
+    # Earlier releases recorded no origin. Only `secret create --generate` makes a value, always of the same size.
+    return value.version == 1 and count_plaintext_bytes(value.text) == 2 * GENERATED_BYTES
+
+
+def _describe_loss(secret: Secret, text: str, *, is_generated: bool) -> Loss:
+    if is_generated:
+        text += f" Its value may have been generated, and '{secret.kind.format_command('reveal')}' still shows it."
+    return Loss(kind=LossKind.SECRET, subject=secret.name, text=text, is_only_copy=is_generated)
 
 
 @routes.view(endpoints.CONFIGS.reveal, by_voter=True)
@@ -198,6 +238,12 @@ async def set_recipients(call: Call[BackupRecipientsRequest]) -> WriteReply:
         change = transaction.build_write(BackupRecipients(recipients=recipients), before, "set the backup recipients")
         # The recipients can decrypt a backup only if the data keys are encrypted ("wrapped") for them.
         key_sharing = vault.wrap_data_keys_for(state, people=recipients)
+        losses = []
+        for recipient in before.value.recipients if before else ():
+            if recipient not in recipients:
+                text = f"The key {recipient} cannot decrypt future backups."
+                losses.append(Loss(kind=LossKind.KEY, subject=recipient, text=text))
+        call.declare_losses(losses)
         return change.merge(key_sharing or changes.NOTHING)
 
     return await call.commit(build_transaction)

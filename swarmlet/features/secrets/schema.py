@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, EncryptedSecretValue, RequestModel
+from swarmlet.api.schema import ApiModel, EncryptedSecretValue, LossReport, RequestModel
 from swarmlet.model.access import STACK_PATTERNS_MAX, StackPattern
 
 RECIPIENTS_MAX = 16
@@ -25,6 +25,8 @@ class SecretCreation(RequestModel):
     """The encrypted value, or plaintext in base64, which the voter can see."""
     stacks: StackPatterns = Field(default_factory=list)
     """The stacks that may mount it."""
+    is_generated: bool = False
+    """The caller has made a random value and keeps no copy. Deleting or replacing it then needs `force`."""
 
 
 class SecretRotation(RequestModel):
@@ -41,7 +43,7 @@ class SecretGrant(RequestModel):
     stacks: StackPatterns
 
 
-class SecretRotationReply(ApiModel):
+class SecretRotationReply(LossReport):
     """The result of rotating a secret or config."""
 
     revision: int

@@ -49,12 +49,21 @@ class OutputQuery(Query):
     follow: Flag = False
 
 
+class StackRemovalQuery(Query):
+    """The extent of a stack's removal."""
+
+    volumes: Flag = False
+    """Also delete its volumes, except external and shared ones. The response waits until its tasks are told to stop."""
+
+
 GET_STACK = Endpoint("GET /v1/stacks/{stack}", in_stack(Permission.READ), reply=StackView)
 REMOVE_STACK = Endpoint(
     "DELETE /v1/stacks/{stack}",
     in_stack(Permission.DEPLOY),
+    query=StackRemovalQuery,
     reply=StackRemovalReply,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet ls",
 )
 LIST_VARIABLES = Endpoint("GET /v1/stacks/{stack}/env", in_stack(Permission.READ), reply=list[VariableView])
@@ -65,6 +74,7 @@ CHANGE_VARIABLES = Endpoint(
     body=VariablesChange,
     reply=VariablesReply,
     dry_run=DryRun.PLAN,
+    destroys=True,
 )
 STOP_STACK = Endpoint(
     "POST /v1/stacks/{stack}/stop",
@@ -144,6 +154,7 @@ CANCEL_JOB_RUN = Endpoint(
     "POST /v1/runs/{run}/cancel",
     in_stack(Permission.DEPLOY),
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet job inspect {run}",
 )
 

@@ -61,6 +61,7 @@ STACKS = Feature(
         "deploy.workflow",
         "endpoints",
         "overrides",
+        "removal",
         "schema",
     ),
 )

@@ -83,7 +83,9 @@ class Installer:
             if decrypt_variables(state, call.agent.vault, self._stack) != self._stored:
                 raise TemplateRefused(f"the variables of {self._stack} have changed meanwhile: install it again")
             review.check_stack(state, self._stack, self._stored, self._template)
-            return build_variables_change(state, call.agent.vault, self._stack, values, call.now())[0]
+            return build_variables_change(
+                state, call.agent.vault, self._stack, values, call.now(), generated=self._project.uses
+            )[0]
 
         await call.commit(store)
         planner = await self._load_planner({})

@@ -65,6 +65,12 @@ class DatabaseVersion(FrozenModel):
     """Empty if the directory has no PostgreSQL database."""
 
 
+class Emptiness(FrozenModel):
+    """A node's answer to `CHECK_EMPTY`."""
+
+    is_empty: bool
+
+
 # A member may fetch a volume only if an operation or a replica assignment sends it there.
 FETCH_DATA = DuplexRpc("volume.fetch-data", VolumeRequest, TrustLevel.MEMBER)
 FETCH_REPLICA = DuplexRpc("volume.fetch-replica", VolumeRequest, TrustLevel.MEMBER)
@@ -78,6 +84,7 @@ UPLOAD = DuplexRpc("volume.upload", VolumeRequest, TrustLevel.VOTER)
 EXPORT = StreamRpc("volume.export", VolumeRequest, bytes, TrustLevel.VOTER, STALL_TIMEOUT_S)
 DELETE_SNAPSHOT = Rpc("volume.delete-snapshot", VolumeRequest, EMPTY, TrustLevel.VOTER, QUICK_JOB_TIMEOUT_S)
 ESTIMATE_SNAPSHOT = Rpc("volume.estimate-snapshot", VolumeRequest, SnapshotCost, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S)
+CHECK_EMPTY = Rpc("volume.check-empty", VolumeRequest, Emptiness, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S)
 READ_DATABASE_VERSION = Rpc(
     "volume.read-database-version", VolumeRequest, DatabaseVersion, TrustLevel.VOTER, ESTIMATE_TIMEOUT_S
 )
@@ -122,6 +129,11 @@ class VolumeCalls:
         """Measure the cost of a snapshot of volumes on their node. Only voters may call this."""
         request = self._build_request(refs[0], group=tuple(refs[1:]))
         return await self._network.call(node, ESTIMATE_SNAPSHOT, request)
+
+    async def is_empty(self, node: NodeId, ref: VolumeRef) -> bool:
+        """Return whether a volume has no file or directory now. Only voters may call this."""
+        answer = await self._network.call(node, CHECK_EMPTY, self._build_request(ref))
+        return answer.is_empty
 
     async def read_database_version(self, node: NodeId, ref: VolumeRef, directory: str) -> str:
         """Return the major version of the PostgreSQL files in a volume's directory, or "". For voters only."""

@@ -24,7 +24,7 @@ class VolumeRemovalQuery(Query):
     prune: Flag = False
     """Only if it is prunable."""
     force: Flag = False
-    """Even if services use it, provided that its data is lost. They then start on a new, empty volume."""
+    """Even if it is the only copy, or if its data is lost and services use it. They then start on an empty volume."""
 
 
 LIST_VOLUMES = filtered_listing("/v1/volumes", VolumeView, lambda volume: volume.stack, StackQuery)
@@ -43,6 +43,7 @@ REMOVE_VOLUME = Endpoint(
     query=VolumeRemovalQuery,
     reply=VolumeOperationView,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet volume ls",
 )
 MOVE_VOLUME = Endpoint(
@@ -59,6 +60,7 @@ PROMOTE_VOLUME = Endpoint(
     body=VolumeNodeRequest,
     reply=VolumeOperationView,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet volume ls",
 )
 RESTORE_VOLUME = Endpoint(
@@ -81,10 +83,15 @@ REMOVE_SNAPSHOT = Endpoint(
     "DELETE /v1/volumes/{volume}/snapshots/{snapshot}",
     in_stack(Permission.DEPLOY),
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet volume ls --snapshots",
 )
 SET_VOLUME_LOCK = Endpoint(
-    "PUT /v1/stacks/{stack}/volume-lock", in_stack(Permission.DEPLOY), body=VolumeLockRequest, dry_run=DryRun.PLAN
+    "PUT /v1/stacks/{stack}/volume-lock",
+    in_stack(Permission.DEPLOY),
+    body=VolumeLockRequest,
+    dry_run=DryRun.PLAN,
+    destroys=True,
 )
 GET_VOLUME_OPERATION = Endpoint(
     "GET /v1/volume-operations/{operation}", in_stack(Permission.READ), reply=VolumeOperationView
@@ -93,6 +100,7 @@ CANCEL_VOLUME_OPERATION = Endpoint(
     "POST /v1/volume-operations/{operation}/cancel",
     in_stack(Permission.DEPLOY),
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet volume ls",
 )
 
@@ -102,6 +110,7 @@ START_VOLUME_IMPORT = Endpoint(
     body=VolumeImportRequest,
     reply=VolumeOperationView,
     dry_run=DryRun.PLAN,
+    destroys=True,
     shown_by="swarmlet volume ls",
 )
 """Send the archive to `UPLOAD_VOLUME_ARCHIVE` next."""

@@ -39,6 +39,7 @@ VOLUMES = Feature(
         "core.retained",
         "database_scripts",
         "endpoints",
+        "measurements",
         "mounts.staging",
         "protection",
         "schema",

@@ -44,6 +44,7 @@ class VolumeServer:
         network.serve(calls.EXPORT, self._export)
         network.serve(calls.DELETE_SNAPSHOT, self._delete_snapshot)
         network.serve(calls.ESTIMATE_SNAPSHOT, self._estimate_snapshot)
+        network.serve(calls.CHECK_EMPTY, self._check_empty)
         network.serve(calls.READ_DATABASE_VERSION, self._read_database_version)
 
     async def _catch_up(self, request: VolumeRequest) -> None:
@@ -128,6 +129,10 @@ class VolumeServer:
     async def _estimate_snapshot(self, _caller: NodeId, request: VolumeRequest) -> SnapshotCost:
         await self._catch_up(request)
         return await self._space.estimate((request.ref, *request.group))
+
+    async def _check_empty(self, _caller: NodeId, request: VolumeRequest) -> calls.Emptiness:
+        await self._catch_up(request)
+        return calls.Emptiness(is_empty=await self._store.is_empty(request.ref))
 
     async def _read_database_version(self, _caller: NodeId, request: VolumeRequest) -> DatabaseVersion:
         await self._catch_up(request)

@@ -95,6 +95,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "TaskStatus.resumptions": VersionedFeature(2, "resumed tasks", instead=DowngradeAction.DEFAULT),
     "StopCode.scaled-down": VersionedFeature(2, "resumed tasks", instead=""),
     "StopCode.preempted": VersionedFeature(2, "resumed tasks", instead=""),
+    "Secret.is_supplied": VersionedFeature(2, "a secret's origin", instead=DowngradeAction.DEFAULT),
+    "StackVariables.supplied": VersionedFeature(2, "a variable's origin", instead=DowngradeAction.DEFAULT),
     "RiskKind.other-project": VersionedFeature(2, "a deploy that replaces another project"),
     "RiskKind.removes-services": VersionedFeature(2, "a deploy that removes running services"),
     "RiskKind.repeats-undone": VersionedFeature(2, "a deploy that repeats an undone release"),

@@ -14,7 +14,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from msgspec.structs import replace
 
-from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault, get_backup_recipients
+from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
 from swarmlet.model.secrets import STATE_KEYS, StateKey
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
@@ -77,27 +77,6 @@ def decrypt(state: ClusterState, vault: Vault, location: str, ciphertext: bytes)
         return _cipher(vault.decrypt(state, key.secret)).decrypt(ciphertext[ID_BYTES:], [_encode_location(location)])
     except InvalidTag:
         raise SecretUndecryptable from None
-
-
-def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
-    """Return the plaintext state keys to include in a backup, by id.
-
-    Without them the backup would be unreadable once the voters are lost. They are not needed if a backup recipient is
-    configured, whose own key can decrypt the backup. Raises `NoDataKey`.
-    """
-    stored_keys = state.tables[STATE_KEYS].objects
-    if not stored_keys or get_backup_recipients(state):
-        return {}
-    if not vault.is_ready(state):
-        raise NoDataKey
-
-    plaintext_keys = {}
-    for stored in stored_keys.values():
-        key = stored.value
-        if vault.is_data_key_missing(state, key.secret):
-            continue  # no voter can decrypt this key anymore
-        plaintext_keys[key.id] = vault.decrypt(state, key.secret).hex()
-    return plaintext_keys
 
 
 def _encode_location(location: str) -> bytes:

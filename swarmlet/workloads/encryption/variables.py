@@ -1,13 +1,15 @@
 """Reads and changes the stored variables of stacks. No message or transaction reason contains a value."""
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
 
 from msgspec import json
 
 from swarmlet.cluster.pki.vault import NoDataKey, Vault
 from swarmlet.model.ids import StackName
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_name_list
-from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
+from swarmlet.model.stack_variables import GENERATED_BYTES, ORIGIN_VARIABLE, STACK_VARIABLES, StackVariables
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal
@@ -77,14 +79,25 @@ def build_variables_restore(
             notes.append(f"The backup lacks the value of {name}. Set it with 'swarmlet env set' before you deploy.")
         elif name in saved_values and saved_values[name] != present_values.get(name):
             notes.append(f"The present value of {name} is kept, although the backup has another.")
-    transaction, _ = build_variables_change(state, vault, stack, restored_values, now)
+    transaction, _ = build_variables_change(
+        state, vault, stack, restored_values, now, generated=restored_values.keys() - saved.value.supplied
+    )
     return transaction, notes
 
 
 def build_variables_change(
-    state: ClusterState, vault: Vault, stack: StackName, changes: Mapping[str, str | None], now: float
+    state: ClusterState,
+    vault: Vault,
+    stack: StackName,
+    changes: Mapping[str, str | None],
+    now: float,
+    *,
+    generated: Collection[str] = (),
 ) -> tuple[Transaction, list[str]]:
-    """Return the transaction that sets variables, or unsets those that are None, and the names that it changes."""
+    """Return the transaction that sets variables, or unsets those that are None, and the names that it changes.
+
+    `generated` names the values that were made in the cluster, and so have no other copy.
+    """
     stored = state.tables[STACK_VARIABLES].objects.get(stack)
     old_names = set(stored.value.names) if stored else set()
     old_values = _decrypt_values(state, vault, stored.value) if stored else {}
@@ -105,9 +118,47 @@ def build_variables_change(
 
     data_key_transaction, encrypt = vault.prepare_encryption(state)
     ciphertext = encrypt(plaintext) if new_values else None
-    variables = StackVariables(stack=stack, names=tuple(sorted(new_names)), values=ciphertext, changed_at=now)
+    supplied_names = set(stored.value.supplied if stored else ()).difference(changed_names)
+    supplied_names |= updated_names.difference(generated)
+    variables = StackVariables(
+        stack=stack,
+        names=tuple(sorted(new_names)),
+        supplied=tuple(sorted(supplied_names)),
+        values=ciphertext,
+        changed_at=now,
+    )
     write = build_write(variables, stored, f"change {format_name_list(changed_names)} of {stack}")
     return write.merge(data_key_transaction), changed_names
+
+
+def list_variable_losses(
+    state: ClusterState, vault: Vault, stack: StackName, changes: Mapping[str, str | None]
+) -> Iterator[Loss]:
+    """Yield the stored values that changes delete, and the generated ones that they replace. Raises `NoDataKey`."""
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    if stored is None:
+        return
+    variables = stored.value
+    values = _decrypt_values(state, vault, variables)
+    for name in variables.names:
+        if name not in changes or (name in values and changes[name] == values[name]):
+            continue
+        is_generated = name in values and _may_be_generated(variables, name, values[name])
+        if changes[name] is None or is_generated:
+            fate = "deleted" if changes[name] is None else "replaced"
+            text = f"The stored value of {name} in {stack} is {fate}."
+            if is_generated:
+                text += f" It may have been generated, and 'swarmlet env ls --stack {stack} --reveal' still shows it."
+            yield Loss(kind=LossKind.VARIABLE, subject=name, text=text, is_only_copy=is_generated)
+
+
+def _may_be_generated(variables: StackVariables, name: str, value: str) -> bool:
+    """Return False if a value certainly came from outside the cluster."""
+    if name in variables.supplied:
+        return False
+    # Earlier releases recorded no origin. Only templates and `--generate` make values, and the latter has one form.
+    has_generated_form = re.fullmatch(f"[0-9a-f]{{{2 * GENERATED_BYTES}}}", value) is not None
+    return has_generated_form or ORIGIN_VARIABLE in variables.names
 
 
 def _decrypt_values(state: ClusterState, vault: Vault, variables: StackVariables) -> dict[str, str]:

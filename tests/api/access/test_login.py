@@ -90,9 +90,9 @@ async def test_t5_13_session_ended_by_the_provider_lasts_until_its_token_expires
 async def test_an_admin_sees_and_removes_mappings(provider: OpenIdProvider) -> None:
     assert "deployer of shop-*" in await run("auth oidc inspect --context admin")
     await run("auth oidc unset --dry-run --context admin")
-    await run("auth oidc unmap shop --context admin")
+    await run("auth oidc unmap shop --yes --context admin")
     assert "no role" in await run("ls")
-    await run("auth oidc unset --context admin")
+    await run("auth oidc unset --yes --context admin")
     assert "has no OpenID provider" in await run("auth login")
 
 
@@ -133,6 +133,6 @@ async def test_t5_16_saved_credentials_are_private(api: TestClient) -> None:
 
 
 async def test_removed_context_does_not_fall_back_to_another_cluster(api: TestClient) -> None:
-    await run("context rm ada")
+    await run("context rm ada --yes")
 
     assert "context 'ada' not found" in await run("auth whoami")

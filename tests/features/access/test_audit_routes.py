@@ -18,7 +18,7 @@ from swarmlet.cluster.audit import log
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.main.features import load_routes
 from swarmlet.model.transaction import Transaction
-from tests.api.api_builders import TOKEN, a_single_node_agent, an_api_app
+from tests.api.api_builders import TOKEN, a_single_node_agent, add_backup_recipient, an_api_app
 from tests.cluster.in_process_nodes import until
 
 COMPOSE = {"compose": "services: {web: {image: 'web:1'}}"}
@@ -59,13 +59,18 @@ async def test_change_is_recorded_on_disk_before_the_response(api: aiohttp.Clien
 
 
 async def test_refusals_and_backups_are_recorded_but_not_reads_and_plans(api: aiohttp.ClientSession) -> None:
+    await add_backup_recipient(api)
     await api.get("/v1/stacks")
     await api.get("/v1/stacks/none")
     assert (await api.put("/v1/dry-run/stacks/shop", json=COMPOSE)).ok
     await api.delete("/v1/stacks/none")
     await (await api.get("/v1/backup")).read()
 
-    assert await recorded(api, "target", "outcome") == [("/v1/stacks/none", "refused"), ("/v1/backup", "read")]
+    assert await recorded(api, "target", "outcome") == [
+        ("/v1/recipients", "done"),
+        ("/v1/stacks/none", "refused"),
+        ("/v1/backup", "read"),
+    ]
 
 
 async def test_reads_that_reveal_credentials_are_recorded(api: aiohttp.ClientSession) -> None:

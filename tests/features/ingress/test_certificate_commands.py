@@ -66,8 +66,8 @@ def test_a_certificate_is_imported_from_files_renewed_and_removed(
     imported = CliRunner().invoke(
         app, ["network", "cert", "import", "*.example.org", "--cert", str(cert), "--key", str(key)]
     )
-    for command in ("renew", "rm"):
-        assert CliRunner().invoke(app, ["network", "cert", command, "a.example.org"]).exit_code == 0
+    for command in (["renew"], ["rm", "--yes"]):
+        assert CliRunner().invoke(app, ["network", "cert", *command, "a.example.org"]).exit_code == 0
 
     assert imported.stdout == "imported the certificate for *.example.org\n"
     assert json.loads(received[0][2]) == {"certificate": "chain", "key": "secret"}

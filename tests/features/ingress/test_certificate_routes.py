@@ -12,7 +12,7 @@ from swarmlet.cluster.recovery.backup_file import read_backup
 from swarmlet.features.ingress.certificates.internal_ca import IngressCa, create_ingress_ca
 from swarmlet.model.certificates import CERTIFICATES, Certificate, CertificateSource
 from swarmlet.model.transaction import Transaction, put
-from tests.api.api_builders import a_single_node_agent, an_api
+from tests.api.api_builders import a_single_node_agent, add_backup_recipient, an_api
 from tests.workloads.controllers.certificates_builders import a_service
 
 SHOP = "shop.example.org"
@@ -34,6 +34,7 @@ async def test_imported_certificate_is_listed_stored_encrypted_and_removed(tmp_p
         assert items[SHOP]["valid_until"] > time.time()
         assert "swarmlet cluster settings set ingress.acme.email=" in items["b.example.org"]["problem"]
 
+        await add_backup_recipient(api)
         (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
         stored = b"".join(read_backup(tmp_path / "backup")[1])
         assert b"BEGIN CERTIFICATE" in stored and SECRET.encode() not in stored and b"PRIVATE KEY" not in stored
@@ -77,6 +78,7 @@ async def test_deploy_imports_a_certificate_from_secrets_encrypted_and_only_on_c
 
         assert changed == [["shop.web", SHOP], [], [SHOP]]
         assert imported[0] == imported[1] and imported[2].value.chain in renewed
+        await add_backup_recipient(api)
         (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
         stored = b"".join(read_backup(tmp_path / "backup")[1])
         assert b"PRIVATE KEY" not in stored and b64encode(renewed.encode()) not in stored

@@ -44,11 +44,11 @@ async def test_a_refusal_names_the_line_and_the_command_that_allows_it(api: Api)
     await typed(api, DEPLOY)
 
     assert "no running service would be refused" in await typed(api, "policy check")
-    await typed(api, "policy revoke shop /srv/www")
+    await typed(api, "policy revoke shop /srv/www --yes")
     await typed(api, "policy allow shop.web host-paths --owner ann --for 1h")
     assert "exception: ann, until" in await typed(api, "policy check")
     assert "exception of ann from the policy rule host-paths ends" in await (await api.get("/v1/status")).text()
-    await typed(api, "policy revoke shop.web host-paths")
+    await typed(api, "policy revoke shop.web host-paths --yes")
     assert "would be refused: shop.web" in await typed(api, "policy check", 1)
 
 
@@ -114,7 +114,7 @@ async def test_every_policy_setting_is_enforced_shown_and_removable(api: Api, tm
     assert rules == {"host-paths", "registries", "limits", "signature"}
     assert len((await typed(api, "policy inspect")).splitlines()) == 5
 
-    for line in ("set --registry any --require none", "rm-signer ci"):
+    for line in ("set --registry any --require none", "rm-signer ci --yes"):
         await typed(api, f"policy {line}")
     assert await typed(api, "policy inspect") == f"cluster: baseline\n{LIMITS}"
 

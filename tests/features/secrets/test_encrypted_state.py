@@ -30,7 +30,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.model.state import load_no_text_keys
+from swarmlet.model.state import ClusterState, load_no_text_keys
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import HostResourcesExhausted
@@ -38,7 +38,7 @@ from swarmlet.workloads.controllers.changes.garbage_collection import collect_ga
 from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
 from swarmlet.workloads.encryption import state_keys
 from swarmlet.workloads.encryption.templates import decrypt_template_field, decrypt_template_fields, decrypt_text
-from tests.api.api_builders import NODE, a_single_node_agent, an_api
+from tests.api.api_builders import NODE, a_single_node_agent, add_backup_recipient, an_api
 from tests.network.routing.test_encrypted_headers import KnownTexts
 
 COMPOSE = """services:
@@ -136,10 +136,16 @@ async def test_concurrent_first_deploys_share_one_key(voter: Voter) -> None:
     assert all([VALUE in await voter.read(f"services/shop{number}.web/config") for number in range(4)])
 
 
+def decrypt_state_keys(state: ClusterState, vault: Vault) -> dict[str, str]:
+    return {
+        id_: vault.decrypt(state, stored.value.secret).hex() for id_, stored in state.tables[STATE_KEYS].objects.items()
+    }
+
+
 async def test_t6_2_former_voter_cannot_decrypt_later_environments(voter: Voter) -> None:
     await voter.deploy()
     former = Vault(OTHERS_KEY)
-    known = state_keys.keys_for_backup(voter.state, former)
+    known = decrypt_state_keys(voter.state, former)
 
     await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
     await voter.tidy()
@@ -152,14 +158,15 @@ async def test_t6_2_former_voter_cannot_decrypt_later_environments(voter: Voter)
         decrypt_template_field(voter.state, former, WEB, voter.template(), SensitiveField.ENVIRONMENT)
 
 
-async def test_backup_with_a_recipient_has_no_plaintext_key(voter: Voter) -> None:
+async def test_a_backup_needs_a_recipient_and_has_no_plaintext_key(voter: Voter) -> None:
     await voter.deploy()
-    (key,) = state_keys.keys_for_backup(voter.state, voter.vault).values()
-    assert key.encode() in await (await voter.api.get("/v1/backup")).read()
+    (key,) = decrypt_state_keys(voter.state, voter.vault).values()
+    assert (await voter.api.get("/v1/backup")).status == 409
 
     await voter.write(BackupRecipients(recipients=(str(pyrage.x25519.Identity.generate().to_public()),)))
 
-    assert key.encode() not in await (await voter.api.get("/v1/backup")).read()
+    backup = await voter.api.get("/v1/backup")
+    assert backup.ok and key.encode() not in await backup.read()
 
 
 async def test_node_can_recreate_an_adopted_container_without_a_voter(voter: Voter) -> None:
@@ -201,15 +208,16 @@ async def test_restore_decrypts_data_from_before_and_after_a_voter_left(voter: V
     await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
     await voter.tidy()
     await voter.deploy(stack="later")
+    (identity := tmp_path / "key").write_text(await add_backup_recipient(voter.api))
     (backup := tmp_path / "backup").write_bytes(await (await voter.api.get("/v1/backup")).read())
     (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
 
-    head = restore_backup(config := Config.load(file), backup, other_cluster=True)
+    restore_backup(config := Config.load(file), backup, other_cluster=True, key_file=identity)
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)
     state, vault = build_state_from_store(store, load_no_text_keys), Vault(NodeKey.load_or_create(config.data_dir))
-    assert len(head.state_keys) == 2 and vault.is_ready(state)
+    assert len(state.tables[STATE_KEYS].objects) == 2 and vault.is_ready(state)
     for service in (INIT, ServiceId("later.init")):
         fields = decrypt_template_fields(vault, state, service, state.services[service].value.spec.template)
         assert fields["labels"] == {"token": VALUE}

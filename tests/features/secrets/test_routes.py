@@ -166,14 +166,14 @@ async def test_t6_7_a_stack_does_not_mount_the_secret_of_another(desk: Desk, nam
 async def test_t6_7_rollback_does_not_restore_a_revoked_or_recreated_secret(desk: Desk) -> None:
     await desk.deploy("shop", EXTERNAL)
     back = DesiredChange({desk.web().id: desk.web().spec})
-    for line in ("secret rm db", "secret allow db --stack blog"):
+    for line in ("secret rm db --yes", "secret allow db --stack blog"):
         assert "is mounted by shop.web" in await desk.typed(line)
     await desk.deploy("shop", OWN)
 
     await desk.typed("secret allow db --stack blog")
     with pytest.raises(AdmissionError, match="no secret 'db' for the stack shop"):
         admit_change(desk.state, back)
-    await desk.typed("secret rm db")
+    await desk.typed("secret rm db --yes")
     await desk.typed("secret create db --stack shop", "other")
     with pytest.raises(AdmissionError, match="was removed"):
         admit_change(desk.state, back)
@@ -196,7 +196,7 @@ async def test_inspect_shows_the_versions_but_not_the_value(desk: Desk) -> None:
         ("deployer blog", "secret rotate shop:key", "deploy"),
         ("deployer shop", "secret rotate db", "operate"),
         ("deployer blog", "secret allow db --stack blog", "operate"),
-        ("deployer", "secret rm db", "operate"),
+        ("deployer", "secret rm db --yes", "operate"),
         ("operator", "cluster backup recipients --none", "administer"),
     ],
 )

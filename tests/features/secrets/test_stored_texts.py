@@ -27,7 +27,7 @@ from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import Volume
 from swarmlet.node.config import Config
 from swarmlet.workloads.encryption.templates import decrypt_text
-from tests.api.api_builders import NODE
+from tests.api.api_builders import NODE, add_backup_recipient
 from tests.features.secrets.test_encrypted_state import OTHER, OTHERS_KEY, VALUE, Voter, voter
 from tests.network.routing.test_encrypted_headers import KnownTexts
 
@@ -113,6 +113,7 @@ async def test_a_former_voter_cannot_read_later_texts(voter: Voter) -> None:
 
 async def test_a_restore_keeps_the_texts_of_objects_that_it_rewrites(voter: Voter, tmp_path: Path) -> None:
     await voter.write(SILENCE)
+    (identity := tmp_path / "key").write_text(await add_backup_recipient(voter.api))
     (backup := tmp_path / "backup").write_bytes(await (await voter.api.get("/v1/backup")).read())
     (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
     config = Config.load(file)
@@ -120,7 +121,7 @@ async def test_a_restore_keeps_the_texts_of_objects_that_it_rewrites(voter: Vote
     def amend(state: ClusterState, _node: NodeId) -> Transaction:
         return state.tables[SILENCES].objects["a"].build_update(expires_at=1.0)
 
-    restore_backup(config, backup, other_cluster=True, amend=amend)
+    restore_backup(config, backup, other_cluster=True, key_file=identity, amend=amend)
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)

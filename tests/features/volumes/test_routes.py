@@ -133,7 +133,7 @@ async def test_without_a_terminal_data_is_deleted_only_with_yes(api: GuardedApi,
 
     refused, planned = await command(api, words), await command(api, f"{words} --dry-run")
 
-    assert "pass --yes" in str(refused.exception) and "shop_data (on gone) will be deleted" in refused.stderr
+    assert "pass --yes" in str(refused.exception) and "shop_data is forgotten" in planned.stdout
     assert planned.exit_code == 0 and "shop_data" in names(api)
     assert (await command(api, f"{words} --yes")).exit_code == 0 and "shop_data" not in names(api)
 
@@ -160,7 +160,7 @@ async def test_stack_rm_names_the_volumes_that_it_keeps(api: GuardedApi) -> None
     await api.deploy(TOKEN, "bank", MOUNTS, "volumes: {data: {name: shop_shared}}")
 
     outputs = []
-    for flags in ("", "--volumes --yes"):
+    for flags in ("--yes", "--volumes --yes"):
         await api.deploy(TOKEN, "shop", MOUNTS, LOST_VOLUME)
         outputs.append((await command(api, f"rm shop {flags}")).stdout)
 

@@ -14,6 +14,7 @@ from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_time, is_machine_readable, print_result
 from swarmlet.client import ApiClient
@@ -178,8 +179,9 @@ def revoke(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Revoke an API token or client certificate, and close its open streams."""
-    confirm(f"Permanently revoke the credential {name}?", yes)
-    reply = connect().call(REVOKE_CREDENTIAL, name)
+    reply = destroy(
+        connect(), Destruction(REVOKE_CREDENTIAL, name), f"Permanently revoke the credential {name}?", yes=yes
+    )
     print_result(reply, f"{name} is revoked")
 
 

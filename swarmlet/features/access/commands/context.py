@@ -9,7 +9,8 @@ import typer
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.losses import confirm_losses
+from swarmlet.cli.options import YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient
 from swarmlet.client.contexts import (
@@ -22,6 +23,7 @@ from swarmlet.client.contexts import (
 )
 from swarmlet.client.tls import TlsFiles
 from swarmlet.errors import ActionFailed
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.token_formats import describe_invalid_api_token
 
 app = typer.Typer(name="context", no_args_is_help=True, help="Switch between clusters.")
@@ -113,7 +115,8 @@ def remove(name: NameArgument, yes: YesOption = False) -> None:
     """
     if name == LOCAL:
         raise ActionFailed("BadContext", f"{LOCAL!r} stands for the agent on this host, and can't be removed")
-    confirm(f"Remove the context {name} and its credential?", yes, in_cluster=False)
+    loss = Loss(kind=LossKind.CREDENTIAL, subject=name, text=f"The context {name} is deleted with its credential.")
+    confirm_losses([loss], f"Remove the context {name}?", yes=yes, force=False, in_cluster=False)
     with edit_contexts() as saved:
         if saved.get_context(name).login is not None:
             raise ActionFailed(

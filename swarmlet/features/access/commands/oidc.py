@@ -8,7 +8,8 @@ import typer
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import is_machine_readable, print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.access.commands.role_options import PermissionsOption, RoleOption, StacksOption
@@ -82,8 +83,13 @@ def set_provider(
 @app.command()
 def unset(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Remove the provider and all mappings. All logins end."""
-    confirm("Remove the provider and all mappings, and log out all users?", yes)
-    print_result(connect().call(UNSET_OIDC_PROVIDER), "OIDC login is disabled")
+    reply = destroy(
+        connect(),
+        Destruction(UNSET_OIDC_PROVIDER),
+        "Remove the provider and all mappings, and log out all users?",
+        yes=yes,
+    )
+    print_result(reply, "OIDC login is disabled")
 
 
 @app.command("map")
@@ -108,6 +114,5 @@ def set_mapping(
 @app.command()
 def unmap(name: MappingArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Remove a mapping. Logged-in users lose its role too."""
-    confirm(f"Remove the mapping {name}?", yes)
-    reply = connect().call(REMOVE_ROLE_MAPPING, name)
+    reply = destroy(connect(), Destruction(REMOVE_ROLE_MAPPING, name), f"Remove the mapping {name}?", yes=yes)
     print_result(reply, f"mapping {name} is removed")

@@ -25,6 +25,7 @@ from swarmlet.features.access.schema.credentials import (
     WhoAmIView,
 )
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind, Permission
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.token_formats import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction, build_write
@@ -103,7 +104,9 @@ async def revoke_credential(call: Call) -> WriteReply:
             raise not_found_error("credential", CREDENTIALS + name, name, sorted(credentials))
         return credentials[name].build_delete(f"revoke the credential {name}")
 
-    return await call.commit(build_transaction)
+    text = f"The credential {name} is revoked for good, and its open streams are closed."
+    loss = Loss(kind=LossKind.CREDENTIAL, subject=name, text=text)
+    return await call.commit_losing(loss, build_transaction)
 
 
 async def _store_credential(

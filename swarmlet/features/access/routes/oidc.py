@@ -9,6 +9,7 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.features.access import endpoints
 from swarmlet.features.access.schema.oidc import ClaimMappingRequest, OidcProviderRequest, OidcProviderView
 from swarmlet.model import transaction
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.oidc import OIDC, PROVIDER, ClaimMapping, OidcClient, OidcProvider
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
@@ -56,7 +57,9 @@ async def set_provider(call: Call[OidcProviderRequest]) -> WriteReply:
 @routes.handle(endpoints.UNSET_OIDC_PROVIDER)
 async def unset_provider(call: Call) -> WriteReply:
     """Remove the OIDC provider and its role mappings, ending all logins."""
-    return await call.commit(lambda state: _require_provider(state).build_delete("OIDC login is disabled"))
+    text = "The OIDC provider and all role mappings are removed, and all users are logged out."
+    loss = Loss(kind=LossKind.CREDENTIAL, subject="oidc", text=text)
+    return await call.commit_losing(loss, lambda state: _require_provider(state).build_delete("OIDC login is disabled"))
 
 
 @routes.handle(endpoints.SET_ROLE_MAPPING)
@@ -70,7 +73,10 @@ async def set_mapping(call: Call[ClaimMappingRequest]) -> WriteReply:
 @routes.handle(endpoints.REMOVE_ROLE_MAPPING)
 async def remove_mapping(call: Call) -> WriteReply:
     """Remove a role mapping."""
-    return await call.commit(lambda state: _update_mapping(state, call.path["mapping"], None))
+    name = call.path["mapping"]
+    text = f"The mapping {name} is removed. Logged-in users lose its role too."
+    loss = Loss(kind=LossKind.SETTING, subject=name, text=text)
+    return await call.commit_losing(loss, lambda state: _update_mapping(state, name, None))
 
 
 def _update_mapping(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Transaction:

@@ -14,7 +14,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from swarmlet.api.common_endpoints import LIST_STACKS
-from swarmlet.api.queries import StackQuery
+from swarmlet.api.queries import LossQuery, StackQuery
 from swarmlet.api.schema.stacks import StackView, VariablesChange
 from swarmlet.cli.convergence import wait_removed
 from swarmlet.cli.output import ProgressPrinter
@@ -28,9 +28,14 @@ from swarmlet.features.adoption.core.planning import Port
 from swarmlet.features.deployments.commands.watching import Watcher
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, REMOVE_STACK
-from swarmlet.features.volumes.commands.operations import MANAGED_CLASSES, remove_volumes, wait_for_operation
+from swarmlet.features.volumes.commands.operations import (
+    MANAGED_CLASSES,
+    wait_for_operation,
+    wait_for_removal,
+)
 from swarmlet.features.volumes.commands.transfers import export_volume
-from swarmlet.features.volumes.endpoints import LIST_VOLUMES
+from swarmlet.features.volumes.endpoints import LIST_VOLUMES, REMOVE_VOLUME, VolumeRemovalQuery
+from swarmlet.features.volumes.schema import VolumeView
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.deployments import DeploymentStatus
@@ -140,7 +145,7 @@ def _remove_stack(client: ApiClient, stack: str) -> None:
     """Remove a stack and wait for its tasks. A request that is still on its way then lacks its opened deployment."""
     variables = fetch_stored_variables(client, stack)
     try:
-        reply = client.call(REMOVE_STACK, stack)
+        reply = client.call(REMOVE_STACK, stack, consent=LossQuery(force=True))  # the variables are put back
     except ApiError as error:
         if error.problem.status != HTTPStatus.NOT_FOUND:
             raise
@@ -213,7 +218,7 @@ def _remove_copies(client: ApiClient, journal: Journal) -> None:
         if journal.volume_ids.get(volume.name) != volume.id:
             # The failed stack has also registered its host paths and shares. Their files are not deleted with that.
             if journal.step is Step.RETURNED and volume.volume_class not in MANAGED_CLASSES and not volume.used_by:
-                remove_volumes(client, [volume])
+                _remove_volume(client, volume)
             continue
         if volume.operation is not None and not volume.operation.is_finished:
             wait_for_operation(client, volume.operation, ProgressPrinter())
@@ -224,4 +229,10 @@ def _remove_copies(client: ApiClient, journal: Journal) -> None:
             archives.mkdir(exist_ok=True)
             export_volume(volume.name, str(archive))
             sync_file_system(archives)
-        remove_volumes(client, [volume])
+        _remove_volume(client, volume)
+
+
+def _remove_volume(client: ApiClient, volume: VolumeView) -> None:
+    """Delete a volume whose data Docker or an archive has too."""
+    started = client.call(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=True))
+    wait_for_removal(client, started, ProgressPrinter())

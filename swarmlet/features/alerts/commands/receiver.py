@@ -10,7 +10,8 @@ from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.features.alerts.endpoints import LIST_RECEIVERS, REMOVE_RECEIVER, SET_RECEIVER, TEST_RECEIVER
 from swarmlet.features.alerts.schema import ReceiverRequest
@@ -95,5 +96,10 @@ def send_test(name: ReceiverArgument) -> None:
 @app.command("rm")
 def remove_receiver(name: ReceiverArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Remove a receiver."""
-    confirm(f"Remove the receiver {name} and delete its credentials?", yes)
-    print_result(connect().call(REMOVE_RECEIVER, name), f"the receiver {name} is removed")
+    reply = destroy(
+        connect(),
+        Destruction(REMOVE_RECEIVER, name),
+        f"Remove the receiver {name} and delete its credentials?",
+        yes=yes,
+    )
+    print_result(reply, f"the receiver {name} is removed")

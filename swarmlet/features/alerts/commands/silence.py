@@ -11,7 +11,8 @@ from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_time, print_result
 from swarmlet.features.alerts.endpoints import ADD_SILENCE, LIST_SILENCES, REMOVE_SILENCE
 from swarmlet.features.alerts.schema import SilenceRequest
@@ -74,8 +75,13 @@ def remove_silence(
     _dry_run: DryRunOption = False,
 ) -> None:
     """End a silence."""
-    confirm(f"Remove the silence {silence} and send the alerts that it suppresses?", yes)
-    print_result(connect().call(REMOVE_SILENCE, silence), f"the silence {silence} is removed")
+    reply = destroy(
+        connect(),
+        Destruction(REMOVE_SILENCE, silence),
+        f"Remove the silence {silence} and send the alerts that it suppresses?",
+        yes=yes,
+    )
+    print_result(reply, f"the silence {silence} is removed")
 
 
 def _list_alert_subjects() -> Iterator[str]:

@@ -11,7 +11,8 @@ from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import (
     ProgressPrinter,
     format_age,
@@ -315,6 +316,7 @@ def download_backup(
 def remove_backups(
     stack: StackArgument,
     backups: Annotated[list[str], typer.Argument(metavar="ID...", help="The backups to delete.")],
+    force: ForceOption = False,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
@@ -322,17 +324,10 @@ def remove_backups(
     client = connect()
     view = client.latest.call(GET_STACK_BACKUPS, stack)
     chosen = [_find_set(view, backup) for backup in dict.fromkeys(backups)]
-    losses = []
-    for backup_set in chosen:
-        volumes = ", ".join(backup_set.backups)
-        losses.append(f"backup {backup_set.id} of {volumes}, from {format_time(backup_set.taken_at)}, will be deleted")
-    confirm_data_loss(losses, f"Permanently delete {format_count(len(chosen), 'backup')}?", yes)
-
-    replies = []
-    lines = []
-    for backup_set in chosen:
-        replies.append(client.call(REMOVE_BACKUP, stack, backup_set.id))
-        lines.append(f"{stack}: backup {backup_set.id} removed")
+    requests = [Destruction(REMOVE_BACKUP, stack, backup_set.id) for backup_set in chosen]
+    question = f"Permanently delete {format_count(len(chosen), 'backup')}?"
+    replies = list(destroy_all(client, requests, question, yes=yes, force=force))
+    lines = [f"{stack}: backup {backup_set.id} removed" for backup_set in chosen]
     print_result(replies, lines)
 
 
@@ -462,9 +457,8 @@ def take_over_repository(name: RepositoryArgument, yes: YesOption = False, _dry_
     Do this when it replaces the cluster that used the repository, and not in a drill: both would delete each other's
     backups as expired.
     """
-    risk = f"This cluster will write to {name} and delete expired backups there. No other cluster may still use it."
-    confirm_data_loss([risk], f"Take over the repository {name}?", yes)
-    print_result(connect().call(TAKE_OVER_REPOSITORY, name), f"this cluster now backs up to repository {name}")
+    reply = destroy(connect(), Destruction(TAKE_OVER_REPOSITORY, name), f"Take over the repository {name}?", yes=yes)
+    print_result(reply, f"this cluster now backs up to repository {name}")
 
 
 @repository_app.command("password")
@@ -476,6 +470,9 @@ def export_password(name: RepositoryArgument) -> None:
 
 @repository_app.command("rm")
 def remove_repository(name: RepositoryArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
-    """Forget a repository, its password and its backups. Its files are not deleted."""
-    confirm(f"Forget the repository {name}, its password and its backups?", yes)
-    print_result(connect().call(REMOVE_REPOSITORY, name), f"the repository {name} is removed")
+    """Forget a repository, its password and its backups. Its files are not deleted.
+
+    If it holds backups, export its password first.
+    """
+    reply = destroy(connect(), Destruction(REMOVE_REPOSITORY, name), f"Remove the repository {name}?", yes=yes)
+    print_result(reply, f"the repository {name} is removed")

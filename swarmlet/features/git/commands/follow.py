@@ -13,7 +13,8 @@ from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, ForceOption, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_age, is_machine_readable, print_result
 from swarmlet.features.clones.commands.clone import split_service_command
 from swarmlet.features.git import endpoints
@@ -151,11 +152,18 @@ def follow(
 
 
 @app.command()
-def disconnect(stack: DefaultStackArgument = None, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+def disconnect(
+    stack: DefaultStackArgument = None,
+    yes: YesOption = False,
+    force: ForceOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
     """Stop deploying a stack from Git, and remove its previews. The stack keeps running."""
     stack = stack or require_project()
-    confirm(f"Stop deploying {stack} from Git, and remove its previews with their data?", yes)
-    print_result(connect().call(endpoints.UNFOLLOW, stack), f"{stack}: no longer follows a repository")
+    reply = destroy(
+        connect(), Destruction(endpoints.UNFOLLOW, stack), f"Stop deploying {stack} from Git?", yes=yes, force=force
+    )
+    print_result(reply, f"{stack}: no longer follows a repository")
 
 
 @app.command()

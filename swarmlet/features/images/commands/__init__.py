@@ -11,6 +11,7 @@ from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressPrinter, format_age, format_count, print_document, print_result
 from swarmlet.cli.waiting import poll_until_timeout
@@ -112,12 +113,9 @@ def remove(
     yes: YesOption = False,
 ) -> None:
     """Remove tags. An image without a tag is deleted once no service or retained revision uses it."""
-    confirm(f"Remove {', '.join(names)}?", yes)
-    client = connect()
-    print_result(
-        [client.call(REMOVE_IMAGE, query=ImageQuery(name=name)) for name in names],
-        [f"{name}: removed" for name in names],
-    )
+    requests = [Destruction(REMOVE_IMAGE, query=ImageQuery(name=name)) for name in names]
+    replies = list(destroy_all(connect(), requests, f"Remove {', '.join(names)}?", yes=yes))
+    print_result(replies, [f"{name}: removed" for name in names])
 
 
 @app.command()
@@ -130,8 +128,7 @@ def prune(
 ) -> None:
     """Delete untagged and cached images and old builds, unless a service, a retained revision or a task uses them."""
     request = ImagePruneRequest(older_than_s=parse_duration_s(older_than))
-    confirm("Delete the unused images that have no tag, the unused cached ones and the nodes' build caches?", yes)
-    reply = connect().call(PRUNE_IMAGES, body=request)
+    reply = destroy(connect(), Destruction(PRUNE_IMAGES, body=request), "Prune the images?", yes=yes)
     for warning in reply.warnings:
         print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
     from_registry = f"{format_count(reply.manifests, 'manifest')} and {format_size(reply.size_bytes)}"

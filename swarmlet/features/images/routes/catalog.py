@@ -23,6 +23,7 @@ from swarmlet.features.images.schema.images import ImagePruneReply, ImagePruneRe
 from swarmlet.features.images.views import VisibleImages, qualify_target
 from swarmlet.model.access import Permission
 from swarmlet.model.images import ImageManifest, owning_stack
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_size
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -68,6 +69,10 @@ async def remove_image(call: Call[None, ImageQuery]) -> WriteReply:
     def build(state: ClusterState) -> Transaction:
         image, tag = find_visible_image(call, name)
         _check_may_change(call, image.repository)
+        text = f"The image {name} is deleted with all its tags."
+        if tag:
+            text = f"The tag {name} is removed. An image without a tag is deleted once nothing uses it."
+        call.declare_losses([Loss(kind=LossKind.IMAGE, subject=name, text=text)])
         if tag:
             return build_tag_removal(state, image.repository, tag)
         return build_manifest_removal(state, image.repository, image.digest)
@@ -91,6 +96,13 @@ async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
         return remaining.transactions[0] if remaining.transactions else Transaction((), ())
 
     garbage = await asyncio.to_thread(find_garbage, agent.consensus.replica.state.copy(), now, retention)
+    text = "The nodes' build caches and unused old builds are deleted."
+    losses = [Loss(kind=LossKind.IMAGE, subject="nodes", text=text)]
+    if garbage.transactions:
+        amount = f"{len(garbage.manifests)} manifests and {format_size(garbage.size_bytes)}"
+        text = f"The registry's unused images that are cached or have no tag are deleted: {amount}."
+        losses.append(Loss(kind=LossKind.IMAGE, subject="registry", text=text))
+    call.declare_losses(losses)
     if call.is_dry_run:
         image_count, _ = await pruner.prune_all(age_s, is_dry_run=True)
         summary = f"remove {len(garbage.manifests)} manifests and {format_size(garbage.size_bytes)} from the registry"

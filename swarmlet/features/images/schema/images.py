@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 
 
 class ImageView(ApiModel):
@@ -74,7 +74,7 @@ class ImagePruneRequest(RequestModel):
     """Newer content is kept, because a push or deploy in progress may be about to use it."""
 
 
-class ImagePruneReply(ApiModel):
+class ImagePruneReply(LossReport):
     """What a prune has deleted."""
 
     revision: int

@@ -7,7 +7,8 @@ import typer
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_time, print_result
 from swarmlet.features.ingress.endpoints import (
     GET_INGRESS_CA,
@@ -72,8 +73,12 @@ def renew(host: HostArgument, _dry_run: DryRunOption = False) -> None:
 @app.command("rm")
 def remove(host: HostArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Delete an imported certificate. The host falls back to the next best one."""
-    confirm(f"Delete the imported certificate of {host} and its key?", yes)
-    reply = connect().call(REMOVE_CERTIFICATE, host)
+    reply = destroy(
+        connect(),
+        Destruction(REMOVE_CERTIFICATE, host),
+        f"Delete the imported certificate of {host} and its key?",
+        yes=yes,
+    )
     print_result(reply, f"the imported certificate of {host} is removed")
 
 

@@ -14,6 +14,7 @@ from swarmlet.features.ingress.certificates.internal_ca import IngressCa
 from swarmlet.features.ingress.endpoints import DomainsQuery
 from swarmlet.features.ingress.schema.certificates import CertificateImport, CertificateView, IngressCaView
 from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, CertificateSource
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.settings import ENABLE_ACME
 from swarmlet.model.state import ClusterState
 from swarmlet.network.certificate_hosts import (
@@ -107,7 +108,9 @@ async def import_certificate(call: Call[CertificateImport]) -> WriteReply:
 async def remove_certificate(call: Call) -> WriteReply:
     """Remove a host's imported certificate. The host falls back to the next best one."""
     host = call.path["host"]
-    return await call.commit(lambda state: commands.plan_certificate_removal(state, host))
+    text = f"The imported certificate of {host} is deleted with its key."
+    loss = Loss(kind=LossKind.KEY, subject=host, text=text)
+    return await call.commit_losing(loss, lambda state: commands.plan_certificate_removal(state, host))
 
 
 @routes.handle(endpoints.RENEW_CERTIFICATE)

@@ -1,15 +1,16 @@
 """`swarmlet uninstall`: remove swarmlet from this host."""
 
 import os
-import sys
 from contextlib import suppress
 from typing import Annotated
 
 import typer
 
 from swarmlet._util.platform import require_agent_platform
-from swarmlet.cli.options import DryRunOption, YesOption, confirm, is_interactive
+from swarmlet.cli.losses import ForceOption, confirm_losses
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.errors import ActionFailed
+from swarmlet.model.losses import Loss, LossKind
 
 app = typer.Typer()
 
@@ -20,6 +21,7 @@ def uninstall(
         bool, typer.Option("--purge", help="Also delete the volumes, images, cluster state and configuration.")
     ] = False,
     yes: YesOption = False,
+    force: ForceOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Remove swarmlet from this host, and keep its data.
@@ -37,22 +39,16 @@ def uninstall(
         print("There is nothing to uninstall on this host.")
         return
     directories_to_delete = data.purgeable() if purge else []
-    print(f"This removes the agent, its tasks and its networks from {os.uname().nodename}.")
     for directory in data.existing():
-        keep_reason = ", because it is not named after swarmlet" if purge else ""
-        print(
-            f"It deletes {directory}." if directory in directories_to_delete else f"It keeps {directory}{keep_reason}."
-        )
-    sys.stdout.flush()
+        if directory not in directories_to_delete:
+            keep_reason = ", because it is not named after swarmlet" if purge else ""
+            print(f"It keeps {directory}{keep_reason}.", flush=True)
+    host = os.uname().nodename
+    text = f"The agent, its tasks and its networks are removed from {host}."
+    losses = [Loss(kind=LossKind.NODE, subject=host, text=text), *map(data.describe_loss, directories_to_delete)]
+    confirm_losses(losses, "Uninstall swarmlet?", yes=yes, force=force, in_cluster=False)
     if dry_run:
         return
-    if not (yes or is_interactive()):
-        raise ActionFailed("NotConfirmed", "nothing was changed: pass --yes, because there is no terminal to ask on")
-    confirm(
-        "Uninstall swarmlet and delete its data?" if directories_to_delete else "Uninstall swarmlet?",
-        yes,
-        in_cluster=False,
-    )
     uninstall_host(data, purge, _report)
     _report("uninstalled")
 

@@ -29,6 +29,7 @@ from swarmlet.features.machines.release import layout
 from swarmlet.features.volumes.storage import helper
 from swarmlet.features.volumes.storage.helper import POOL_NAME
 from swarmlet.features.volumes.storage.helper.linux import is_btrfs
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.node.config import Config
 from swarmlet.node.config.planned import default_config_path
 from swarmlet.node.config.settings import default_data_dir
@@ -78,6 +79,13 @@ class HostData(NamedTuple):
             if any(part.startswith("swarmlet") for part in parent_and_name):
                 directories.append(path)
         return directories
+
+    def describe_loss(self, directory: Path) -> Loss:
+        """Return the loss of one of the directories. Without the agent, nobody can tell what other nodes have."""
+        is_only_copy = directory in (self.volumes, self.state) and any(directory.iterdir())
+        return Loss(
+            kind=LossKind.FILES, subject=str(directory), text=f"{directory} is deleted.", is_only_copy=is_only_copy
+        )
 
 
 def locate_data() -> HostData:

@@ -9,7 +9,8 @@ from swarmlet.api.schema.nodes import TaintView
 from swarmlet.cli.arguments import InvalidArgument, declare_timeout, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, print_document, print_result
 from swarmlet.features.nodes.commands.draining import wait_until_drained
 from swarmlet.features.nodes.endpoints import CHANGE_NODE, DRAIN_NODE, GET_NODE, SET_NODE_ROLE
@@ -67,9 +68,8 @@ def drain(
     """
     client = connect()
     deadline_s = None if deadline is None else parse_duration_s(deadline)
-    if deadline is not None:
-        confirm(f"Stop all remaining tasks on {node} after {deadline}, even without a replacement?", yes)
-    reply = client.call(DRAIN_NODE, node, body=DrainRequest(deadline_s=deadline_s))
+    request = Destruction(DRAIN_NODE, node, body=DrainRequest(deadline_s=deadline_s))
+    reply = destroy(client, request, f"Drain {node} within {deadline}?", yes=yes or deadline is None)
     if not wait:
         print_result(reply, f"{node}: draining")
         return

@@ -22,6 +22,9 @@ from swarmlet.features.nodes.schema.identity import (
     NodeCertificateView,
 )
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse
+from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
 
 routes = Routes()
 
@@ -66,10 +69,17 @@ async def create_join_token(call: Call[JoinTokenRequest]) -> NewJoinToken:
 @routes.handle(endpoints.REVOKE_JOIN_TOKEN)
 async def revoke_join_token(call: Call) -> WriteReply:
     """Revoke a join token. Nodes that have already joined with it are unaffected."""
-    agent = call.agent
-    if not await agent.authority.revoke_token(call.path["id"]):
-        raise NotFound("join token not found: `swarmlet cluster join-token ls` shows their ids")
-    return WriteReply(revision=agent.consensus.store.revision)
+    id_ = call.path["id"]
+    await call.catch_up()
+
+    def build(state: ClusterState) -> Transaction:
+        stored = state.tables[JOIN_TOKENS].objects.get(id_)
+        if stored is None:
+            raise NotFound("join token not found: `swarmlet cluster join-token ls` shows their ids")
+        return stored.build_update(f"revoke join token {id_}", is_revoked=True)
+
+    text = f"The join token {id_} is revoked. Nodes that have joined with it stay."
+    return await call.commit_losing(Loss(kind=LossKind.CREDENTIAL, subject=id_, text=text), build)
 
 
 @routes.handle(endpoints.GET_CA)
@@ -84,12 +94,14 @@ async def rotate_ca(call: Call[CaRotationRequest]) -> CaView:
     """Create a new root certificate. The old one is retired after the overlap period."""
     agent = call.agent
     request = call.body
+    overlap = timedelta(seconds=request.overlap_s)
+    text = f"The present root CA expires after {overlap}, and all join tokens with it."
+    call.declare_losses([Loss(kind=LossKind.CREDENTIAL, subject="root CA", text=text)])
     await agent.authority.rotate_root(request.overlap_s, dry_run=call.is_dry_run)
     state = agent.consensus.replica.state
     if call.is_dry_run:
         # Describe the rotation that was only checked. `end_dry_run` raises, and so ends the request.
         old_root_id = signing_root(state).id
-        overlap = timedelta(seconds=request.overlap_s)
         names = ", ".join(sorted(outdated_credentials(state, after_rotation=True)))
         warnings = [f"clients could not verify the cluster with the root CA of {names}"] if names else []
         call.end_dry_run(

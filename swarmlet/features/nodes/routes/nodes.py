@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+from aiohttp import web
+
 from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import AGENT, ClusterSnapshot
 from swarmlet.api.call import Call
@@ -13,6 +15,7 @@ from swarmlet.cluster.pki.joining import NEW_TOKEN_HINT
 from swarmlet.dataplane.protocol.table import PublishedAddress
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.endpoints import NodeQuery
+from swarmlet.features.nodes.losses import list_node_losses
 from swarmlet.features.nodes.schema import cluster as schema
 from swarmlet.features.nodes.schema.cluster import (
     DrainRequest,
@@ -27,6 +30,7 @@ from swarmlet.features.nodes.views import find_nodes, node_views
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState
@@ -89,6 +93,8 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
     name = call.path["node"]
     request = call.body
     now = call.now()
+    text = f"The tasks that remain on {name} at the deadline are stopped, even without a replacement."
+    call.declare_losses([] if request.deadline_s is None else [Loss(kind=LossKind.WORK, subject=name, text=text)])
     return await call.commit(lambda state: nodes.build_node_drain(state, name, now, request.deadline_s))
 
 
@@ -130,16 +136,31 @@ async def forget_node(call: Call) -> RoleChangeReply:
         deletion = nodes.build_node_deletion(state, name)
         node_id = nodes.find_stored_node(state, name).value.id
         # A node that still has a role is a member, so its identity must be revoked as well.
-        return _build_removal(call, state, node_id) if state.role_of(node_id) else deletion
+        transaction = _build_removal(call, state, node_id) if state.role_of(node_id) else deletion
+        _declare_node_losses(call, node_id)
+        return transaction
 
     return await _change_role(call, build_transaction)
 
 
 @routes.handle(endpoints.REMOVE_NODE)
-async def remove_node(call: Call) -> RoleChangeReply:
+async def remove_node(call: Call[None, endpoints.NodeRemovalQuery]) -> RoleChangeReply:
     """Evict a node immediately and permanently, even if it is running. Its tasks are replaced."""
     name = call.path["node"]
-    return await _change_role(call, lambda state: _build_removal(call, state, name))
+    if call.query.after_drain:
+        if not call.is_dry_run:
+            raise web.HTTPBadRequest(text="after_drain is only for a dry run: drain the node, and then remove it")
+        await call.catch_up()
+        identity = roles.find_node_identity(call.state, name).value
+        _declare_node_losses(call, identity.node, is_drained_first=True)
+        call.end_dry_run(f"drain and remove {identity.name}")
+
+    def build_transaction(state: ClusterState) -> Transaction:
+        removal = _build_removal(call, state, name)
+        _declare_node_losses(call, roles.find_node_identity(state, name).value.node)
+        return removal
+
+    return await _change_role(call, build_transaction)
 
 
 @routes.handle(endpoints.SET_NODE_ROLE)
@@ -149,6 +170,11 @@ async def set_node_role(call: Call[RoleChange]) -> RoleChangeReply:
     role = NodeRole(call.body.role)
     observed = call.agent.membership.observed
     return await _change_role(call, lambda state: roles.build_role_change(state, observed(), name, role))
+
+
+def _declare_node_losses(call: Call, node: NodeId, *, is_drained_first: bool = False) -> None:
+    inputs = call.agent.take_snapshot().reconcile_input
+    call.declare_losses(list_node_losses(inputs, node, is_drained_first=is_drained_first))
 
 
 def _build_removal(call: Call, state: ClusterState, name: str) -> Transaction:

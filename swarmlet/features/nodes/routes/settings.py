@@ -12,6 +12,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.schema.settings import SettingsChange, SettingView
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.settings import SETTINGS, Setting
 from swarmlet.model.state import ClusterState
@@ -52,6 +53,13 @@ async def change_settings(call: Call[SettingsChange]) -> WriteReply:
             _check_result(state, live_config.current, values)
         except BadSetting as error:
             raise AdmissionError(AdmissionRefusal(rule="bad-setting", object=SETTINGS, message=str(error))) from error
+        losses = []
+        for key in values:
+            stored = state.tables[SETTINGS].objects.get(key)
+            if stored is not None and values[key] is None:
+                text = f"The setting {key} returns from {stored.value.value} to its default."
+                losses.append(Loss(kind=LossKind.SETTING, subject=key, text=text))
+        call.declare_losses(losses)
         return _plan_change(state, values)
 
     return await call.commit(build)

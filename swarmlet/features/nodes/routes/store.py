@@ -15,13 +15,13 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.responses import stream_response
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
+from swarmlet.cluster.pki.vault import get_backup_recipients
 from swarmlet.cluster.recovery.backup_file import IMAGES, PIECE, BackupEncoder, BackupHeader
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.endpoints import PAGE_MAX, PageQuery, StateBackupQuery
 from swarmlet.model.kinds import KINDS
-from swarmlet.workloads.encryption import state_keys
 
 routes = Routes()
 
@@ -72,6 +72,12 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
     consensus = agent.consensus
     if consensus.machine.is_diverged:
         raise StateDiverged
+    # Such a file would hold the keys to all environments in plaintext, and yet could not bring back a secret.
+    if not get_backup_recipients(consensus.replica.state):
+        raise web.HTTPConflict(
+            text="No backup was made, because the cluster has no key to encrypt it for. Create one with 'age-keygen', "
+            "keep it outside the cluster, and run 'swarmlet cluster backup recipients PUBLIC_KEY'."
+        )
     store_view = consensus.store.view()
     encoder = BackupEncoder()
     files = {} if call.query.without_images else select_files(consensus.replica.state)
@@ -83,7 +89,6 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
         term=consensus.raft.term,
         taken_at=call.now(),
         version=swarmlet.__version__,
-        state_keys=state_keys.keys_for_backup(consensus.replica.state, agent.vault),
     )
     async with stream_response(
         call.request, {"Content-Type": endpoints.BACKUP_MEDIA_TYPE, REVISION_HEADER: str(store_view.revision)}

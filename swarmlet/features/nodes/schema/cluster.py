@@ -4,7 +4,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RaftRole, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RaftRole, RequestModel
 from swarmlet.api.schema.nodes import TaintView
 
 
@@ -61,7 +61,7 @@ class RoleChange(ApiModel):
     role: Literal["node", "voter"]
 
 
-class RoleChangeReply(ApiModel):
+class RoleChangeReply(LossReport):
     """The result of changing a node's role or removing it."""
 
     revision: int

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 from swarmlet.model.identity import NodeRole
 
 HOUR_S = 3_600.0
@@ -71,7 +71,7 @@ class NodeCertificateView(ApiModel):
     expires_at: float | None = None
 
 
-class CaView(ApiModel):
+class CaView(LossReport):
     """The cluster CA's roots and the nodes' certificates."""
 
     roots: list[CaRootView]

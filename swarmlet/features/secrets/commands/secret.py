@@ -21,7 +21,8 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import wait_converged
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, ForceOption, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, format_age, print_document, print_result
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
@@ -30,6 +31,7 @@ from swarmlet.features.secrets.endpoints import CONFIGS, SECRETS, SecretEndpoint
 from swarmlet.features.secrets.schema import SecretCreation, SecretGrant, SecretRotation, SecretView
 from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id, secret_owner_stack
 from swarmlet.model.signals import signal_name, signal_number
+from swarmlet.model.stack_variables import GENERATED_BYTES
 
 COMMAND_TIMEOUT_S = 300.0
 """Time limit of `--command`. It is generous because the command may prompt for a passphrase."""
@@ -141,10 +143,10 @@ def create(
         raise typer.BadParameter("--generate makes the value, so omit --file and --command")
     client = connect()
     kind = _secret_kind(is_config)
-    plaintext = token_hex(32).encode() if generate else _read_value(file, command)
+    plaintext = token_hex(GENERATED_BYTES).encode() if generate else _read_value(file, command)
     value = _encrypt_value(client, kind, name, plaintext)
     # Skip client-side validation, whose error messages could quote the value. The agent validates the request.
-    request = SecretCreation.model_construct(value=value, stacks=stacks)
+    request = SecretCreation.model_construct(value=value, stacks=stacks, is_generated=generate)
     reply = client.call(_select_endpoints(is_config).create, name, body=request)
     print_result(reply, f"{name}: created for {', '.join(stacks) or 'no stack'}")
 
@@ -159,6 +161,8 @@ def rotate(
     ] = None,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
+    yes: YesOption = False,
+    force: ForceOption = False,
     is_config: ConfigOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
@@ -174,7 +178,8 @@ def rotate(
     value = _encrypt_value(client, kind, name, _read_value(file, command))
     # Skip client-side validation, whose error messages could quote the value. The agent validates the request.
     request = SecretRotation.model_construct(value=value, signal=signal_code)
-    reply = client.call(_select_endpoints(is_config).rotate, name, body=request)
+    rotation = Destruction(_select_endpoints(is_config).rotate, name, body=request)
+    reply = destroy(client, rotation, f"Replace the {kind} {name}?", yes=yes, force=force, asks_if_lossless=False)
 
     if not detach:
         for service, revision in reply.revisions.items():
@@ -209,11 +214,20 @@ def reveal(name: NameArgument, is_config: ConfigOption = False) -> None:
 
 @app.command("rm")
 def remove(
-    name: NameArgument, yes: YesOption = False, is_config: ConfigOption = False, _dry_run: DryRunOption = False
+    name: NameArgument,
+    yes: YesOption = False,
+    force: ForceOption = False,
+    is_config: ConfigOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Delete all versions. Fails while a service mounts it."""
-    confirm(f"Delete the {_secret_kind(is_config)} {name} with all its versions?", yes)
-    reply = connect().call(_select_endpoints(is_config).remove, name)
+    reply = destroy(
+        connect(),
+        Destruction(_select_endpoints(is_config).remove, name),
+        f"Delete the {_secret_kind(is_config)} {name} with all its versions?",
+        yes=yes,
+        force=force,
+    )
     print_result(reply, f"{name}: removed")
 
 

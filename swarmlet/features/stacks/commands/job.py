@@ -12,7 +12,8 @@ from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import (
     ProgressPrinter,
     format_age,
@@ -182,8 +183,7 @@ def cancel(target: RunArgument, yes: YesOption = False, _dry_run: DryRunOption =
     """Cancel a run and stop its tasks gracefully."""
     client = connect()
     run = _resolve_run_id(client, target)
-    confirm(f"Cancel the run {run} and stop its tasks?", yes)
-    reply = client.call(CANCEL_JOB_RUN, run)
+    reply = destroy(client, Destruction(CANCEL_JOB_RUN, run), f"Cancel the run {run} and stop its tasks?", yes=yes)
     print_result(reply, f"run {run}: cancelled")
 
 

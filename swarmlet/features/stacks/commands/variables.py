@@ -8,10 +8,11 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.stacks import VariablesChange
+from swarmlet.api.schema.stacks import VariablesChange, VariablesReply
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, ForceOption, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient
 from swarmlet.compose import parse_env_file
@@ -59,6 +60,8 @@ def set_variables(
     file: Annotated[Path | None, typer.Option("--file", help="Read variables from an env file, such as .env.")] = None,
     generate: Annotated[list[str] | None, typer.Option(metavar="NAME", help="If unset, store a random value.")] = None,
     stack: DefaultStackOption = None,
+    yes: YesOption = False,
+    force: ForceOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Store variables, encrypted, for the next deploys of a stack. They override .env, but not the shell."""
@@ -75,7 +78,9 @@ def set_variables(
         values[name] = value if has_value else _read_value(name)
     # `model_construct` leaves the validation to the server.
     request = VariablesChange.model_construct(values=dict(values), generate=generate or [])
-    _change(stack, request, "set")
+    change = Destruction(CHANGE_VARIABLES, stack, body=request)
+    reply = destroy(connect(), change, "Replace the generated values?", yes=yes, force=force, asks_if_lossless=False)
+    _print_change(stack, reply, "set")
 
 
 @app.command()
@@ -83,21 +88,22 @@ def unset(
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="The variables to delete.")],
     stack: DefaultStackOption = None,
     yes: YesOption = False,
+    force: ForceOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Delete stored variables."""
     stack = _choose_stack(stack)
-    confirm(f"Delete the stored values of {', '.join(names)} in {stack}?", yes)
     deletions = dict.fromkeys(names, None)  # a value of None deletes the variable
-    _change(stack, VariablesChange.model_construct(values=deletions), "unset")
+    change = Destruction(CHANGE_VARIABLES, stack, body=VariablesChange.model_construct(values=deletions))
+    reply = destroy(connect(), change, f"Unset {', '.join(names)} in {stack}?", yes=yes, force=force)
+    _print_change(stack, reply, "unset")
 
 
 def _choose_stack(stack: str | None) -> str:
     return stack or require_project("pass --stack STACK")
 
 
-def _change(stack: str, request: VariablesChange, verb: str) -> None:
-    reply = connect().call(CHANGE_VARIABLES, stack, body=request)
+def _print_change(stack: str, reply: VariablesReply, verb: str) -> None:
     summary = "nothing changed"
     if reply.changed:
         summary = f"{verb} {', '.join(reply.changed)}; this takes effect at the next deploy, or now if it follows Git"

@@ -7,13 +7,12 @@ import typer
 from swarmlet.api.queries import StackQuery
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.losses import ForceOption
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import format_age, format_count, format_time, print_result
 from swarmlet.features.projects.commands.default_stack import AllStacksOption, StackFilterArgument, choose_listed_target
 from swarmlet.features.projects.commands.names import may_be_project, require_project
 from swarmlet.features.volumes.commands.operations import (
-    confirm_data_loss,
-    describe_removal,
     remove_volumes,
 )
 from swarmlet.features.volumes.endpoints import (
@@ -81,6 +80,7 @@ def _format_problems(volume: VolumeView) -> str:
 def prune(
     stack: StackFilterArgument = None,
     all_stacks: AllStacksOption = False,
+    force: ForceOption = False,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
@@ -95,9 +95,8 @@ def prune(
     volumes = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
     unused = [volume for volume in volumes if volume.is_prunable]
     count = format_count(len(unused), "unused volume")
-    if unused:
-        confirm_data_loss(map(describe_removal, unused), f"Permanently remove {count}?", yes)
-    if DRY_RUN.get():
-        print_result(unused, f"dry run: {count} would be removed")
-    else:
-        print_result(remove_volumes(client, unused, prune=True), f"{count} removed")
+    if not unused:
+        print_result(unused, f"dry run: {count} would be removed" if DRY_RUN.get() else f"{count} removed")
+        return
+    removals = remove_volumes(client, unused, f"Permanently remove {count}?", yes=yes, force=force, prune=True)
+    print_result(removals, f"{count} removed")

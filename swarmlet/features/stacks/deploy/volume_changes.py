@@ -10,6 +10,7 @@ from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import UNAVAILABLE_KINDS, find_drain_obstacle, find_faults, find_used_bytes
+from swarmlet.features.volumes.protection.losses import find_lost_writes_start
 from swarmlet.features.volumes.snapshot_estimates import measure_size
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES
@@ -163,15 +164,10 @@ class _Comparison:
             is_lost = is_data_lost(self._snapshot.reconcile_input, volume)
             fields["reason"] = "is out of reach, and is given up" if is_lost else "becomes a snapshot"
 
-        # A failover loses writes unless the target already has the data of the volume's current epoch. A replica lacks
-        # those since its last synchronization. For other data that time is unknown, so any write may be lost.
-        adopted_epoch = operation.adopted.get(volume.name)
-        if operation.kind is OperationKind.FAILOVER and (adopted_epoch or 0) < volume.epoch:
-            report = self._snapshot.observed.copy_report(operation.target, volume.id)
-            if report and adopted_epoch is None:
-                fields["loses_writes_since"] = report.synced_at
-            else:
-                fields["loses_writes_since"] = volume.created_at
+        if operation.kind is OperationKind.FAILOVER:
+            since = find_lost_writes_start(self._snapshot.observed, volume, operation)
+            if since is not None:
+                fields["loses_writes_since"] = since
         return fields
 
 

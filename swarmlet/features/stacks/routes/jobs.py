@@ -20,6 +20,7 @@ from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.routes.services import parse_stack_filter
 from swarmlet.features.stacks.routes.tasks import task_views
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.service.job import Job, JobPolicy, JobRun, RunId, RunTrigger
 from swarmlet.model.service.schedule import BadSchedule, parse_schedule
@@ -90,7 +91,8 @@ def get_run(snapshot: ClusterSnapshot, call: Call) -> JobRunDetailView:
 async def cancel_run(call: Call) -> WriteReply:
     """Cancel a job run."""
     run = RunId(call.path["run"])
-    return await call.commit(lambda state: jobs.cancel_job_run(state, run, call.now()))
+    loss = Loss(kind=LossKind.WORK, subject=run, text=f"Run {run} is cancelled, and its tasks are stopped.")
+    return await call.commit_losing(loss, lambda state: jobs.cancel_job_run(state, run, call.now()))
 
 
 def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:

@@ -29,18 +29,21 @@ from swarmlet.features.stacks import endpoints
 from swarmlet.features.stacks.deploy.plan import plan_change
 from swarmlet.features.stacks.deploy.volume_changes import refresh_sizes
 from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
-from swarmlet.model.activity import ActivityKind, build_activity
-from swarmlet.model.git import GIT_KEYS
+from swarmlet.features.stacks.removal import StackRemoval
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
 from swarmlet.model.quantities import format_name_list
-from swarmlet.model.stack_variables import STACK_VARIABLES
+from swarmlet.model.stack_variables import GENERATED_BYTES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
-from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import stopping
 from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
-from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables, list_variable_names
+from swarmlet.workloads.encryption.variables import (
+    build_variables_change,
+    decrypt_variables,
+    list_variable_losses,
+    list_variable_names,
+)
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -61,19 +64,9 @@ def get_stack(snapshot: ClusterSnapshot, call: Call) -> StackView:
 
 
 @routes.handle(endpoints.REMOVE_STACK)
-async def remove_stack(call: Call) -> StackRemovalReply:
-    """Remove a stack and its services. Unless it is a clone, its volumes are kept, and with them its variables."""
-    stack = StackName(call.path["stack"])
-    entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
-    await call.commit(lambda state: stacks.build_stack_removal(state, stack).merge(entry))
-
-    # Tell the caller what remains of the stack.
-    kept_volumes = []
-    if stack not in call.state.clones:
-        kept_volumes = sorted(volume.name for volume in call.state.volumes_of_stack(stack))
-    has_variables_or_git_key = any(stack in call.state.tables[kind].objects for kind in (STACK_VARIABLES, GIT_KEYS))
-    keeps_variables = bool(kept_volumes) and has_variables_or_git_key
-    return StackRemovalReply(revision=call.revision, kept_volumes=kept_volumes, keeps_variables=keeps_variables)
+async def remove_stack(call: Call[None, endpoints.StackRemovalQuery]) -> StackRemovalReply:
+    """Remove a stack and its services. By default only a clone loses its volumes. Variables last as long as those."""
+    return await StackRemoval(call).run()
 
 
 @routes.handle(endpoints.STOP_STACK)
@@ -136,9 +129,12 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
 
         # A generated value never replaces an existing one, which may already be a database's password.
         existing = list_variable_names(state, stack)
-        generated = {name: token_hex(32) for name in request.generate if name not in existing}
-        changes = generated | pasted.values | request.values
-        transaction, changed_names = build_variables_change(state, call.agent.vault, stack, changes, call.now())
+        generated = {name: token_hex(GENERATED_BYTES) for name in request.generate if name not in existing}
+        supplied = pasted.values | request.values
+        changes = generated | supplied
+        transaction, changed_names = build_variables_change(
+            state, call.agent.vault, stack, changes, call.now(), generated=generated.keys() - supplied.keys()
+        )
 
         # For the same reason, a file replaces a value only on request.
         names_from_file = pasted.values.keys() - request.values.keys()
@@ -147,6 +143,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
             places = format_name_list([f"{name} (line {pasted.lines[name]})" for name in replaced])
             remedy = "remove each such line, or allow replacing stored values"
             raise web.HTTPConflict(text=f"another value is stored for {places}: {remedy}")
+        call.declare_losses(list_variable_losses(state, call.agent.vault, stack, changes))
         changed[:] = changed_names  # a conflict repeats this function, and only its last result counts
         return transaction
 

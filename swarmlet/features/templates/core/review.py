@@ -11,12 +11,11 @@ from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_co
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.observed import Liveness, ObservedNode
 from swarmlet.model.spec import StackSpec
+from swarmlet.model.stack_variables import ORIGIN_VARIABLE
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionRefusal
 from swarmlet.workloads.admission.offline import check_offline
 
-ORIGIN_VARIABLE = "TEMPLATE_ORIGIN"
-"""The stored variable that names a stack's template. Unlike the history, it lasts as long as the stack's volumes."""
 DOMAIN_VARIABLE = "TEMPLATE_DOMAIN"
 LOCAL_DOMAIN = "localhost"
 

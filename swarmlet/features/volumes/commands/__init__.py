@@ -9,6 +9,7 @@ from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_count, print_document, print_result
 from swarmlet.cli.plan_output import format_volume_changes
@@ -18,8 +19,6 @@ from swarmlet.features.volumes.commands import transfers
 from swarmlet.features.volumes.commands.operations import (
     NodeOption,
     VolumeArgument,
-    confirm_data_loss,
-    describe_removal,
     finish_operation,
     remove_volumes,
 )
@@ -83,7 +82,7 @@ def remove(
         str | None, typer.Option("--snapshot", metavar="NAME", help="Delete only this snapshot of the volumes.")
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Give up lost data that services wait for. They start on an empty volume.")
+        bool, typer.Option("--force", help="Give up the only copy, or lost data that services wait for.")
     ] = False,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
@@ -91,34 +90,15 @@ def remove(
     """Delete volumes that no service uses, with their replicas and snapshots. Backups are kept."""
     client = connect()
     if snapshot is not None:
-        confirm_data_loss([], f"Permanently delete the snapshot {snapshot} of {', '.join(names)} and its group?", yes)
-        replies = []
-        lines = []
-        for name in names:
-            replies.append(client.call(REMOVE_SNAPSHOT, name, snapshot))
-            lines.append(f"{name}: snapshot {snapshot} removed")
-        print_result(replies, lines)
+        requests = [Destruction(REMOVE_SNAPSHOT, name, snapshot) for name in names]
+        replies = list(destroy_all(client, requests, f"Delete the snapshot {snapshot}?", yes=yes, force=force))
+        print_result(replies, [f"{name}: snapshot {snapshot} removed" for name in names])
         return
 
     volumes = [client.latest.call(GET_VOLUME, name) for name in dict.fromkeys(names)]
-    if not DRY_RUN.get():
-        # Try all removals as dry runs, so that any refusal comes before the question and before any deletion.
-        for volume in volumes:
-            plan = client.plan(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=force))
-            # A plan's sizes are measured for it, while those of a volume's view can be minutes old.
-            sizes = {planned.name: planned.used_bytes for planned in plan.volumes}
-            volume.used_bytes = sizes.get(volume.name, volume.used_bytes)
-
     count = format_count(len(volumes), "volume")
-    losses = []
-    users = set[str]()
-    for volume in volumes:
-        losses.append(describe_removal(volume))
-        users.update(volume.used_by)
-    if force and users:
-        losses.append(f"{', '.join(sorted(users))} will start WITHOUT THIS DATA")
-    confirm_data_loss(losses, f"Permanently remove {count}?", yes)
-    print_result(remove_volumes(client, volumes, force=force), f"{count} removed")
+    removals = remove_volumes(client, volumes, f"Permanently remove {count}?", yes=yes, force=force)
+    print_result(removals, f"{count} removed")
 
 
 app.command("import")(transfers.import_volume)
@@ -160,33 +140,30 @@ def promote(
     volume: VolumeArgument,
     node: TargetArgument = "",
     detach: DetachOption = False,
+    force: ForceOption = False,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
-    """Fail a volume over to a replica after its node is lost, however many writes that loses.
+    """Fail a volume over to a replica after its node is lost.
 
-    Shows the window of lost writes first. Make sure that the lost node is really off or cut off from clients.
+    Losing writes needs --force. Make sure that the lost node is really off or cut off from clients.
     """
     client = connect()
-    if not DRY_RUN.get():
-        plan = client.plan(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))
-        planned = [change for change in plan.volumes if change.action == "promote"]
-        confirm_data_loss(format_volume_changes(planned), "Promote this copy?", yes)
-        node = node or planned[0].target  # promote exactly the copy that the user has confirmed
-    started = client.call(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))
+    request = Destruction(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))
+    started = destroy(client, request, "Promote this copy?", yes=yes, force=force)
     finish_operation(client, started, f"promoted on {started.target}", detach=detach)
 
 
 @app.command()
 def cancel(volume: VolumeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Cancel a volume's move, import, restore, snapshot or failover. The volume stays as it was."""
-    confirm(f"Cancel the operation on {volume}, and discard what it has copied?", yes)
     client = connect()
     operation = client.latest.call(GET_VOLUME, volume).operation
     if operation is None or operation.is_finished:
         raise ActionFailed("NoOperation", f"{volume} has no operation in progress: see 'swarmlet volume ls'")
+    request = Destruction(CANCEL_VOLUME_OPERATION, operation.id)
     print_result(
-        client.call(CANCEL_VOLUME_OPERATION, operation.id),
+        destroy(client, request, f"Cancel the operation on {volume}?", yes=yes),
         f"{', '.join(operation.volumes)}: {operation.kind} cancelled",
     )
     if operation.reason:  # the leader began this operation by itself, for example to drain a node

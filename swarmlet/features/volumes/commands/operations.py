@@ -9,8 +9,9 @@ import typer
 
 from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
+from swarmlet.cli.losses import Destruction, destroy_all
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
-from swarmlet.cli.output import ProgressPrinter, format_count, format_time, print_result
+from swarmlet.cli.output import ProgressPrinter, format_time, print_result
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
@@ -70,6 +71,7 @@ def wait_for_operation(
     names = ", ".join(operation.volumes)
     latest = operation
     for latest in poll_until_timeout(lambda: client.latest.call(GET_VOLUME_OPERATION, operation.id), None, progress):
+        latest.lost = operation.lost  # only the reply to the request lists them
         if latest.is_finished:
             break
         progress.update(f"{names}: {latest.progress}")
@@ -137,33 +139,22 @@ def describe_replacement(volume: VolumeView) -> str:
     return f"The content of {describe_data(volume)} is replaced, and kept only as a snapshot.{users}"
 
 
-def describe_removal(volume: VolumeView) -> str:
-    """Describe what removing a volume deletes."""
-    if volume.volume_class not in MANAGED_CLASSES:
-        return f"{describe_data(volume)} will be forgotten; its files will not be deleted"
-
-    replica_count = sum(copy.role == "replica" for copy in volume.copies)
-    extras = []
-    if replica_count:
-        extras.append(format_count(replica_count, "replica"))
-    if volume.snapshots:
-        extras.append(format_count(len(volume.snapshots), "snapshot"))
-    description = f"{describe_data(volume)} will be deleted"
-    return f"{description}, with {' and '.join(extras)}" if extras else description
-
-
 def remove_volumes(
-    client: ApiClient, volumes: Sequence[VolumeView], *, prune: bool = False, force: bool = False
+    client: ApiClient, volumes: Sequence[VolumeView], question: str, *, yes: bool, force: bool, prune: bool = False
 ) -> list[VolumeOperationView]:
-    """Remove the volumes that the user has confirmed, and wait until the available nodes have deleted them."""
-    progress = ProgressPrinter()
-    finished = []
+    """Ask for confirmation, remove volumes, and wait until the available nodes have deleted them."""
+    requests = []
     for volume in volumes:
-        started = client.call(
-            REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, prune=prune, force=force)
-        )
-        finished.append(wait_for_operation(client, started, progress))
-        progress.update(started.reason or f"{volume.name}: removed")
+        requests.append(Destruction(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, prune=prune)))
+    deletions = destroy_all(client, requests, question, yes=yes, force=force)
+    progress = ProgressPrinter()
+    return [wait_for_removal(client, started, progress) for started in deletions]
+
+
+def wait_for_removal(client: ApiClient, started: VolumeOperationView, progress: ProgressPrinter) -> VolumeOperationView:
+    """Wait until the available nodes have deleted a volume, and say so."""
+    finished = wait_for_operation(client, started, progress)
+    progress.update(started.reason or f"{', '.join(started.volumes)}: removed")
     return finished
 
 

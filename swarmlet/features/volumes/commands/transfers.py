@@ -14,6 +14,7 @@ from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.losses import confirm_losses
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, heartbeat, print_result
 from swarmlet.client import ApiClient, ApiError
@@ -24,8 +25,6 @@ from swarmlet.features.volumes.commands.operations import (
     LostNodeOption,
     NodeOption,
     VolumeArgument,
-    confirm_data_loss,
-    describe_replacement,
     discard_snapshot,
     wait_for_operation,
 )
@@ -88,7 +87,10 @@ def import_volume(
     if existing := _find_volume(client, volume):
         if not replace:
             raise ActionFailed("VolumeExists", f"volume {volume} exists: pass --replace to replace its content")
-        confirm_data_loss([describe_replacement(existing)], f"Import {source} into it?", yes)
+        # The question comes before the source is read, which may take long.
+        if not DRY_RUN.get():
+            losses = client.plan(START_VOLUME_IMPORT, body=request).lost
+            confirm_losses(losses, f"Import {source} into {volume}?", yes=yes, force=force)
     # Replace only a volume that the user has confirmed, and not one that is created in the meantime.
     request.replace = existing is not None
 

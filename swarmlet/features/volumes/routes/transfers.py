@@ -18,6 +18,7 @@ from swarmlet.features.volumes import endpoints
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
 from swarmlet.features.volumes.core.operations import NewOperation, describe_operation
+from swarmlet.features.volumes.protection.losses import describe_replacement_loss
 from swarmlet.features.volumes.routes.volumes import (
     build_new_volume,
     locate_snapshot,
@@ -48,13 +49,17 @@ async def start_import(call: Call[VolumeImportRequest]) -> VolumeOperationView:
         if stored is None:
             new = build_new_volume(call, inputs, request, UPLOAD)
             check_permission(principal, Permission.EXEC, new.operation.stack)
+            call.declare_losses([])
             return new
         if not principal.has_permission(Permission.EXEC, stored.value.stack):
             raise web.HTTPForbidden(text=f"{principal.name} lacks the permission 'exec' in the stack of that volume")
         if not request.replace:
             raise web.HTTPConflict(text=f"volume {request.name} exists: pass --replace to replace its content")
         node = resolve_node(inputs, request.node)
-        return builders.build_restore(inputs, [stored.value], UPLOAD, node=node, force=request.force)
+        # Data on a node that is away is an only copy, which `declare_losses` gives up only by force.
+        replacement = builders.build_restore(inputs, [stored.value], UPLOAD, node=node, force=True)
+        call.declare_losses([describe_replacement_loss(inputs, stored.value)], is_forced=request.force)
+        return replacement
 
     return await start_operation(call, build)
 

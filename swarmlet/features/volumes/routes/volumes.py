@@ -23,8 +23,10 @@ from swarmlet.features.volumes import endpoints, schema
 from swarmlet.features.volumes.calls import VolumeCalls
 from swarmlet.features.volumes.core import requests as builders
 from swarmlet.features.volumes.core.cluster import live_report
-from swarmlet.features.volumes.core.operations import CANCELLED, NewOperation
+from swarmlet.features.volumes.core.operations import CANCELLED, NewOperation, describe_operation
 from swarmlet.features.volumes.endpoints import VolumeRemovalQuery
+from swarmlet.features.volumes.measurements import Measurements
+from swarmlet.features.volumes.protection.losses import describe_snapshot_loss, list_failover_losses
 from swarmlet.features.volumes.schema import (
     VolumeCreateRequest,
     VolumeLockRequest,
@@ -36,6 +38,8 @@ from swarmlet.features.volumes.schema import (
 from swarmlet.features.volumes.views import operation_view, volume_views
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import NAME_PATTERN, NO_NODE, NodeId, StackName
+from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import users_of
@@ -95,6 +99,9 @@ async def create_volume(call: Call[VolumeCreateRequest]) -> VolumeOperationView:
 async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperationView:
     """Delete a volume that no service uses, with its replicas and snapshots."""
     conditions = call.query
+    measurements = Measurements(call.agent)
+    if stored := call.state.volumes.get(call.path["volume"]):
+        await measurements.take([stored.value])
 
     def build(inputs: ReconcileInput) -> NewOperation:
         volume = volume_from_path(call, inputs.state)
@@ -103,7 +110,12 @@ async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperation
             raise web.HTTPConflict(text=f"volume {volume.name} was created again: see 'swarmlet volume ls'")
         if not all(call.principal.can_read(user.id) for user in users_of(inputs.state, volume).services):
             raise web.HTTPConflict(text=f"volume {volume.name} is used by another stack: ask an admin")
-        return builders.build_delete(inputs, volume.name, is_prune=conditions.prune, force=conditions.force)
+        deletion = builders.build_delete(inputs, volume.name, is_prune=conditions.prune, force=conditions.force)
+        losses = measurements.list_losses([volume])
+        if users := sorted(service.id for service in users_of(inputs.state, volume).services):
+            losses[0].text += f" {format_name_list(users)} will start WITHOUT THIS DATA."
+        call.declare_losses(losses)
+        return deletion
 
     return await start_operation(call, build)
 
@@ -121,7 +133,14 @@ async def promote_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
     """Make another copy the primary of a lost volume. The dry run shows which writes that loses."""
     name = call.path["volume"]
     node = call.body.node
-    return await start_operation(call, lambda inputs: builders.build_promote(inputs, name, resolve_node(inputs, node)))
+
+    def build(inputs: ReconcileInput) -> NewOperation:
+        failover = builders.build_promote(inputs, name, resolve_node(inputs, node))
+        _authorize_operation(call.principal, inputs.state, failover.operation)  # before other volumes are named
+        call.declare_losses(list_failover_losses(inputs, failover.operation))
+        return failover
+
+    return await start_operation(call, build)
 
 
 @routes.handle(endpoints.RESTORE_VOLUME)
@@ -176,6 +195,10 @@ async def remove_snapshot(call: Call) -> WriteReply:
     is_being_restored = restore_source is not None and restore_source.names.get(volume.name) == snapshot
     if operation and (operation.snapshot == snapshot or is_being_restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
+    losses = []
+    for member, member_snapshot in snapshot_by_volume.items():
+        losses.append(describe_snapshot_loss(inputs.state, inputs.state.volumes[member].value, member_snapshot))
+    call.declare_losses(losses)
     if call.is_dry_run:
         # This call raises, so a dry run deletes nothing.
         call.end_dry_run(f"delete the snapshot {snapshot} of volume {', '.join(snapshot_by_volume)}")
@@ -196,7 +219,16 @@ async def set_volume_lock(call: Call[VolumeLockRequest]) -> WriteReply:
     """Lock or unlock the volumes that only this stack uses. No task runs on a locked volume, even after a deploy."""
     stack = StackName(call.path["stack"])
     request = call.body
-    return await call.commit(lambda state: builders.build_lock(state, stack, request.lock, request.expected))
+
+    def build(state: ClusterState) -> Transaction:
+        transaction = builders.build_lock(state, stack, request.lock, request.expected)
+        # A caller that names the present token has set the lock itself, and knows that nothing has run elsewhere.
+        breaks_lock = bool(transaction.operations) and not request.lock and request.expected is None
+        text = f"{stack} continues with its data from before the lock, without what it has written elsewhere since."
+        call.declare_losses([Loss(kind=LossKind.WRITES, subject=stack, text=text)] if breaks_lock else [])
+        return transaction
+
+    return await call.commit(build)
 
 
 @routes.view(endpoints.GET_VOLUME_OPERATION)
@@ -215,7 +247,10 @@ async def cancel_operation(call: Call) -> WriteReply:
         id_ = call.path["operation"]
         why = f"{CANCELLED} by {principal.name}"
         transaction = builders.build_cancel(agent.take_snapshot().reconcile_input, id_, why)
-        _authorize_operation(principal, state, operation_from_path(call, state))
+        operation = operation_from_path(call, state)
+        _authorize_operation(principal, state, operation)
+        text = f"The {describe_operation(operation)} is cancelled, and what it has copied is discarded."
+        call.declare_losses([Loss(kind=LossKind.WORK, subject=id_, text=text)])
         return transaction
 
     return await call.commit(build)

@@ -143,6 +143,15 @@ class VolumeStore:
         space = await self._disk.call(shutil.disk_usage, path)
         return Usage(used_bytes, space.free, space.total, is_empty)
 
+    async def is_empty(self, ref: VolumeRef) -> bool:
+        """Return whether this node has the volume's data of that epoch, and it has no file or directory."""
+        tree = _find_current(await self._disk.read(ref.id))
+        if tree is None or tree.kind is not TreeKind.DATA or tree.epoch != ref.epoch:
+            return False
+        with self._disk.using(tree):
+            await self._disk.require_files(ref.id, tree)
+            return await self._disk.is_empty(ref.id, tree)
+
     async def read_space(self, volume_class: VolumeClass) -> tuple[int, int]:
         """Return the free bytes and the capacity of the disk for a class of volumes."""
         directory = self._disk.directory_for(is_btrfs=volume_class is VolumeClass.BTRFS)

@@ -28,9 +28,9 @@ async def test_a_node_that_has_shut_down_is_removed_without_a_drain(cluster: Pop
     await cluster.store(Node(id="node5", name="node5", status="left", status_since=0))
 
     planned = await remove(cluster, "node5 --dry-run")
-    removed = await remove(cluster, "node5")
+    removed = await remove(cluster, "node5 --yes")
 
-    assert planned.stdout == "dry run: remove node5, and leave its host as it is\n"
+    assert planned.stdout.endswith("\ndry run: remove node5, and leave its host as it is\n")
     assert removed.exception is None and "node5" not in cluster.state.nodes
 
 
@@ -39,5 +39,6 @@ async def test_the_last_replica_of_a_volume_keeps_its_node(cluster: PopulatedClu
 
     refused = await remove(cluster, "node2")
 
-    assert "holds a replica of volume bank_copied, whose primary is unavailable" in str(refused.exception)
+    texts = [loss.text for loss in refused.exception.losses if loss.is_only_copy]
+    assert texts == ["The cluster loses the replica of volume bank_copied on node2, whose primary is unavailable."]
     assert "node2" in cluster.state.nodes

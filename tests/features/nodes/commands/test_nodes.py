@@ -10,7 +10,6 @@ from swarmlet.api.schema import RaftRole, WriteReply
 from swarmlet.api.schema.nodes import DrainView, NodeView
 from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.errors import ActionFailed
-from swarmlet.features.machines.commands.provisioning import removal
 from swarmlet.features.nodes.schema.cluster import DrainRequest, NodeChange
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
@@ -100,7 +99,7 @@ def test_invalid_label_or_taint_is_rejected_before_sending(agent: OneNode, words
 def test_a_drain_prints_what_is_left_until_nothing_is(agent: OneNode) -> None:
     agent.lefts = [{"shop.web": 2}, {"shop.web": 1}, {}]
 
-    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--deadline", "5m"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--deadline", "5m", "--yes"])
 
     assert shown.exit_code == 0
     assert [line.strip().split("  ")[-1] for line in shown.stdout.splitlines()[:2]] == [
@@ -127,7 +126,7 @@ def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     monkeypatch.setattr("swarmlet.cli.convergence.STALL_TIMEOUT_S", 0.0)
     agent.grace_s, agent.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
 
-    assert CliRunner().invoke(app, ["machine", "drain", "node1", "--deadline", "1ms"]).exit_code == status
+    assert CliRunner().invoke(app, ["machine", "drain", "node1", "--deadline", "1ms", "--yes"]).exit_code == status
 
 
 def test_drain_fails_if_it_is_cancelled_elsewhere(agent: OneNode) -> None:
@@ -154,22 +153,6 @@ def test_invalid_deadline_error_shows_the_expected_format(agent: OneNode, deadli
     assert agent.asked == []
 
 
-def test_forced_removal_prompt_names_the_data_on_the_node(agent: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    agent.data, questions = ["shop_data"], []
-    monkeypatch.setattr(removal, "confirm", lambda question, _yes: questions.append(question))
-
-    shown = CliRunner().invoke(app, ["machine", "rm", "--force", "node1"])
-
-    assert "node1 holds the data of shop_data" in questions[0] and "swarmlet restore --volume" in questions[0]
-    assert "shop_data" in shown.stdout
-
-
-def test_forced_removal_names_the_backups_on_the_node(agent: OneNode) -> None:
-    agent.retained_data = ["backups of volume shop_data"]
-
-    assert "holds backups of volume shop_data" in CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).stdout
-
-
 def test_forced_removal_neither_drains_nor_demotes(agent: OneNode) -> None:
-    assert CliRunner().invoke(app, ["machine", "rm", "--force", "node1"]).exit_code == 0
-    assert agent.asked == [("POST", "/v1/nodes/node1/remove", b"")]
+    assert CliRunner().invoke(app, ["machine", "rm", "--force", "node1", "--yes"]).exit_code == 0
+    assert agent.asked == [("POST", "/v1/nodes/node1/remove?force=1", b"")]

@@ -13,7 +13,7 @@ from swarmlet.model.state import load_no_text_keys
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config.live import read_stored_values
 from swarmlet.node.config.settings import LETS_ENCRYPT
-from tests.api.api_builders import a_single_node_agent, an_api
+from tests.api.api_builders import a_single_node_agent, add_backup_recipient, an_api
 
 KEY, SHOP = "scheduling.observation", "shop.example.org"
 WEB = f"services: {{web: {{image: web, x-swarmlet: {{ingress: {SHOP}}}}}}}"
@@ -47,6 +47,7 @@ async def test_setting_is_previewed_stored_audited_backed_up_and_unset(tmp_path:
         assert agent.config.current.scheduling.observation == 60
         assert not (await (await change(api, {KEY: "60"}, "/v1/dry-run/settings")).json())["changes"]
         assert f"set {KEY} = 60.0" in [record.reason for record in (await agent.audit.find(AuditQuery())).records]
+        await add_backup_recipient(api)
         (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
         _, store = load_backup(tmp_path / "backup")
         assert read_stored_values(build_state_from_store(store, load_no_text_keys)) == {KEY: "60.0"}

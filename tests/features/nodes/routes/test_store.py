@@ -19,7 +19,7 @@ from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.texts import PublicName
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
-from tests.api.api_builders import a_single_node_agent, an_api
+from tests.api.api_builders import a_single_node_agent, add_backup_recipient, an_api
 
 TOYS = "toys/"
 APP = Service(
@@ -55,6 +55,7 @@ async def test_new_kind_is_stored_watched_listed_backed_up_and_deleted_with_its_
         listed = await (await api.get("/v1/objects/toys")).json()
         assert [item["key"] for item in listed["items"]] == ["car"]
 
+        await add_backup_recipient(api)
         (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
         kept = Store.restore(combine_chunks(read_backup(tmp_path / "backup")[1])).get(CAR.key)
         assert kept is not None and kept.value == encode(CAR)

@@ -283,7 +283,7 @@ async def test_variables_are_charged_to_their_stack_and_removed_with_it(cluster:
     if is_deployed:
         assert "changed: shop.web" in await cluster.run("deploy --detach")
 
-    assert "shop: removed" in await cluster.run("rm shop")
+    assert "shop: removed" in await cluster.run("rm shop --yes")
     assert not cluster.state.tables[STACK_VARIABLES].objects
 
 
@@ -309,6 +309,6 @@ async def test_lost_values_stop_deploys_until_each_is_set_or_unset(cluster: Clus
     await cluster.run("env set --stack shop A=again")
 
     assert "has lost B in a restore" in await cluster.run("deploy --detach")
-    await cluster.run("env unset --stack shop B")
+    await cluster.run("env unset --stack shop B --yes")
     await cluster.run("deploy --detach")
     assert cluster.environment == {"A": "again", "B": ""}

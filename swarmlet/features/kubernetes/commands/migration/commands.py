@@ -12,6 +12,7 @@ from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.arguments import build_validated_request, declare_timeout
 from swarmlet.cli.connection import connect
+from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.client import ApiClient
@@ -128,11 +129,11 @@ def unlock(stack: DefaultStackArgument = None, _dry_run: DryRunOption = False, y
     changed: stop the stack there first.
     """
     stack = stack or require_project()
-    confirm_data_loss([], f"Run {stack} here again, without the data that it has written in Kubernetes?", yes)
     client = connect()
     if not any(volume.lock for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))):
         raise ActionFailed("NotLocked", f"{stack} has no locked volume: see 'swarmlet volume ls'")
+    request = Destruction(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock=""))
     print_result(
-        client.call(SET_VOLUME_LOCK, stack, body=VolumeLockRequest(lock="")),
+        destroy(client, request, f"Run {stack} here again?", yes=yes),
         f"{stack}: unlocked. To resume its scheduled jobs, run 'swarmlet start {stack}'.",
     )

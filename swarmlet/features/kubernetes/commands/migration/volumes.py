@@ -10,6 +10,7 @@ import sys
 import tarfile
 from collections.abc import Callable
 
+from swarmlet.api.queries import LossQuery
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.client import ApiClient
 from swarmlet.client.session import open_session
@@ -125,7 +126,7 @@ class VolumeCopier:
             wait_for_operation(client, operation, progress)
         for snapshot in client.latest.call(GET_VOLUME, name).snapshots:
             if snapshot.name.startswith(SNAPSHOT_PREFIX):
-                client.call(REMOVE_SNAPSHOT, name, snapshot.name)
+                client.call(REMOVE_SNAPSHOT, name, snapshot.name, consent=LossQuery(force=True))
         if self._action is CopyAction.KEEP:
             progress.update(f"{name}: already copied")
             return

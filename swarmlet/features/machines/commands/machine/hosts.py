@@ -187,7 +187,9 @@ def remove(
     """Drain a node, uninstall swarmlet from its host over SSH, and remove it from the cluster.
 
     A pool's node has its server deleted instead. Any other host without an SSH destination is left as it is. Refuses
-    if the host has data that cannot move. If the command is interrupted, run it again.
+    if the host has the only copy of data that a drain cannot move, such as snapshots.
+
+    If the command is interrupted, run it again.
     """
     from swarmlet.features.machines.commands.provisioning.logins import Logins
     from swarmlet.features.machines.commands.provisioning.removal import evict_node, remove_machine
@@ -197,8 +199,9 @@ def remove(
         return
 
     with Logins(password_file) as logins:
-        removal = remove_machine(node, logins, yes)  # in a dry run, this only checks the host
+        removal = remove_machine(node, logins, yes)
 
+    removal.node.lost = removal.losses
     print_result(removal.node, f"dry run: {removal.plan}" if dry_run else f"{removal.node.name}: {removal.outcome}")
 
 

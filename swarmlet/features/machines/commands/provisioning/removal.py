@@ -4,14 +4,16 @@ The node's record is deleted last, because it holds the SSH destination that an 
 Nothing is deleted until the host is confirmed to be that node, and all of its data also exists elsewhere.
 """
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from swarmlet.api.common_endpoints import LIST_NODES
+from swarmlet.api.queries import LossQuery
 from swarmlet.api.schema.nodes import NodeView
-from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
+from swarmlet.cli.losses import Destruction, confirm_losses, destroy
+from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.output import ProgressPrinter, heartbeat, print_result
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient, NoAgentError
@@ -31,80 +33,92 @@ from swarmlet.features.nodes.endpoints import (
     GET_VOTERS,
     REMOVE_NODE,
     SET_NODE_ROLE,
+    NodeRemovalQuery,
 )
 from swarmlet.features.nodes.schema.cluster import NodeChange, RoleChange
-from swarmlet.features.volumes.endpoints import LIST_VOLUMES
+from swarmlet.model.losses import Loss
+
+CLEANUP_WAIT_S = 30.0
+
+
+class DataOnNode(ActionFailed):
+    """A node was not removed, because of these losses."""
+
+    def __init__(self, message: str, losses: Sequence[Loss]) -> None:
+        super().__init__("DataOnNode", message)
+        self.losses = list(losses)
 
 
 class Removal(NamedTuple):
     """A node as it was before its removal, with the messages for a dry run and for a real one."""
 
     node: NodeView
+    losses: list[Loss]
     plan: str
     outcome: str
 
 
 def remove_machine(name: str, logins: Logins, yes: bool) -> Removal:
-    """Remove a node without losing data. A dry run only checks the host."""
+    """Remove a node without losing data. A dry run makes the same checks, and changes nothing."""
     client = ApiClient.from_environment(CONTEXT.get())
     # `client.latest` reads state that includes every committed change, rather than a node's possibly stale copy.
     node = client.latest.call(GET_NODE, name)
     if node.ssh:
-        _uninstall_machine(client, node, logins, yes)
-        return Removal(node, _describe_plan(node, "uninstall swarmlet"), "removed, and swarmlet is uninstalled")
+        losses = _uninstall_machine(client, node, logins, yes)
+        return Removal(node, losses, _describe_plan(node, "uninstall swarmlet"), "removed, and swarmlet is uninstalled")
     for pool in fetch_node_pools(client.latest):
         if any(machine.node == node.id for machine in pool.machines):
-            _remove_pool_machine(client, node, yes)
-            return Removal(node, _describe_plan(node, "delete its server"), "removed, and its pool deletes its server")
+            losses = _drain_and_remove(client, node, f"Drain {node.name} and delete its server?", yes)
+            plan = _describe_plan(node, "delete its server")
+            return Removal(node, losses, plan, "removed, and its pool deletes its server")
     outcome = "removed; run 'swarmlet uninstall' on its host if that still exists"
     if node.status in ("down", "left"):
-        _remove_stopped_node(client, node, yes)
-        return Removal(node, f"remove {node.name}, and leave its host as it is", outcome)
-    _remove_running_node(client, node, yes)
-    return Removal(node, _describe_plan(node, "leave its host as it is"), outcome)
+        losses = _remove_stopped_node(client, node, yes)
+        return Removal(node, losses, f"remove {node.name}, and leave its host as it is", outcome)
+    losses = _drain_and_remove(client, node, f"Drain {node.name} and permanently remove it from the cluster?", yes)
+    return Removal(node, losses, _describe_plan(node, "leave its host as it is"), outcome)
 
 
 def _describe_plan(node: NodeView, host_action: str) -> str:
-    volume_moves = "".join(f", move volume {name} (or stop if no other node can take it)" for name in node.data)
+    volume_moves = "".join(f", move volume {name}" for name in node.data)
     return f"drain {node.name}{volume_moves}, {host_action} and remove the node"
 
 
 def evict_node(client: ApiClient, name: str, yes: bool) -> None:
-    """Remove a node and revoke its certificate at once, after stating what the cluster loses with it."""
-    loss_warnings = _describe_losses(client.call(GET_NODE, name))
-    confirm(" ".join([*loss_warnings, f"Permanently remove the node {name} from the cluster?"]), yes)
-    reply = client.call(REMOVE_NODE, name)
+    """Remove a node and revoke its certificate at once, and give up its data."""
+    reply = destroy(client, Destruction(REMOVE_NODE, name), f"Remove {name} without a drain?", yes=yes, force=True)
     summary = f"{name}: removed; its certificate and its join token are revoked"
-    print_result(reply, [summary, *loss_warnings, *reply.warnings])
+    print_result(reply, [summary, *reply.warnings])
 
 
-def _describe_losses(view: NodeView) -> list[str]:
-    """Return warnings about the volumes, backups and images that the cluster would lose with the node."""
-    volume_warning = (
-        f"{view.name} holds the data of {', '.join(view.data)}. Services that mount it wait until you run "
-        "'swarmlet restore --volume', 'volume promote' or 'volume rm'."
+def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, yes: bool) -> list[Loss]:
+    """Make the checks of a drain and of the removal after it, show the losses, and ask for confirmation."""
+    query = NodeRemovalQuery(after_drain=True)
+    losses = client.plan(REMOVE_NODE, node.id, query=query, consent=LossQuery(force=True)).lost
+    # `--force` alone would skip the drain, and so lose the volumes too.
+    _refuse_only_copies(
+        node,
+        losses,
+        f"To give that up, run 'swarmlet machine drain {node.name}', then 'swarmlet machine rm --force {node.name}'.",
     )
-    image_warning = f"{view.name} holds the only copy of some pushed images, which must then be pushed again."
-    retained_warning = f"{view.name} holds {', '.join(view.retained_data)}, which the cluster loses with it."
-    warnings = []
-    if view.data:
-        warnings.append(volume_warning)
-    if view.last_blob_copies:
-        warnings.append(image_warning)
-    if view.retained_data:
-        warnings.append(retained_warning)
-    return warnings
+    client.plan(DRAIN_NODE, node.id)
+    if node.node_role == "voter":
+        client.plan(SET_NODE_ROLE, node.id, body=RoleChange(role="node"))
+    confirm_losses(losses, question, yes=yes, force=False)
+    return losses
 
 
-def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: bool) -> None:
+def _refuse_only_copies(node: NodeView, losses: Sequence[Loss], remedy: str) -> None:
+    if any(loss.is_only_copy for loss in losses):
+        raise DataOnNode(f"{node.name} was not removed, because it has the only copy of some data. {remedy}", losses)
+
+
+def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: bool) -> list[Loss]:
     """Drain a node that has an SSH destination, uninstall swarmlet there, and remove the node."""
     destination = node.ssh
-    data_warning = ""
-    if node.retained_data:
-        data_warning = f"The cluster loses {', '.join(node.retained_data)}, which stay on the host. "
-    confirm(f"{data_warning}Drain {node.name}, uninstall swarmlet from {destination} and remove the node?", yes)
-
     client = _connect_to_another_voter(client, node)
+    question = f"Drain {node.name}, uninstall swarmlet from {destination} and remove the node?"
+    losses = _confirm_drained_removal(client, node, question, yes)
     try:
         (host,) = logins.open([destination])
     except ActionFailed as error:
@@ -117,7 +131,7 @@ def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: b
     if host_node_id != node.id and not is_already_uninstalled:
         raise HostFailed(destination, f"it is not {node.name}: correct that with 'swarmlet machine add USER@HOST'")
     if DRY_RUN.get():
-        return
+        return losses
 
     progress = ProgressPrinter()
     progress.update(f"{node.name}: draining")
@@ -129,51 +143,33 @@ def _uninstall_machine(client: ApiClient, node: NodeView, logins: Logins, yes: b
     with heartbeat(progress.status):
         steps.uninstall(host)
     client.call(REMOVE_NODE, node.id)
+    return losses
 
 
-def _remove_pool_machine(client: ApiClient, node: NodeView, yes: bool) -> None:
-    """Drain and remove a node, after which its pool deletes its server."""
-    if node.retained_data:
-        loss = f"deleting the server of {node.name} would destroy {', '.join(node.retained_data)}"
-        raise ActionFailed(
-            "DataOnNode", f"{loss}: to give them up, drain the node and run 'swarmlet machine rm --force'"
-        )
-    confirm(f"Drain {node.name} and delete its server?", yes)
-    if not DRY_RUN.get():
-        _drain_and_remove(client, node)
-
-
-def _remove_running_node(client: ApiClient, node: NodeView, yes: bool) -> None:
-    """Drain and remove a node whose host swarmlet cannot log in to."""
-    if node.retained_data:  # a drain never moves backups
-        loss = f"{node.name} holds {', '.join(node.retained_data)}, which the cluster would lose"
-        raise ActionFailed("DataOnNode", f"{loss}: drain the node, then run 'swarmlet machine rm --force {node.name}'")
-    confirm(f"Drain {node.name} and permanently remove it from the cluster?", yes)
-    if not DRY_RUN.get():
-        _drain_and_remove(client, node)
-
-
-def _remove_stopped_node(client: ApiClient, node: NodeView, yes: bool) -> None:
+def _remove_stopped_node(client: ApiClient, node: NodeView, yes: bool) -> list[Loss]:
     """Remove a node whose agent does not run, so that no drain can move its data."""
-    losses = _describe_losses(node)
-    for volume in _list_last_replicas(client, node):
-        losses.append(f"{node.name} holds a replica of volume {volume}, whose primary is unavailable.")
-    if losses:
-        remedy = f"Start the node, or give that up with 'swarmlet machine rm --force {node.name}'."
-        raise ActionFailed("DataOnNode", " ".join([f"{node.name} was not removed.", *losses, remedy]))
-    confirm(f"Permanently remove the node {node.name} from the cluster?", yes)
+    losses = client.plan(FORGET_NODE, node.id, consent=LossQuery(force=True)).lost
+    _refuse_only_copies(
+        node, losses, f"Start the node, or give that up with 'swarmlet machine rm --force {node.name}'."
+    )
+    confirm_losses(losses, f"Permanently remove the node {node.name} from the cluster?", yes=yes, force=False)
     if not DRY_RUN.get():
         for warning in client.call(FORGET_NODE, node.id).warnings:
             ProgressPrinter().update(warning)
+    return losses
 
 
-def _drain_and_remove(client: ApiClient, node: NodeView) -> None:
+def _drain_and_remove(client: ApiClient, node: NodeView, question: str, yes: bool) -> list[Loss]:
+    """Drain and remove a node, and leave its host to its owner or its pool."""
     client = _connect_to_another_voter(client, node)
-    progress = ProgressPrinter()
-    progress.update(f"{node.name}: draining")
-    _drain(client, node, progress)
-    _demote(client, node, progress)
-    client.call(REMOVE_NODE, node.id)
+    losses = _confirm_drained_removal(client, node, question, yes)
+    if not DRY_RUN.get():
+        progress = ProgressPrinter()
+        progress.update(f"{node.name}: draining")
+        _drain(client, node, progress)
+        _demote(client, node, progress)
+        client.call(REMOVE_NODE, node.id)
+    return losses
 
 
 def _connect_to_another_voter(client: ApiClient, node: NodeView) -> ApiClient:
@@ -210,7 +206,7 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
             if error.kind != "DataOnNode":
                 raise
             losses = ["some of its tasks have data that cannot move"]
-        losses += _list_losses(client, node)
+        losses = losses or _list_only_copies(client, node)
 
     if losses:
         # `node` is the state from before this command. Restore it, unless the node was already draining: uncordon the
@@ -223,23 +219,21 @@ def _drain(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None
         raise ActionFailed("DataOnNode", f"{node.name} stays, or data would be lost: {'; '.join(losses)}: {remedy}")
 
 
-def _list_losses(client: ApiClient, node: NodeView) -> Iterator[str]:
-    """Yield a message for each piece of data that removing the drained node would lose."""
+def _list_only_copies(client: ApiClient, node: NodeView) -> list[str]:
+    """Describe the data that removing the drained node would lose."""
     drained = client.latest.call(GET_NODE, node.id)
-    for name in drained.data:
-        yield f"it holds volume {name}"
-    if drained.last_blob_copies:
-        yield "it holds the only copy of a pushed image"
-    for name in _list_last_replicas(client, node):
-        yield f"it holds a replica of volume {name}, whose primary is unavailable"
-
-
-def _list_last_replicas(client: ApiClient, node: NodeView) -> Iterator[str]:
-    """Yield the names of the unavailable volumes that have a replica on a node, which may be their last copy."""
-    for volume in client.latest.call(LIST_VOLUMES):
-        has_replica = any((copy.node, copy.role) == (node.name, "replica") for copy in volume.copies)
-        if has_replica and volume.state == "unavailable":
-            yield volume.name
+    if drained.data or drained.last_blob_copies:
+        return [f"it still holds {', '.join(drained.data) or 'the only copy of a pushed image'}"]
+    texts = list[str]()
+    plan = partial(
+        client.plan, REMOVE_NODE, node.id, query=NodeRemovalQuery(after_drain=True), consent=LossQuery(force=True)
+    )
+    # The node reports the old copy of a moved volume until it has deleted it.
+    for view in poll_until_timeout(plan, CLEANUP_WAIT_S, ProgressPrinter()):
+        texts = [loss.text for loss in view.lost if loss.is_only_copy]
+        if not texts:
+            break
+    return texts
 
 
 def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> None:

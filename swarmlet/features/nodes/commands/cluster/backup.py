@@ -9,7 +9,8 @@ import typer
 from swarmlet._util import strict_paths
 from swarmlet.cli.config_options import IdentityOption
 from swarmlet.cli.connection import connect
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_count, heartbeat, is_machine_readable, print_record, print_result
 from swarmlet.cluster.recovery import backup_file
 from swarmlet.errors import ActionFailed
@@ -32,7 +33,8 @@ def save(
 ) -> None:
     """Save the cluster state to a file, with the pushed and loaded images.
 
-    Secrets, configs and private keys in it are encrypted; the rest is not.
+    It needs a key from 'swarmlet cluster backup recipients', for which the secrets, configs, environments and private
+    keys in it are encrypted.
     """
     from swarmlet.features.images.backup import FileStreamParser
 
@@ -55,9 +57,6 @@ def save(
         return
     size_bytes = file.stat().st_size
     print(f"{file}: cluster {header.cluster}, store revision {header.revision}, from {header.node}, {size_bytes} bytes")
-    if not client.call(GET_RECIPIENTS).recipients:
-        message = "only a voter's node.key can decrypt its secrets: add a key with `swarmlet cluster backup recipients`"
-        print(f"warning: {message}", file=sys.stderr)
 
 
 @app.command()
@@ -110,10 +109,9 @@ def recipients(
         raise typer.BadParameter("expected the public key that age-keygen prints, age1…")
     client = connect()
     if keys or none:
-        confirm("Replace the keys that can decrypt the secrets in future backups?", yes)
         # `model_construct` leaves the validation to the server.
-        client.call(SET_RECIPIENTS, body=BackupRecipientsRequest.model_construct(recipients=keys or []))
+        request = Destruction(SET_RECIPIENTS, body=BackupRecipientsRequest.model_construct(recipients=keys or []))
+        question = "Replace the keys that can decrypt future backups?"
+        destroy(client, request, question, yes=yes, asks_if_lossless=False)
     view = client.latest.call(GET_RECIPIENTS)
     print_result(view, view.recipients or "none")
-    if none:
-        print("warning: only a voter's node.key can decrypt the secrets in future backups", file=sys.stderr)

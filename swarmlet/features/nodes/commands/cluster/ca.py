@@ -10,7 +10,8 @@ from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.config_options import ConfigOption, SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_time, is_machine_readable, print_result
 from swarmlet.features.nodes.endpoints import GET_CA, ROTATE_CA
 from swarmlet.features.nodes.schema.identity import CaRotationRequest
@@ -49,8 +50,7 @@ def rotate(
     """
     with translate_validation_errors():
         request = CaRotationRequest(overlap_s=parse_duration_s(overlap))
-    confirm(f"Replace the root CA, and expire all join tokens after {overlap}?", yes)
-    view = connect().call(ROTATE_CA, body=request)
+    view = destroy(connect(), Destruction(ROTATE_CA, body=request), "Replace the root CA?", yes=yes)
     print_result(view, f"root {view.roots[0].id} is now active: `swarmlet cluster ca status` shows the nodes' progress")
     if outdated := ", ".join(view.outdated_credentials):
         print(

@@ -8,7 +8,8 @@ import typer
 from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import format_time, print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.nodes.endpoints import CREATE_JOIN_TOKEN, LIST_JOIN_TOKENS, REVOKE_JOIN_TOKEN
@@ -60,7 +61,7 @@ def create(
 def revoke(
     id_: Annotated[str, typer.Argument(metavar="ID", help="The token's ID, not the token itself.")],
     yes: YesOption = False,
-    dry_run: DryRunOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Revoke a join token. Nodes that joined with it stay."""
     # Only a whole token contains "-". The request's path goes to the audit log, so it must not contain that secret.
@@ -68,13 +69,5 @@ def revoke(
         raise ActionFailed(
             "BadOption", "pass the token's id, which `swarmlet cluster join-token ls` shows, and not the token itself"
         )
-    if dry_run:
-        token = next((candidate for candidate in connect().call(LIST_JOIN_TOKENS) if candidate.id == id_), None)
-        if token is None:
-            raise ActionFailed("NoSuchToken", "join token not found: `swarmlet cluster join-token ls` shows their ids")
-        print_result(
-            token, f"dry run: revoke the token {id_} ({token.state}, used {len(token.used_by)} of {token.uses})"
-        )
-        return
-    confirm(f"Revoke the join token {id_}?", yes)
-    print_result(connect().call(REVOKE_JOIN_TOKEN, id_), f"token {id_} is revoked")
+    reply = destroy(connect(), Destruction(REVOKE_JOIN_TOKEN, id_), f"Revoke the join token {id_}?", yes=yes)
+    print_result(reply, f"token {id_} is revoked")

@@ -6,7 +6,8 @@ import typer
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed, quote_for_message
 from swarmlet.features.nodes.endpoints import CHANGE_SETTINGS, LIST_SETTINGS
@@ -52,9 +53,7 @@ def unset(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Return settings to their defaults on all nodes."""
-    confirm(f"Return {', '.join(keys)} to the default on all nodes?", yes)
-    # `dict.fromkeys` gives each key the value None, which asks for its default.
-    print_result(
-        connect().call(CHANGE_SETTINGS, body=SettingsChange(values=dict.fromkeys(keys))),
-        f"at the default for all nodes: {', '.join(keys)}",
-    )
+    request = SettingsChange(values=dict.fromkeys(keys))  # the value None asks for the default
+    question = f"Return {', '.join(keys)} to the default on all nodes?"
+    reply = destroy(connect(), Destruction(CHANGE_SETTINGS, body=request), question, yes=yes)
+    print_result(reply, f"at the default for all nodes: {', '.join(keys)}")

@@ -1,0 +1,43 @@
+"""What the removal of a backup or of a repository loses. Pure."""
+
+from collections.abc import Iterator
+
+from swarmlet.features.backups.core.requests import refuse
+from swarmlet.features.volumes.protection.records import find_set, has_backups, records_of
+from swarmlet.model.backups import BackupRepository
+from swarmlet.model.ids import StackName
+from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.quantities import format_time
+from swarmlet.model.state import ClusterState
+
+
+def list_backup_losses(state: ClusterState, stack: StackName, set_id: str) -> Iterator[Loss]:
+    """Yield the loss of each volume's backup in a set.
+
+    Retention deletes a backup once later ones exist. So it is the only copy unless a later one is free of doubt.
+    """
+    for name, backup in find_set(state, stack, set_id).items():
+        record = records_of(state)[name].value
+        siblings = record.backups_of(record.owner_of(backup))  # oldest first, without those that have gone missing
+        is_last = backup in siblings and all(later.doubt for later in siblings[siblings.index(backup) + 1 :])
+        text = f"Backup {set_id} of {record.volume_name}, from {format_time(backup.created_at)}, is deleted."
+        if is_last:
+            text += " No later backup can take its place."
+        yield Loss(kind=LossKind.BACKUP, subject=f"backup {set_id} of {name}", text=text, is_only_copy=is_last)
+
+
+def require_exported_password(state: ClusterState, repository: BackupRepository) -> None:
+    """Refuse to forget a password that opens backups and was never exported. No `force` helps, since exporting does."""
+    name = repository.name
+    if not repository.is_password_exported and (has_backups(state, name) or repository.state_saved_at):
+        cause = f"Repository {name} was not removed. Only the cluster has the password that opens its backups."
+        raise refuse(name, f"{cause} Save the output of 'swarmlet backup repository password {name}' first.")
+
+
+def describe_repository_loss(repository: BackupRepository) -> Loss:
+    """Return the loss of a repository whose password is known elsewhere, or opens nothing."""
+    text = (
+        f"The cluster forgets repository {repository.name}, its password and its backups, and stores no more there. "
+        "Its files are not deleted."
+    )
+    return Loss(kind=LossKind.BACKUP, subject=repository.name, text=text)

@@ -1,0 +1,184 @@
+"""Remove a stack, with or without its volumes, and state what that loses."""
+
+import time
+from collections.abc import Iterator, Sequence
+
+from aiohttp import web
+
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
+from swarmlet.api.call import Call, DryRunEnded
+from swarmlet.api.problems import NotFound
+from swarmlet.api.schema.stacks import StackRemovalReply
+from swarmlet.features.stacks.endpoints import StackRemovalQuery
+from swarmlet.features.volumes.core.requests import build_delete
+from swarmlet.features.volumes.measurements import Measurements
+from swarmlet.features.volumes.protection.losses import is_disposable
+from swarmlet.model.activity import ActivityKind, build_activity
+from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
+from swarmlet.model.ids import StackName
+from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.quantities import format_name_list
+from swarmlet.model.stack_variables import STACK_VARIABLES
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.model.volume_claims import users_of
+from swarmlet.model.volumes import MANAGED_CLASSES, Volume
+from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
+from swarmlet.workloads.encryption.variables import list_variable_losses, list_variable_names
+
+STOP_WAIT_S = 540.0
+"""How long a removal waits to delete the volumes. The client gives up on a response after ten minutes."""
+
+
+class StackRemoval:
+    """One request to remove a stack."""
+
+    def __init__(self, call: Call[None, StackRemovalQuery]) -> None:
+        self._call = call
+        self._stack = StackName(call.path["stack"])
+        self._measurements = Measurements(call.agent)
+        self._deleted_volumes = list[Volume]()
+
+    async def run(self) -> StackRemovalReply:
+        """Remove the stack, and then the volumes that were asked for."""
+        call = self._call
+        stack = self._stack
+        await call.catch_up()
+        await self._measurements.take(self._select_volumes(call.state))
+        try:
+            await call.commit(self._build)
+        except DryRunEnded as ended:
+            # The simulated transaction is only the first step, after which the volumes still exist.
+            deleted_names = {volume.name for volume in self._deleted_volumes}
+            for view in ended.plan.volumes:
+                if view.name in deleted_names:
+                    view.action = "remove"
+            raise
+
+        # The leader deletes a clone's volumes.
+        is_clone = stack in call.state.clones
+        operations = [] if is_clone else await self._delete_volumes()
+        kept_volumes = [] if is_clone else sorted(volume.name for volume in call.state.volumes_of_stack(stack))
+        return StackRemovalReply(
+            revision=call.revision,
+            kept_volumes=kept_volumes,
+            keeps_variables=bool(kept_volumes) and bool(self._list_secret_deletions(call.state)),
+            volume_operations=operations,
+        )
+
+    def _build(self, state: ClusterState) -> Transaction:
+        call = self._call
+        stack = self._stack
+        self._deleted_volumes = self._select_volumes(state)
+        if self._deleted_volumes and stack not in state.stacks and stack not in state.clones:
+            raise NotFound(
+                f"the stack {stack} is not deployed: delete its volumes with 'swarmlet volume prune {stack}'"
+            )
+        removal = build_stack_removal(state, stack)
+        call.declare_losses(self._list_losses(state))
+        entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
+        return removal.merge(entry)
+
+    def _select_volumes(self, state: ClusterState) -> list[Volume]:
+        """Return the volumes that go with the stack. Those that another stack uses never do."""
+        is_clone = self._stack in state.clones
+        selected = []
+        for volume in state.volumes_of_stack(self._stack):
+            is_shared = any(service.stack != self._stack for service in users_of(state, volume).services)
+            is_requested = self._call.query.volumes and not volume.is_external
+            if (is_clone or is_requested) and volume.volume_class in MANAGED_CLASSES and not is_shared:
+                selected.append(volume)
+        return sorted(selected, key=lambda volume: volume.name)
+
+    def _list_losses(self, state: ClusterState) -> Iterator[Loss]:
+        stack = self._stack
+        kept_volumes = []
+        if stack not in state.clones:
+            kept_volumes = [volume for volume in state.volumes_of_stack(stack) if volume not in self._deleted_volumes]
+        yield _describe_stack_loss(state, stack, kept_volumes)
+        yield from self._measurements.list_losses(self._deleted_volumes)
+        if kept_volumes:
+            return
+
+        # The variables and keys last as long as the volumes.
+        deletions = dict.fromkeys(list_variable_names(state, stack))
+        for loss in list_variable_losses(state, self._call.agent.vault, stack, deletions):
+            yield loss.model_copy(update={"is_only_copy": loss.is_only_copy and not is_disposable(state, stack)})
+        if stack in state.tables[GIT_KEYS].objects:
+            yield describe_git_keys_loss(stack)
+
+    async def _delete_volumes(self) -> list[str]:
+        """Delete the confirmed volumes once their tasks are told to stop, and return the ids of the operations."""
+        call = self._call
+        if not self._deleted_volumes:
+            return []
+        await self._wait_for_stop()
+        operation_ids = list[str]()
+
+        def build(state: ClusterState) -> Transaction:
+            if self._stack in state.stacks:
+                raise web.HTTPConflict(text=f"{self._stack} was deployed again meanwhile, so its volumes are kept")
+            inputs = call.agent.take_snapshot().reconcile_input
+            confirmed_ids = {volume.id for volume in self._deleted_volumes}
+            volumes = state.volumes_of_stack(self._stack)
+            deletions = [build_delete(inputs, volume.name) for volume in volumes if volume.id in confirmed_ids]
+            operation_ids[:] = [deletion.operation.id for deletion in deletions]
+            steps = [deletion.transaction for deletion in deletions]
+            if len(deletions) == len(volumes) and self._has_declared_secrets():
+                steps += self._list_secret_deletions(state)
+            return merge_all(steps, f"remove {self._stack} with its volumes")
+
+        await call.commit(build)
+        return operation_ids
+
+    def _has_declared_secrets(self) -> bool:
+        return any(loss.kind in (LossKind.VARIABLE, LossKind.KEY) for loss in self._call.get_declared_losses())
+
+    async def _wait_for_stop(self) -> None:
+        call = self._call
+        deadline = time.monotonic() + STOP_WAIT_S
+        with subscribe_to_signals(call.agent.consensus.replica.changed) as changed:
+            while time.monotonic() < deadline:
+                changed.clear()
+                is_busy = any(_is_busy(call.state, volume.name) for volume in self._deleted_volumes)
+                if self._stack in call.state.stacks or not is_busy:
+                    return
+                await wait_for_event(changed, deadline - time.monotonic())
+        cause = f"{self._stack} is removed, but its volumes are kept because they are still in use."
+        raise web.HTTPConflict(text=f"{cause} Delete them later with 'swarmlet volume prune {self._stack}'.")
+
+    def _list_secret_deletions(self, state: ClusterState) -> list[Transaction]:
+        """Return the transactions that delete the stack's stored variables and Git keys."""
+        records = (
+            state.tables[STACK_VARIABLES].objects.get(self._stack),
+            state.tables[GIT_KEYS].objects.get(self._stack),
+        )
+        return [stored.build_delete() for stored in records if stored is not None]
+
+
+def _is_busy(state: ClusterState, name: str) -> bool:
+    """Return whether a volume has an operation, such as a backup's snapshot, or a task that was not told to stop."""
+    stored = state.volumes.get(name)
+    if stored is None:
+        return False
+    has_task = any(task.may_start for task in users_of(state, stored.value).tasks)
+    return has_task or state.operation_of(stored.value) is not None
+
+
+def describe_git_keys_loss(stack: str) -> Loss:
+    """Return the loss of the keys that the cluster has generated for a stack's repository."""
+    text = f"The deploy key and the age key of {stack} are deleted. Files that only that key opens become unreadable."
+    return Loss(kind=LossKind.KEY, subject=f"the Git keys of {stack}", text=text, is_only_copy=True)
+
+
+def _describe_stack_loss(state: ClusterState, stack: StackName, kept_volumes: Sequence[Volume]) -> Loss:
+    """Describe the removal of the stack itself, and what it leaves for a later stack of the same name."""
+    sentences = [f"Stack {stack} is removed with its containers, its history and its Compose source."]
+    if stack in state.tables[GIT_SOURCES].objects:
+        sentences.append("It no longer follows its repository, and the previews of its pull requests are deleted.")
+    if kept_volumes:
+        kept = f"its volumes {format_name_list(sorted(volume.name for volume in kept_volumes))}"
+        if variables := list_variable_names(state, stack):
+            kept += f", and its stored variables {format_name_list(variables)}"
+        sentences.append(f"A new stack of this name inherits {kept}.")
+    return Loss(kind=LossKind.STACK, subject=stack, text=" ".join(sentences))

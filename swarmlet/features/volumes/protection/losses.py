@@ -1,0 +1,191 @@
+"""What the removal, replacement or failover of a volume loses. Pure.
+
+Replicas go with their volume, and a backup lacks the later writes. So a volume is the only copy of its data unless its
+node has just found it empty. Gossiped sizes may be minutes old, and never decide that.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from msgspec import Struct
+
+from swarmlet.features.volumes.core.cluster import is_available, is_data_lost, is_missing, node_name
+from swarmlet.features.volumes.protection.records import record_of, records_of
+from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
+from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.observed import ObservedState
+from swarmlet.model.quantities import format_name_list, format_size, format_time
+from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import users_of
+from swarmlet.model.volumes import (
+    CLONE_SNAPSHOT_PREFIX,
+    EXPORT_SNAPSHOT_PREFIX,
+    MANAGED_CLASSES,
+    CopyRole,
+    SnapshotInfo,
+    Volume,
+    VolumeOperation,
+)
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+
+TEMPORARY_PREFIXES = (BACKUP_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX, EXPORT_SNAPSHOT_PREFIX)
+"""The snapshots that exist only while they are being copied. Users cannot choose these names."""
+
+
+class Measurement(Struct, frozen=True):
+    """What a volume's node has found for the present request. The defaults mean that it could not be asked."""
+
+    size_bytes: int | None = None
+    is_empty: bool = False
+
+
+def is_disposable(state: ClusterState, stack: StackName) -> bool:
+    """Return whether a stack is a preview whose end is already set, so that its data needs no `force`."""
+    stored = state.clones.get(stack)
+    return stored is not None and (stored.value.expires_at is not None or stored.value.preview_of != "")
+
+
+def list_deletion_losses(inputs: ReconcileInput, volume: Volume, measurement: Measurement) -> list[Loss]:
+    """Return what deleting a volume loses: its data, and then its snapshots."""
+    state = inputs.state
+    has_copy_on_member = bool(state.nodes.keys() & {volume.node, *volume.replica_nodes})
+    if volume.volume_class not in MANAGED_CLASSES or not has_copy_on_member:
+        text = f"Volume {volume.name} is forgotten. Its files are not deleted."
+        return [Loss(kind=LossKind.VOLUME, subject=volume.name, text=text)]
+
+    is_lasting = not is_disposable(state, volume.stack)
+    where = f"on {node_name(state, volume.node)}"
+    # A task may write at any moment, even while it stops.
+    may_be_written = bool(users_of(state, volume).tasks)
+    is_empty = (measurement.is_empty or not volume.is_provisioned) and not may_be_written
+    if is_empty:
+        text = f"Volume {volume.name} {where} is deleted. It is empty."
+    else:
+        size = f"{format_size(measurement.size_bytes)} " if measurement.size_bytes else ""
+        replicas = " with its replicas" if volume.replica_nodes else ""
+        text = f"Volume {volume.name} ({size}{where}) is deleted{replicas}. {_describe_backup(state, volume)}"
+    losses = [Loss(kind=LossKind.VOLUME, subject=volume.name, text=text, is_only_copy=is_lasting and not is_empty)]
+
+    earlier_data = _name_earlier_data(inputs, volume, state.nodes)
+    reports = (inputs.observed.copy_report(node, volume.id) for node in state.nodes)
+    if any(report and report.points for report in reports):
+        earlier_data.append("its points in time")
+    if earlier_data:
+        text = f"The earlier data of {volume.name} is deleted: {format_name_list(earlier_data)}."
+        subject = f"snapshots of {volume.name}"
+        losses.append(Loss(kind=LossKind.SNAPSHOT, subject=subject, text=text, is_only_copy=is_lasting))
+    return losses
+
+
+def describe_snapshot_loss(state: ClusterState, volume: Volume, snapshot: str) -> Loss:
+    """Return the loss of one snapshot. No other copy has the data of that moment."""
+    is_temporary = snapshot.startswith(TEMPORARY_PREFIXES)
+    return Loss(
+        kind=LossKind.SNAPSHOT,
+        subject=f"{volume.name}@{snapshot}",
+        text=f"Snapshot {snapshot} of volume {volume.name} is deleted.",
+        is_only_copy=not (is_temporary or is_disposable(state, volume.stack)),
+    )
+
+
+def describe_replacement_loss(inputs: ReconcileInput, volume: Volume) -> Loss:
+    """Return the loss of a volume's present content to an import or a restore."""
+    node = node_name(inputs.state, volume.node)
+    if not is_data_lost(inputs, volume):
+        text = f"The content of volume {volume.name} on {node} is replaced, and kept only as a snapshot."
+        return Loss(kind=LossKind.WRITES, subject=volume.name, text=text)
+    may_return = volume.node in inputs.state.nodes and not is_missing(inputs, volume)
+    text = f"Volume {volume.name} is unavailable. Its data on {node} will not be used again, even if it returns."
+    if may_return:
+        text += f" {node} is not responding, and its services may still be writing: make sure that it is off."
+    return Loss(kind=LossKind.WRITES, subject=volume.name, text=text, is_only_copy=may_return)
+
+
+def find_lost_writes_start(observed: ObservedState, volume: Volume, failover: VolumeOperation) -> float | None:
+    """Return the Unix time from which a failover loses a volume's writes, or None if it loses none."""
+    adopted_epoch = failover.adopted.get(volume.name)
+    if (adopted_epoch or 0) >= volume.epoch:
+        return None  # the target already has the data of the current epoch
+    # A replica lacks the writes since its last synchronization. For other data that time is unknown.
+    report = observed.copy_report(failover.target, volume.id)
+    return report.synced_at if report and adopted_epoch is None else volume.created_at
+
+
+def list_failover_losses(inputs: ReconcileInput, failover: VolumeOperation) -> Iterator[Loss]:
+    """Yield the writes that each volume of a requested failover loses."""
+    state = inputs.state
+    target = node_name(state, failover.target)
+    for ref in failover.volumes:
+        volume = state.volumes[ref.name].value
+        since = find_lost_writes_start(inputs.observed, volume, failover)
+        if since is None:
+            continue
+        text = (
+            f"Volume {volume.name} fails over from {node_name(state, volume.node)} to {target}. "
+            f"Its writes since {format_time(since, 'second')} are lost."
+        )
+        # With the target in the subject, a confirmation holds for this copy only.
+        yield Loss(
+            kind=LossKind.WRITES,
+            subject=f"the writes to {volume.name} that {target} lacks",
+            text=text,
+            is_only_copy=True,
+        )
+
+
+def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]:
+    """Yield the data that a drain leaves on a node, and that the cluster loses with it: snapshots and backups."""
+    state = inputs.state
+    name = node_name(state, node)
+    other_nodes = [other for other in state.nodes if other != node and is_available(inputs, other)]
+    for _, stored in sorted(state.volumes.items()):
+        volume = stored.value
+        if earlier_data := _name_earlier_data(inputs, volume, [node], unless_on=other_nodes):
+            text = f"The cluster loses the earlier data of {volume.name} on {name}: {format_name_list(earlier_data)}."
+            is_lasting = not is_disposable(state, volume.stack)
+            subject = f"snapshots of {volume.name}"
+            yield Loss(kind=LossKind.SNAPSHOT, subject=subject, text=text, is_only_copy=is_lasting)
+
+    for _, stored_record in sorted(records_of(state).items()):
+        record = stored_record.value
+        last_copy_ids = []
+        for backup in record.backups:
+            # The holder `NO_NODE` is a server outside the cluster.
+            other_holders = [other for other in backup.copies if other != node and (not other or state.role_of(other))]
+            if node in backup.copies and not other_holders:
+                last_copy_ids.append(backup.id)
+        if last_copy_ids:
+            ids = format_name_list(last_copy_ids)
+            text = f"The cluster loses the backups of {record.volume_name} that only {name} has: {ids}."
+            subject = f"backups of {record.volume_name}"
+            yield Loss(kind=LossKind.BACKUP, subject=subject, text=text, is_only_copy=True)
+
+
+def _describe_backup(state: ClusterState, volume: Volume) -> str:
+    record = record_of(state, volume)
+    backup = record.newest_of(volume.id) if record else None
+    if backup is None:
+        return "It has no backup."
+    return f"Its backups are kept, but lack the writes since {format_time(backup.created_at)}."
+
+
+def _name_earlier_data(
+    inputs: ReconcileInput, volume: Volume, nodes: Iterable[NodeId], unless_on: Iterable[NodeId] = ()
+) -> list[str]:
+    """Name the snapshots and the former content of a volume on some nodes, as those have last reported them."""
+    copied_snapshots = list[SnapshotInfo]()
+    for other in unless_on:
+        if other_report := inputs.observed.copy_report(other, volume.id):
+            copied_snapshots += other_report.snapshots
+
+    names = set[str]()
+    for node in nodes:
+        report = inputs.observed.copy_report(node, volume.id)
+        if report is None:
+            continue
+        for info in report.snapshots:
+            if info not in copied_snapshots and not info.name.startswith(TEMPORARY_PREFIXES):
+                names.add(f"snapshot {info.name}")
+        if report.role is CopyRole.STALE and report.has_data:
+            names.add(f"its content of epoch {report.epoch}")
+    return sorted(names)
