@@ -123,6 +123,9 @@ def test_obstacles_are_found_before_the_stop(node: DockerNode) -> None:
     plan = node.cli("adopt", "--dry-run")
     assert "shop_pgdata" in plan
     assert "stay in Docker's container: /www/secret.key" in plan
+    assert "./uploads is NO LONGER SHARED" in plan
+    assert "--accept-risk detaches-data:shop.web" in node.cli("adopt", "--yes", succeeds=False)
+    node.engine.docker("exec", "shop-web-1", "rm", "/www/secret.key")
     assert "pass --yes" in node.cli("adopt", succeeds=False)
     assert "Run 'swarmlet adopt'" in node.cli("deploy", succeeds=False)
 
@@ -282,14 +285,25 @@ def test_next_run_ends_an_adoption_that_has_died_with_its_guard(node: DockerNode
     node.check_only_server("swarmlet")
 
 
-def test_deploy_does_not_bring_back_an_upload_that_was_deleted_after_the_adoption(node: DockerNode) -> None:
-    (node.directory / "uploads/withdrawn").touch()
+def test_old_copy_does_not_reach_the_adopted_services(node: DockerNode) -> None:
+    for name in ("withdrawn", "photo"):
+        (node.directory / "uploads" / name).touch()
     node.cli("adopt", "--yes")
     node.cli("exec", "web", "rm", "/uploads/withdrawn")
-    (node.directory / "uploads/added").touch()
-    node.cli("deploy", "--no-build")
+    (node.directory / "uploads/photo").rename(node.directory / "uploads/added")
+    assert "warning" not in node.cli("deploy", "--no-build")
     node.check_only_server("swarmlet")
-    assert {"withdrawn", "added"}.intersection(node.fetch().split()) == {"added"}
+    assert {"withdrawn", "photo", "added"}.intersection(node.fetch().split()) == {"photo"}
+    host_name = node.engine.docker("inspect", "--format={{.Config.Hostname}}", "shop-db-1")
+    assert node.cli("exec", "db", "--", "busybox", "hostname").strip() == host_name.strip()
+
+
+def test_file_that_is_saved_outside_volumes_at_the_stop_needs_an_approval(node: DockerNode) -> None:
+    node.hook("stop", "docker exec shop-web-1 sh -c 'echo state >/www/state'")
+    assert "has written /www/state outside its volumes" in node.cli("adopt", "--yes", succeeds=False)
+    check_is_undone(node)
+    assert "--accept-risk detaches-data:shop.web" in node.cli("adopt", "--yes", succeeds=False)
+    node.engine.docker("exec", "shop-web-1", "rm", "/www/state")
 
 
 def test_project_is_adopted_under_writes_and_deployed_again(node: DockerNode) -> None:

@@ -1,11 +1,15 @@
 """Models for volumes, their copies and snapshots, and the operations on them."""
 
+from typing import Annotated
+
 from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 from swarmlet.features.volumes.backup_schema import BackupView
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.volumes import VOLUME_COPIES_MAX, Delivery
+
+HostName = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
 
 
 class VolumeOperationView(LossReport):
@@ -134,6 +138,10 @@ class VolumeCreateRequest(VolumeNodeRequest):
     stack: str | None = Field(default=None, pattern=NAME_PATTERN)
     """The stack that owns it. By default the one that its name begins with."""
     replicas: int = Field(default=1, ge=1, le=VOLUME_COPIES_MAX)
+    is_adopted: bool = False
+    """Its files belong to its services. A relative directory that it stands for delivers only what Git has."""
+    host_names: dict[HostName, HostName] = Field(default_factory=dict, max_length=1_000)
+    """The host names that replicas with this volume keep, by the names that they would get, such as `db-1`."""
 
 
 class VolumeImportRequest(VolumeCreateRequest):

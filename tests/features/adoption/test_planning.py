@@ -14,6 +14,7 @@ from swarmlet.features.adoption.core import docker
 from swarmlet.features.adoption.core.planning import Copy, Plan, Port, Survey, list_placement_problems, plan_adoption
 from swarmlet.features.projects.commands.compose_files import read_compose_files
 from swarmlet.model.volume_claims import path_label
+from tests.features.volumes.trees import write_tree
 
 IMAGE = {"Env": ["PATH=/bin"], "Cmd": ["serve"]}
 Json = dict[str, Any]
@@ -53,10 +54,13 @@ def make_plan(
     volume: Json | None = None,
     options: dict[str, str] | None = None,
     written: Sequence[str] = (),
+    secrets: Json | None = None,
 ) -> Plan:
     named_services = {name: {"image": "app:1", **keys} for name, keys in services.items()}
     file = folder / "compose.yaml"
-    file.write_text(json.dumps({"services": named_services, "volumes": {"data": volume or {}}}))
+    file.write_text(
+        json.dumps({"services": named_services, "volumes": {"data": volume or {}}, "secrets": secrets or {}})
+    )
     inspected = msgspec.convert(containers, list[docker.Container])
     volumes = {}
     for container in inspected:
@@ -83,7 +87,10 @@ def test_each_replica_keeps_the_volume_that_its_image_declares(tmp_path: Path) -
     plan = make_plan(tmp_path, {"web": {"scale": 2}}, *replicas, image=IMAGE | {"Volumes": {"/data/": {}}})
     name = f"shop.web~{path_label('/data')}"
     assert plan.problems == []
-    assert plan.copies == {Copy(name, "/docker/a"), Copy(f"{name}~2", "/docker/b")}
+    assert plan.copies == {
+        Copy(name, "/docker/a", is_anonymous=True),
+        Copy(f"{name}~2", "/docker/b", is_anonymous=True),
+    }
 
 
 def test_data_directories_are_copied_and_configuration_is_not(tmp_path: Path) -> None:
@@ -158,11 +165,34 @@ def test_change_of_behaviour_is_stated(tmp_path: Path, keys: Json, container: Js
     assert expected in plan.notes[0]
 
 
-def test_files_in_the_writable_layer_are_named_without_mount_points(tmp_path: Path) -> None:
-    written = ["/tmp", "/tmp/a", "/var", "/var/lib", "/var/lib/data", "/www", "/www/upload"]
+@pytest.mark.parametrize("lasting", [[], ["/app/secret.key"], ["/app/db.sqlite", "/tmpfiles"]])
+def test_files_outside_volumes_are_a_risk_unless_they_are_temporary(tmp_path: Path, lasting: list[str]) -> None:
+    written = ["/tmp", "/tmp/a", "/var", "/var/lib", "/var/lib/data", "/app", "/app/__pycache__/a.pyc", *lasting]
     web = a_container(Mounts=[a_volume("shop_data", "/var/lib/data")])
-    (note,) = make_plan(tmp_path, {"web": {"volumes": ["data:/var/lib/data"]}}, web, written=written).notes
-    assert note.endswith(": /www/upload, /tmp/a.")
+    plan = make_plan(tmp_path, {"web": {"volumes": ["data:/var/lib/data"]}}, web, written=written)
+    assert plan.notes == ["web has temporary files and logs, which stay in Docker: /app/__pycache__/a.pyc, /tmp/a."]
+    assert [risk.id for risk in plan.risks] == (["detaches-data:shop.web"] if lasting else [])
+    assert all(f"container: {', '.join(lasting)}. " in risk.text for risk in plan.risks)
+
+
+def test_every_path_that_stops_being_shared_is_named_with_the_remedy(tmp_path: Path) -> None:
+    write_tree(tmp_path, {"site/index.html": b"v1", "app.conf": b"", "tls.key": b"key"})
+    (tmp_path / "consume").mkdir()
+    keys = {"volumes": ["./consume:/consume", "./site:/site:ro", "./app.conf:/app.conf:ro"], "secrets": ["key"]}
+    mounts = [a_bind(tmp_path / name, f"/{name}") for name in ("consume", "site", "app.conf")]
+    web = a_container(Mounts=[*mounts, a_bind(tmp_path / "tls.key", "/run/secrets/key")])
+    plan = make_plan(tmp_path, {"web": keys}, web, secrets={"key": {"file": "./tls.key"}})
+    assert plan.problems == []
+    for name, note in zip(("consume", "site", "app.conf", "tls.key"), plan.notes, strict=True):
+        assert f"{name} is NO LONGER SHARED with the host" in note
+        assert note.endswith(f"mount it by its absolute path {tmp_path / name}.")
+
+
+def test_replicas_keep_their_host_names_whatever_their_files_are_called(tmp_path: Path) -> None:
+    mounts = [a_volume("shop_data")]
+    replicas = [a_container(number=number, config={"Hostname": f"0f8{number}"}, Mounts=mounts) for number in (1, 2)]
+    keys = {"scale": 2, "volumes": ["data:/data"], "x-swarmlet": {"volume_mode": "shared"}}
+    assert make_plan(tmp_path, {"web": keys}, *replicas).host_names == {"shop_data": {"web-1": "0f81", "web-2": "0f82"}}
 
 
 def test_volume_that_is_mounted_only_while_in_use_is_never_copied(tmp_path: Path) -> None:

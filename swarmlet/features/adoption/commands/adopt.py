@@ -3,17 +3,22 @@
 import os
 import signal
 import sys
+from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import NoReturn
 
 import typer
+from pydantic import Field
 
 from swarmlet.api.schema import ApiModel
+from swarmlet.api.schema.stacks import RiskView
 from swarmlet.cli.connection import connect
-from swarmlet.cli.failures import FAILURE_STATUS, print_error
-from swarmlet.cli.options import CONTEXT, DRY_RUN, DryRunOption, YesOption
+from swarmlet.cli.failures import FAILURE_STATUS, RISK_STATUS, print_error
+from swarmlet.cli.options import CONTEXT, DRY_RUN, DryRunOption, YesOption, is_interactive
 from swarmlet.cli.output import heartbeat, is_machine_readable, print_result, print_text
+from swarmlet.cli.plan_output import format_risks
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.adoption.commands.copying import measure_directory
 from swarmlet.features.adoption.commands.guard import ENDING_SIGNALS, Guard
 from swarmlet.features.adoption.commands.journal import lock_directory, read_journal
@@ -22,6 +27,7 @@ from swarmlet.features.adoption.commands.recovery import describe_success, find_
 from swarmlet.features.adoption.commands.takeover import Takeover, begin_journal, plan_deploy
 from swarmlet.features.adoption.core.planning import list_placement_problems
 from swarmlet.features.adoption.endpoints import GET_HOST, HostView
+from swarmlet.features.deployments.commands.arguments import AcceptRiskOption
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.projects.commands.names import find_project
 from swarmlet.features.volumes.commands.operations import confirm_data_loss
@@ -45,14 +51,17 @@ class AdoptionPlan(ApiModel):
     stack: str
     steps: list[str]
     notes: list[str]
+    risks: list[RiskView] = Field(default_factory=list)
 
 
 @app.command()
-def adopt(_dry_run: DryRunOption = False, yes: YesOption = False) -> None:
+def adopt(accept_risk: AcceptRiskOption = None, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Take over the Docker Compose project that runs from this directory, with its images, data and ports.
 
     Run it as root on the project's server, which must be a node. It copies the data while Docker serves, stops the
     project, copies the rest and deploys. If that fails, Docker serves again. Docker's data is never deleted.
+
+    If a container has files outside its volumes, a terminal asks. Otherwise the command exits with 3.
     """
     # The usual client would end a dry run at the first request that the plan needs.
     client = ApiClient.from_environment(CONTEXT.get(), while_waiting=heartbeat) if DRY_RUN.get() else connect()
@@ -69,14 +78,28 @@ def adopt(_dry_run: DryRunOption = False, yes: YesOption = False) -> None:
 
     with heartbeat("examining the project"):
         project = examine_project(client)
-        plan = _check_project(client, host, project)
+        plan = _check_project(client, host, project, accept_risk or [])
     lines = [f"Adopting {plan.stack} from Docker on {host.node}:", *(f"  {step}" for step in plan.steps)]
     lines += [f"note: {note}" for note in plan.notes]
+    lines += format_risks(plan.risks)
     if DRY_RUN.get():
         print_result(plan, [*lines, "dry run: nothing was changed"])
         return
-    confirm_data_loss(lines, f"Adopt {plan.stack}? It is down from Docker's stop until its tasks are ready.", yes)
+    open_ids = [risk.id for risk in plan.risks if not risk.approved_by]
+    if open_ids and (yes or not is_interactive()):
+        _exit_as_held(lines, open_ids)
+    action = f"Accept these risks, and adopt {plan.stack}?" if open_ids else f"Adopt {plan.stack}?"
+    confirm_data_loss(lines, f"{action} It is down from Docker's stop until its tasks are ready.", yes)
     _take_over(client, host, project, adoptions / project.stack)
+
+
+def _exit_as_held(plan_lines: Iterable[str], risk_ids: Iterable[str]) -> NoReturn:
+    for line in plan_lines:
+        print(escape_unprintable(line), file=sys.stderr)
+    options = " ".join(f"--accept-risk {risk_id}" for risk_id in risk_ids)
+    remedy = f"To adopt it anyway, run 'swarmlet adopt --yes {options}'."
+    print_error(ActionFailed("Held", f"The adoption is held, and Docker still serves. {remedy}"))
+    raise typer.Exit(RISK_STATUS)
 
 
 def _require_local_node(client: ApiClient) -> HostView:
@@ -109,7 +132,7 @@ def _end_interrupted_adoption(directory: Path, yes: bool) -> None:
         raise typer.Exit(FAILURE_STATUS)  # the guard has said why
 
 
-def _check_project(client: ApiClient, host: HostView, project: Project) -> AdoptionPlan:
+def _check_project(client: ApiClient, host: HostView, project: Project, accepted_ids: Collection[str]) -> AdoptionPlan:
     """Describe an adoption. Raises `SwarmletError` with everything that stands in its way."""
     plan = project.plan
     problems = list(plan.problems)
@@ -146,7 +169,11 @@ def _check_project(client: ApiClient, host: HostView, project: Project) -> Adopt
     problems += _list_refusals(client, project)
     if problems:
         raise ActionFailed("NotAdoptable", "\n".join([*problems, "Nothing was changed, and Docker still serves."]))
-    return AdoptionPlan(stack=project.stack, steps=steps, notes=notes)
+    risks = []
+    for risk in plan.risks:
+        approver = "--accept-risk" if risk.id in accepted_ids else ""
+        risks.append(RiskView(id=risk.id, kind=risk.kind, text=risk.text, approved_by=approver))
+    return AdoptionPlan(stack=project.stack, steps=steps, notes=notes, risks=risks)
 
 
 def _find_shortage(host: HostView, needed_bytes: int) -> str:

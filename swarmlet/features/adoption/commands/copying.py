@@ -1,7 +1,6 @@
 """Copy Docker's directories into new volumes on this host, in passes of the mechanism that takes plain snapshots."""
 
 import time
-from collections.abc import Collection
 from pathlib import Path
 
 from swarmlet._util import strict_paths
@@ -10,7 +9,7 @@ from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.adoption.commands.journal import Journal, Step
-from swarmlet.features.adoption.core.planning import Copy
+from swarmlet.features.adoption.core.planning import Copy, Plan
 from swarmlet.features.adoption.endpoints import HostView
 from swarmlet.features.deployments.commands.docker_volumes import ADOPTION_LOCK
 from swarmlet.features.volumes.commands.operations import wait_for_operation
@@ -51,13 +50,14 @@ class VolumeCopier:
         self._progress = progress
         self._targets: dict[Copy, Path] = {}
 
-    def create_volumes(self, copies: Collection[Copy]) -> None:
+    def create_volumes(self, plan: Plan) -> None:
         """Create and lock an empty volume on this node for each copy."""
         client = self._client
         journal = self._journal
         operations = {}
-        for copy in sorted(copies):
-            request = VolumeCreateRequest(name=copy.volume, stack=journal.stack, node=self._host.node)
+        for copy in sorted(plan.copies):
+            request = VolumeCreateRequest(name=copy.volume, stack=journal.stack, node=self._host.node, is_adopted=True)
+            request.host_names = plan.host_names.get(copy.volume, {})
             operations[copy] = client.call(CREATE_VOLUME, body=request)
             journal.volume_ids[copy.volume] = client.latest.call(GET_VOLUME, copy.volume).id
             journal.record(Step.COPYING)

@@ -2,6 +2,7 @@
 
 import glob
 import os
+import stat
 import subprocess  # nosec B404 # runs docker, without a shell
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -62,10 +63,11 @@ def survey_project(project: str, containers: Sequence[docker.Container]) -> Surv
     image_ids = {container.image_id for container in own}
     volume_names: set[str] = set()
     written_paths = {}
+    contentless_paths = {}
     for container in own:
         volume_names.update(mount.name for mount in container.mounts if mount.type == "volume")
-        changes = run_docker("diff", container.id).splitlines()  # such as `A /tmp/file`
-        written_paths[container.id] = [change[2:] for change in changes if not change.startswith("D")]
+        written_paths[container.id] = list_written_paths(container.id)
+        contentless_paths[container.id] = _find_contentless_paths(container, written_paths[container.id])
     real_paths: dict[str, str] = {}
     for container in containers:
         real_paths |= {mount.source: os.path.realpath(mount.source) for mount in container.mounts if mount.source}
@@ -79,7 +81,13 @@ def survey_project(project: str, containers: Sequence[docker.Container]) -> Surv
         written_paths=written_paths,
         host_named_paths={container.id: find_host_named_path(container) for container in own},
         real_paths=real_paths,
+        contentless_paths=contentless_paths,
     )
+
+
+def list_written_paths(container_id: str) -> list[str]:
+    """Return the paths that a container has added, changed or deleted outside its mounts, with their directories."""
+    return [change[2:] for change in run_docker("diff", container_id).splitlines()]  # such as `A /tmp/file`
 
 
 def find_host_named_path(container: docker.Container) -> str:
@@ -99,6 +107,17 @@ def stop_containers(containers: Sequence[docker.Container]) -> None:
     """Stop containers at the same time, each with its own signal and grace period."""
     grace_s = max(container.config.stop_timeout or 0 for container in containers)
     run_docker("stop", *(container.id for container in containers), timeout_s=COMMAND_TIMEOUT_S + grace_s)
+
+
+def _find_contentless_paths(container: docker.Container, paths: Sequence[str]) -> set[str]:
+    """Return the paths that are neither files nor links in a running container. Any other path may have content."""
+    contentless_paths = set()
+    for path in paths if container.state.pid else ():
+        with suppress(OSError):
+            mode = os.lstat(f"/proc/{container.state.pid}/root{path}").st_mode
+            if not (stat.S_ISREG(mode) or stat.S_ISLNK(mode)):
+                contentless_paths.add(path)
+    return contentless_paths
 
 
 def _inspect(kind: str, names: Collection[str], result: type[list[T]]) -> list[T]:

@@ -20,6 +20,7 @@ from swarmlet.features.adoption.commands.journal import Journal, OriginalContain
 from swarmlet.features.adoption.commands.project import Project, examine_project
 from swarmlet.features.adoption.commands.recovery import wait_for_free_ports
 from swarmlet.features.adoption.core import docker
+from swarmlet.features.adoption.core.planning import is_temporary, select_own_files
 from swarmlet.features.adoption.endpoints import PULL_TO_HOST, HostPullRequest, HostView
 from swarmlet.features.deployments.commands.build_log import BuildLog
 from swarmlet.features.deployments.commands.deploy import watch_deployment
@@ -74,7 +75,7 @@ class Takeover:
         """Adopt the project. Raises `SwarmletError` or `OSError`, and leaves it to the caller to undo its steps."""
         say = self._progress.update
         self._store_images()
-        self._copier.create_volumes(self._project.plan.copies)
+        self._copier.create_volumes(self._project.plan)
         self._admit()
         say("copying the data while Docker serves")
         self._copy_until_quick()
@@ -89,6 +90,7 @@ class Takeover:
             with heartbeat("Docker is stopping its containers"):
                 engine.stop_containers(wave)
         stopped_starts = self._read_starts()
+        self._require_no_new_own_files()
         say("copying the rest")
         self._copier.copy(is_final=True)
         self._disable_restarts()
@@ -156,8 +158,24 @@ class Takeover:
         self._project = examine_project(self._client)
         plan = self._project.plan
         has_same_containers = list(map(_describe_original, plan.containers)) == self._journal.containers
-        if plan.problems or not has_same_containers or (plan.copies, plan.images) != (earlier.copies, earlier.images):
+        has_same_content = (plan.copies, plan.images) == (earlier.copies, earlier.images)
+        new_risks = {risk.id for risk in plan.risks} - {risk.id for risk in earlier.risks}
+        if plan.problems or new_risks or not (has_same_containers and has_same_content):
             raise ActionFailed("Changed", "the project has changed during the copy: run 'swarmlet adopt' again")
+
+    def _require_no_new_own_files(self) -> None:
+        """Raise `ActionFailed` if a container has saved files outside its volumes as it stopped, and none was known."""
+        project = self._project
+        accepted_subjects = {risk.subject for risk in project.plan.risks}
+        for container in project.plan.containers:
+            is_adopted = container.service in project.parsed.services
+            if not is_adopted or f"{project.stack}.{container.service}" in accepted_subjects:
+                continue
+            paths = select_own_files(container, engine.list_written_paths(container.id))
+            paths.difference_update(project.survey.written_paths[container.id])
+            if new_paths := sorted(path for path in paths if not is_temporary(path)):
+                cause = f"{container.name} has written {new_paths[0]} outside its volumes as it stopped"
+                raise ActionFailed("Changed", f"{cause}: run 'swarmlet adopt' again")
 
     def _read_starts(self) -> dict[str, str]:
         """Return when each of the project's containers last started. Raises `ActionFailed` if one is running."""
@@ -212,7 +230,7 @@ def _build_request(
     request.digests = dict(digests)
     request.vacated_ports = sorted({port.number for port in project.plan.ports})
     # The cluster learns of an image's VOLUME only from its first task. Until then, the copy looks like abandoned data.
-    anonymous_names = sorted(copy.volume for copy in project.plan.copies if "~" in copy.volume)
+    anonymous_names = sorted(copy.volume for copy in project.plan.copies if copy.is_anonymous)
     request.accepted_risks = [f"{RiskKind.DETACHES_DATA}:{name}" for name in anonymous_names]
     request.based_on = 0
     request.snapshot = False  # Docker's data is the state to return to

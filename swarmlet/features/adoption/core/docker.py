@@ -81,6 +81,7 @@ class State(_Record, frozen=True):
 
     running: bool
     started_at: str = ""
+    pid: int = 0
     health: Health | None = None
 
 

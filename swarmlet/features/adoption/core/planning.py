@@ -1,11 +1,12 @@
 """Compare a project's files with its containers under Docker, and plan what an adoption takes over.
 
 The stack is made from the files, but gets the containers' images and data. The two must therefore agree, and whatever
-differs is a problem that refuses the adoption. What differs under swarmlet in any case is a note. Messages name
-variables but never their values.
+differs is a problem that refuses the adoption. Data that would stay behind is a risk, which the user must accept. What
+else differs under swarmlet is a note. Messages name variables but never their values.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from graphlib import TopologicalSorter
 from itertools import permutations
 from pathlib import PurePosixPath
@@ -16,6 +17,8 @@ from msgspec import Struct
 from swarmlet.compose import ParsedStack
 from swarmlet.features.adoption.core import docker
 from swarmlet.model.bundles import PathKind
+from swarmlet.model.deployments import Risk, RiskKind
+from swarmlet.model.host_names import replica_host_name
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import is_pushed
 from swarmlet.model.quantities import format_name_list
@@ -25,10 +28,13 @@ from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, Volu
 from swarmlet.model.volume_claims import host_path_of, path_label
 
 NAMES_SHOWN_MAX = 5
+RISK_NAMES_SHOWN_MAX = 20
 TEMPORARY_DIRECTORIES = ("/tmp", "/run", "/var/run", "/var/tmp", "/var/cache", "/var/log")  # nosec B108
-"""Files in these directories are named last. They are counted like any other."""
+"""No program expects its files in these directories to last."""
+BYTECODE_DIRECTORY = "__pycache__"
 DOCKER_INIT_PATHS = ("/sbin/docker-init", "/usr/sbin/docker-init")
 HTTP_PORTS = (80, 443)
+COPY_EFFECT = "The services get a read-only copy, which changes only with a deploy."
 APPLY_OR_UNDO = "Undo the edit, or apply it with 'docker compose up -d'."
 
 
@@ -42,11 +48,13 @@ class Survey(Struct, frozen=True):
     volumes: Mapping[str, docker.Volume]
     """The project's volumes, by name."""
     written_paths: Mapping[str, Sequence[str]]
-    """The paths that `docker diff` shows as added or changed, by the id of each of the project's containers."""
+    """The paths that `docker diff` shows, by the id of each of the project's containers."""
     host_named_paths: Mapping[str, str]
     """By the same ids: a path in the container's data that is named after its host name, or an empty string."""
     real_paths: Mapping[str, str]
     """The source of each mount of a container, without symbolic links."""
+    contentless_paths: Mapping[str, Collection[str]] = {}
+    """By container id: the written paths that are known to be directories, sockets or pipes."""
 
     def resolve(self, path: str) -> PurePosixPath:
         """Return a mounted path of the host without symbolic links."""
@@ -58,6 +66,7 @@ class Copy(Struct, frozen=True, order=True):
 
     volume: str
     source: str
+    is_anonymous: bool = False
 
 
 class Port(Struct, frozen=True, order=True):
@@ -77,7 +86,10 @@ class Plan(Struct):
     """The id of the image to take from Docker, by service."""
     copies: set[Copy] = set()
     ports: set[Port] = set()
+    host_names: dict[str, dict[str, str]] = {}
+    """By volume, its `Volume.host_names`."""
     notes: list[str] = []
+    risks: list[Risk] = []
     problems: list[str] = []
 
     @property
@@ -114,7 +126,7 @@ def plan_adoption(parsed: ParsedStack, folder: str, survey: Survey) -> Plan:
     for name, spec in parsed.services.items():
         replicas = [container for container in own if container.service == name]
         _ServicePlanner(plan, parsed, folder, survey, spec).run(replicas)
-    _check_relative_paths(plan, parsed)
+    _check_relative_paths(plan, parsed, folder)
     _check_sources(plan, parsed, survey)
     _check_docker_socket(plan)
     _check_neighbours(plan, parsed.name, survey)
@@ -143,6 +155,23 @@ def list_placement_problems(parsed: ParsedStack, plan: Plan, node: str) -> list[
     return problems
 
 
+def select_own_files(container: docker.Container, written_paths: Collection[str]) -> set[str]:
+    """Return the paths of `docker diff` that the container's programs have changed."""
+    mount_points = {normpath(mount.destination) for mount in container.mounts}
+    mount_points.update(DOCKER_INIT_PATHS)
+    # Docker also lists the directories that lead to a changed file or to a mount point.
+    directories: set[str] = set()
+    for path in mount_points.union(written_paths):
+        directories.update(map(str, PurePosixPath(path).parents))
+    return set(written_paths) - directories - mount_points
+
+
+def is_temporary(path: str) -> bool:
+    """Return whether a path in a container is one that programs use for files they can do without."""
+    pure_path = PurePosixPath(path)
+    return BYTECODE_DIRECTORY in pure_path.parts or any(map(pure_path.is_relative_to, TEMPORARY_DIRECTORIES))
+
+
 class _ServicePlanner:
     """Adds one service to a plan."""
 
@@ -153,6 +182,8 @@ class _ServicePlanner:
         self._survey = survey
         self._spec = spec
         self._template = spec.template
+        self._lasting_files: dict[str, list[str]] = {}
+        """The files outside volumes that are not temporary, by the name of their container."""
 
     def run(self, replicas: Sequence[docker.Container]) -> None:
         """Compare the service with its containers, and add their image, data and ports."""
@@ -172,7 +203,8 @@ class _ServicePlanner:
             self._add_mounts(container, slot)
             self._add_ports(container)
             self._check_host_name(container, is_only_replica=len(replicas) == 1)
-            self._note_written_files(container)
+            self._check_written_files(container)
+        self._hold_lasting_files()
 
     def _refuse(self, text: str) -> None:
         self._plan.problems.append(f"{self._spec.name} {text}")
@@ -220,17 +252,21 @@ class _ServicePlanner:
                 yield f"the variable {name}"
 
     def _check_host_name(self, container: docker.Container, *, is_only_replica: bool) -> None:
-        """Refuse a new host name for a program that would then start empty beside its data."""
+        """Require the files to name the host name of a program that visibly depends on it.
+
+        Its volumes keep the name anyway (`_add_copy`), but host paths, clones and restored backups do not.
+        """
         options = self._template.options
         host_name = container.config.hostname
         path = self._survey.host_named_paths.get(container.id)
         if not path or options.hostname == host_name or Namespace.UTS in options.host_namespaces:
             return
-        cause = f"would get another host name, and may then ignore {path}."
+        cause = f"may ignore {path} under another host name."
+        is_copied = any(PurePosixPath(path).is_relative_to(copy.source) for copy in self._plan.copies)
         if is_only_replica:
             self._refuse(f"{cause} Add 'hostname: \"{host_name}\"' to it. Docker need not restart it.")
-        else:
-            self._note(cause)  # the files cannot give each replica its old name
+        elif options.hostname or not is_copied:  # the files cannot give each replica its old name
+            self._refuse(f"{cause} Make each replica a service of its own, with its present hostname.")
 
     def _add_ports(self, container: docker.Container) -> None:
         actual = set()
@@ -261,7 +297,7 @@ class _ServicePlanner:
                 source = normpath(join(self._folder, relative[target].path))
                 is_same = self._find_host_path(actual, target) == source
                 if is_same and relative[target].volume:
-                    self._plan.copies.add(Copy(relative[target].volume, source))
+                    self._add_copy(Copy(relative[target].volume, source), container, slot)
             elif target not in actual:
                 is_same = declared[target].kind is MountKind.TMPFS
             elif actual[target].type == "volume":
@@ -305,27 +341,49 @@ class _ServicePlanner:
         elif declared is not None and declared.source:
             if slot > 1 and spec.volume_mode is VolumeMode.PER_REPLICA:
                 self._refuse(f"shares {actual.name} among its replicas. Set x-swarmlet.volume_mode to shared.")
-            self._plan.copies.add(Copy(declared.source, actual.source))
+            self._add_copy(Copy(declared.source, actual.source), container, slot)
         elif spec.pin_to_data and spec.job is None:
             suffix = f"~{slot}" if slot > 1 else ""
             name = f"{self._parsed.name}.{spec.name}~{path_label(target)}{suffix}"
-            self._plan.copies.add(Copy(name, actual.source))
+            self._add_copy(Copy(name, actual.source, is_anonymous=True), container, slot)
         else:
             self._note(f"starts with an empty {target}, because the files declare its anonymous volumes disposable.")
         return True
 
-    def _note_written_files(self, container: docker.Container) -> None:
-        """Name the files that a container has written outside its mounts."""
+    def _add_copy(self, copy: Copy, container: docker.Container, slot: int) -> None:
+        """Plan a copy, and let the replica keep its host name, on which the content of any file may depend."""
+        self._plan.copies.add(copy)
+        if container.config.hostname and not self._template.options.hostname:
+            host_names = self._plan.host_names.setdefault(copy.volume, {})
+            host_names[replica_host_name(self._spec.name, slot, "")] = container.config.hostname
+
+    def _check_written_files(self, container: docker.Container) -> None:
+        """Collect the files that a container has changed outside its mounts, and name the temporary ones."""
         paths = set(self._survey.written_paths.get(container.id, ()))
-        mount_points = {normpath(mount.destination) for mount in container.mounts}
-        mount_points.update(DOCKER_INIT_PATHS, (normpath(mount.target) for mount in self._template.mounts))
-        # Docker also lists the directories that lead to a changed file or to a mount point.
-        directories: set[str] = set()
-        for path in paths | mount_points:
-            directories.update(map(str, PurePosixPath(path).parents))
-        files = sorted(paths - directories - mount_points, key=lambda path: (_is_temporary(path), path))
-        if files:
-            self._note(f"has files outside its volumes, which stay in Docker's container: {_format_names(files)}.")
+        files = select_own_files(container, paths) - {normpath(mount.target) for mount in self._template.mounts}
+        files.difference_update(self._survey.contentless_paths.get(container.id, ()))
+        if temporary_files := sorted(filter(is_temporary, files)):
+            self._note(f"has temporary files and logs, which stay in Docker: {_format_names(temporary_files)}.")
+        if lasting_files := sorted(files.difference(temporary_files)):
+            self._lasting_files[container.name] = lasting_files
+
+    def _hold_lasting_files(self) -> None:
+        """Add a risk if the service would start without files that it has written outside its volumes.
+
+        Copying them into the new container would only postpone their loss to the first build, update or move.
+        """
+        if not self._lasting_files:
+            return
+        files = sorted(set[str]().union(*self._lasting_files.values()))
+        container_name = min(self._lasting_files)
+        example = shlex.quote(f"{container_name}:{self._lasting_files[container_name][0]}")
+        text = (
+            f"{self._spec.name} starts WITHOUT ITS CHANGES outside its volumes, which stay in Docker's container: "
+            f"{format_name_list(files, RISK_NAMES_SHOWN_MAX)}. To keep one, copy it out as with 'docker cp {example} "
+            ".', mount it or its directory, and run 'docker compose up -d'"
+        )
+        subject = f"{self._parsed.name}.{self._spec.name}"
+        self._plan.risks.append(Risk(kind=RiskKind.DETACHES_DATA, subject=subject, text=text))
 
 
 def _report_orphan(plan: Plan, parsed: ParsedStack, container: docker.Container) -> None:
@@ -339,16 +397,27 @@ def _report_orphan(plan: Plan, parsed: ParsedStack, container: docker.Container)
         plan.problems.append(f"{service} runs, but the files lack it. Run 'docker stop {container.name}'.")
 
 
-def _check_relative_paths(plan: Plan, parsed: ParsedStack) -> None:
-    """Report the relative paths that a deploy treats differently than Docker."""
+def _check_relative_paths(plan: Plan, parsed: ParsedStack, folder: str) -> None:
+    """Report every path that the host and the services share under Docker, and of which they get a copy instead."""
     for path in parsed.relative_paths.values():
         name = path.request.path
-        if path.bundle.problem:
-            plan.notes.append(f"{name} {path.bundle.problem}, so later deploys will not send changes in it.")
         # A service can stay healthy while it fails every write to a database file or to its certificates.
         if path.kind is PathKind.FILE and path.is_guessed:
             remedy = "Add ':ro' to its mount, or if it is written, mount a directory around it."
             plan.problems.append(f"{name} would become read-only. {remedy}")
+        elif path.request.is_seed:
+            effect = "It becomes the services' own volume, to which a deploy delivers only files that Git has."
+            plan.notes.append(_describe_unshared(name, effect, "fills, edits or reads", folder))
+        else:
+            plan.notes.append(_describe_unshared(name, COPY_EFFECT, "updates", folder))
+    # Compose mounts the files of secrets and configs from the host too.
+    for name in sorted({source.file for source in parsed.content_sources.values() if source.file}):
+        plan.notes.append(_describe_unshared(name, COPY_EFFECT, "updates", folder))
+
+
+def _describe_unshared(name: str, effect: str, host_action: str, folder: str) -> str:
+    remedy = f"If something on the host {host_action} it, mount it by its absolute path {normpath(join(folder, name))}."
+    return f"{name} is NO LONGER SHARED with the host. {effect} {remedy}"
 
 
 def _check_sources(plan: Plan, parsed: ParsedStack, survey: Survey) -> None:
@@ -404,10 +473,6 @@ def _check_neighbours(plan: Plan, stack: str, survey: Survey) -> None:
                     plan.problems.append(f"{other.name} also uses {copy.source}. Run 'docker stop {other.name}'.")
                 elif mount.source and source.is_relative_to(path):
                     plan.notes.append(f"{other.name} mounts {path}, where it will see only Docker's old data.")
-
-
-def _is_temporary(path: str) -> bool:
-    return any(map(PurePosixPath(path).is_relative_to, TEMPORARY_DIRECTORIES))
 
 
 def _format_names(names: Iterable[str]) -> str:

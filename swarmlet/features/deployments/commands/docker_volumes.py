@@ -2,14 +2,15 @@
 
 import os
 import re
-import shutil
 import subprocess  # nosec B404 # runs docker, without a shell
 import sys
-from collections.abc import Collection, Iterable
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.api.relay import SYSTEM_SOCKET
 from swarmlet.client import ApiClient
 from swarmlet.compose import ComposeInputs, check_stack
 from swarmlet.errors import ActionFailed
@@ -36,21 +37,32 @@ PATH_VALUE = r"""["]?[\s:=]+(?:["']/(?P<quoted>[^"']+)|/(?P<bare>[^\s"']+))"""
 """Matches the absolute path after both a JSON key and an option, also in a file with a syntax error."""
 
 
+class Search(NamedTuple):
+    """The result of looking for volumes of Docker."""
+
+    names: set[str]
+    """The volumes that exist."""
+    obstacle: str = ""
+    """Why others may exist too."""
+
+
 def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, accepted: Collection[str]) -> None:
     """Raise `ActionFailed` if a new stack lacks a volume that this node's Docker has, unless that risk is accepted.
 
-    For a cluster elsewhere it only warns, because the Docker of a laptop usually has development data.
+    A volume counts as Docker's if that cannot be ruled out. On a computer that is no node it only warns, because the
+    Docker of a laptop usually has development data.
     """
-    has_had_docker = shutil.which("docker") or _list_data_roots()
-    if not has_had_docker:
-        return
     names: set[str] = set()
     for spec in check_stack(stack, project).services.values():
         for mount in spec.template.mounts:
             if mount.kind is MountKind.VOLUME and mount.source and not mount.driver_options:
                 names.add(mount.source)
-    if names:
-        names = find_docker_volumes(names)
+    if not names:
+        return
+    search = find_docker_volumes(names)
+    is_on_node = client.addresses[0].socket_path is not None or os.path.exists(SYSTEM_SOCKET)  # noqa: PTH110
+    if not (search.obstacle and is_on_node):
+        names = search.names
     if not names or any(view.name == stack and view.deployment for view in client.call(LIST_STACKS)):
         return
     names -= {volume.name for volume in client.call(LIST_VOLUMES) if volume.lock != ADOPTION_LOCK}
@@ -58,54 +70,84 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
     if not open_names:
         return
 
-    cause = f"{stack} would start without the data that Docker has here in {', '.join(open_names)}"
-    if client.addresses[0].socket_path is None:
-        print(f"warning: {cause}. On a project's server, 'swarmlet adopt' takes it over.", file=sys.stderr)
+    if search.names.issuperset(open_names):
+        cause = f"{stack} would start without the data that Docker has here in {', '.join(open_names)}."
+        remedy = "Run 'swarmlet adopt' to take it over"
+    else:
+        cause = f"Docker may have data for {stack} here in {', '.join(open_names)}, but {search.obstacle}."
+        remedy = "Try again as root while Docker responds"
+    if not is_on_node:
+        print(f"warning: {cause} On a project's server, 'swarmlet adopt' takes it over.", file=sys.stderr)
         return
     options = " ".join(f"--accept-risk {RiskKind.DETACHES_DATA}:{name}" for name in open_names)
-    raise ActionFailed(
-        "DataInDocker", f"{cause}. Run 'swarmlet adopt' to take it over, or 'swarmlet deploy {options}'."
-    )
+    raise ActionFailed("DataInDocker", f"{cause} {remedy}, or 'swarmlet deploy {options}'.")
 
 
-def find_docker_volumes(names: set[str]) -> set[str]:
-    """Return the `names` that are Docker volumes on this host, whether or not the daemon runs."""
+def find_docker_volumes(names: set[str]) -> Search:
+    """Look for Docker volumes with these names on this host, whether or not the daemon runs."""
+    obstacle = ""
     command = ["docker", "volume", "ls", "--quiet"]
-    with suppress(OSError, subprocess.SubprocessError):
+    try:
         listing = subprocess.run(command, capture_output=True, text=True, timeout=DOCKER_TIMEOUT_S, check=True)  # nosec B603
-        return names & set(listing.stdout.split())
+    except subprocess.TimeoutExpired:
+        obstacle = "its daemon does not respond"
+    except (OSError, subprocess.SubprocessError):
+        pass  # people stop or uninstall Docker to free its ports, and its data stays
+    else:
+        # The command may be set to another daemon than the one that has the data, so the disk counts too.
+        return Search(names.intersection(listing.stdout.split()) | _search_disk(names).names)
+    on_disk = _search_disk(names)
+    return Search(on_disk.names, obstacle or on_disk.obstacle)
 
-    # People stop or uninstall Docker to free its ports, and its data stays. Only root can look there, but on a server
-    # only root can reach the agent's socket too.
+
+def _search_disk(names: set[str]) -> Search:
+    """Look into the directories in which Docker has kept data on this host, or was told to."""
+    errors: list[OSError] = []
+    settings_files = _find_paths(DAEMON_SETTINGS, errors)
+    settings_files += _read_path_setting("config-file", settings_files, errors)
+    configured_roots = _read_path_setting("data-root", settings_files, errors)
+
     names_on_disk = set()
-    for data_root in _list_data_roots():
-        for name in names:
-            if os.path.isdir(data_root / "volumes" / name):  # noqa: PTH112 (Path raises without access)
-                names_on_disk.add(name)
-    return names_on_disk
+    for data_root in _find_paths(DEFAULT_DATA_ROOTS, errors) + configured_roots:
+        with _collect(errors):
+            names_on_disk.update(names.intersection(path.name for path in (data_root / "volumes").iterdir()))
+    if errors:
+        return Search(names_on_disk, f"{errors[0].filename} cannot be read ({errors[0].strerror})")
+    return Search(names_on_disk)
 
 
-def _list_data_roots() -> list[Path]:
-    """Return the directories in which Docker has kept data on this host, or was told to."""
-    settings_files = _find_paths(DAEMON_SETTINGS)
-    settings_files += _read_path_setting("config-file", settings_files)
-    return _find_paths(DEFAULT_DATA_ROOTS) + _read_path_setting("data-root", settings_files)
-
-
-def _read_path_setting(name: str, files: Iterable[Path]) -> list[Path]:
-    """Return the paths that the readable `files` give for one of the daemon's settings."""
+def _read_path_setting(name: str, files: Iterable[Path], errors: list[OSError]) -> list[Path]:
+    """Return the paths that `files` give for one of the daemon's settings."""
     paths = []
     for file in files:
-        with suppress(OSError):
+        with _collect(errors):
             for setting in re.finditer(name + PATH_VALUE, file.read_text(errors="replace")):
                 paths.append(ROOT / (setting["quoted"] or setting["bare"]))
     return paths
 
 
-def _find_paths(patterns: Iterable[str]) -> list[Path]:
-    """Return the paths below `ROOT` that match a pattern and that this user can reach."""
+def _find_paths(patterns: Iterable[str], errors: list[OSError]) -> list[Path]:
+    """Return the paths below `ROOT` that may match a pattern. Unlike `glob`, this overlooks no unreadable directory."""
     paths: list[Path] = []
     for pattern in patterns:
-        with suppress(OSError):
-            paths.extend(ROOT.glob(pattern))
+        if "*" not in pattern:
+            paths.append(ROOT / pattern)
+            continue
+        directory, _, rest = pattern.partition("/*")
+        suffix, _, below = rest.partition("/")
+        with _collect(errors):
+            matches = [path for path in sorted((ROOT / directory).iterdir()) if path.name.endswith(suffix)]
+            # Another user's private home has that user's own Docker, whose projects are not this user's.
+            paths += [path / below for path in matches if not below or os.access(path, os.X_OK)]
     return paths
+
+
+@contextmanager
+def _collect(errors: list[OSError]) -> Iterator[None]:
+    """Add an error to `errors`, unless it shows that a path does not exist."""
+    try:
+        yield
+    except (FileNotFoundError, NotADirectoryError):
+        pass
+    except OSError as error:
+        errors.append(error)

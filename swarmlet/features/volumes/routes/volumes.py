@@ -47,6 +47,7 @@ from swarmlet.model.volumes import (
     OperationKind,
     OperationStep,
     RestoreSource,
+    RestoreSourceKind,
     Volume,
     VolumeOperation,
     VolumeOptions,
@@ -290,7 +291,9 @@ def build_new_volume(
         raise web.HTTPForbidden(text=f"the name {name!r} may be another stack's: begin it with '{stack}_'")
     node = resolve_node(inputs, request.node)
     options = VolumeOptions(replicas=request.replicas)
-    return builders.build_create(inputs, name, stack, node=node, options=options, source=source)
+    volume = builders.new_volume(inputs, name, stack, options)
+    volume = volume.model_copy(update={"is_adopted": request.is_adopted, "host_names": request.host_names})
+    return builders.build_restore(inputs, [volume], source or RestoreSource(kind=RestoreSourceKind.EMPTY), node=node)
 
 
 def resolve_node(inputs: ReconcileInput, name: str) -> NodeId:

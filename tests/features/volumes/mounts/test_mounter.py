@@ -277,3 +277,13 @@ async def test_link_below_an_allowed_prefix_is_not_followed(host: Host, tmp_path
 
     await host.until_pending(task, f"{allowed}/link is a symbolic link")
     assert list(outside.iterdir()) == []
+
+
+@pytest.mark.parametrize(("host_names", "expected"), [({"db-1": "0f82"}, "0f82"), ({"web-1": "0f82"}, "db-1")])
+async def test_replica_keeps_its_host_name_from_before_an_adoption(
+    host: Host, host_names: dict[str, str], expected: str
+) -> None:
+    service, task, (volume,) = host.plan("t1", Mount(kind=MountKind.VOLUME, source="shop_data", target="/data"))
+    await host.write(service, task, volume.model_copy(update={"host_names": host_names}))
+
+    assert (await host.until_running(task)).replica_host_name == expected
