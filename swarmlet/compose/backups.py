@@ -30,7 +30,7 @@ from swarmlet.model.backups import (
     Retention,
 )
 
-_DEFAULT_POLICY = BackupPolicy()
+_DEFAULT_POLICY = BackupPolicy(is_hourly=True)
 _DEFAULT_RETENTION = Retention()
 
 
@@ -86,9 +86,8 @@ class RetentionFields(ConvertibleMapping[Retention]):
 class BackupFields(ConvertibleMapping[BackupPolicy]):
     """The keys of a volume's backup policy."""
 
-    model = BackupPolicy
     schedule = key(read_schedule, _DEFAULT_POLICY.schedule)
-    """A cron expression, as for jobs. Default: "@daily"."""
+    """A cron expression, as for jobs. Default: "@daily", with an interim backup every hour."""
     time_zone = key(read_time_zone, _DEFAULT_POLICY.time_zone)
     """The schedule's time zone. Default: UTC."""
     repository = key(_read_repository_name, _DEFAULT_POLICY.repository)
@@ -111,6 +110,10 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
     """
     test_interval_s = key(duration, _DEFAULT_POLICY.test_interval_s, name="test_interval")
     """How often a new backup is restored as a test. Default: 168h."""
+
+    def to_value(self) -> BackupPolicy:
+        """Build the policy."""
+        return self.build_model(BackupPolicy, is_hourly=not self.has_key("schedule"))
 
     def check(self) -> None:
         """Require both commands for a hook, and reject them for other methods."""

@@ -14,8 +14,9 @@ def test_a_policy_is_read_with_its_defaults() -> None:
     def policy(backup: str) -> BackupPolicy | None:
         return parse(a_file_with(backup)).spec.services["web"].volume_options["shop_data"].backup
 
-    assert policy("{}") == policy("true") == BackupPolicy()
-    assert policy("{exclude: ['*.log', /.cache/]}") == BackupPolicy(exclusions=("*.log", "/.cache"))
+    assert policy("{}") == policy("true") == BackupPolicy(is_hourly=True)
+    assert policy("{schedule: '@daily'}") == BackupPolicy()
+    assert policy("{exclude: ['*.log', /.cache/]}") == BackupPolicy(is_hourly=True, exclusions=("*.log", "/.cache"))
     assert policy("{schedule: '@hourly', method: mysql, keep: {last: 24}, test_interval: 24h}") == BackupPolicy(
         schedule="@hourly", method=BackupMethod.MYSQL, keep=Retention(last=24), test_interval_s=86_400
     )

@@ -1,4 +1,4 @@
-"""A stack is backed up as one set across nodes, and by default once the cluster has a destination."""
+"""A stack is backed up as one set across nodes, and by default once the cluster has a place for it."""
 
 import json
 import tarfile
@@ -88,11 +88,42 @@ def test_one_server_goes_from_no_backups_to_a_default_backup(tmp_path: Path) -> 
         shop.cli("backup", "repository", "set", "default", "/srv/backups")
 
         view = wait_for_backup(agent)
-        assert (view["schedule"], view["cluster_state"], view["error"]) == ("@daily", "saved", "")
+        assert (view["schedule"], view["cluster_state"], view["error"]) == ("@hourly", "saved", "")
         assert view["last_test"]["has_started_services"]
         assert download(shop, "data", view["latest"]) == {"days": b"monday\n"}
         assert view["latest"] in shop.cli("backup", "ls", "shop").stdout
         assert "Nothing is backed up" not in shop.cli("status").stdout
+
+
+def test_a_stack_without_any_backup_configuration_survives_the_loss_of_its_node(tmp_path: Path) -> None:
+    with cluster(3, "podman") as lab:
+        lab.use_default_backups()
+        lab.start()
+        shop = Stack(lab, "shop", tmp_path)
+        write_once = "test -e /data/id || busybox head -c 32 /dev/urandom >/data/id; exec sleep 3600"
+        shop.deploy({"app": IDLE | {"command": ["sh", "-c", write_once], "volumes": ["data:/data"]}}, data={})
+        node = lab.agents[0].get("/v1/volumes/shop_data")["node"]
+        (victim,) = (agent for agent in lab.agents if agent.name == node)
+        survivors = [agent for agent in lab.agents if agent is not victim]
+
+        view = wait_for_backup(survivors[0])
+        assert (view["state"], view["schedule"], view["last_test"]["error"]) == ("ok", "@hourly", "")
+        assert view["sets"][-1]["backups"]["shop_data"]["nodes"] != [victim.name]
+        assert "backup" not in survivors[0].cli("status").stdout
+        content = shop.shell("app", "busybox md5sum /data/id")
+
+        victim.lose_host()
+        eventually(
+            "the volume is reported as lost", lambda: "volume shop_data" in output(survivors[0].cli("status")), WITHIN_S
+        )
+        restore = ("restore", "shop", "--at", "now", "--force", "--yes")
+        eventually("the node is given up", lambda: not survivors[0].cli(*restore, "--dry-run", check=False).returncode)
+        survivors[0].cli(*restore, timeout_s=3 * WITHIN_S)
+
+        assert (
+            survivors[0].cli("exec", "shop.app", "--", "busybox", "md5sum", "/data/id").stdout.strip()
+            == content.strip()
+        )
 
 
 def test_a_test_restore_does_not_repeat_a_migration(tmp_path: Path) -> None:

@@ -123,6 +123,7 @@ class Agent:
         """Configuration overrides that apply at every start."""
         self.has_short_observation = True
         self.has_short_node_wait = True
+        self.has_automatic_backups = False
 
     def settings(self, peers: list[str]) -> list[str]:
         """Return the overrides of the file in `configs/`: the lab's paths and addresses."""
@@ -136,6 +137,7 @@ class Agent:
             "scanning.database_url": "",  # labs never contact the internet
             **({"scheduling.observation": SHORT_OBSERVATION} if self.has_short_observation else {}),
             **({"scheduling.replace_after": SHORT_NODE_WAIT} if self.has_short_node_wait else {}),
+            **({} if self.has_automatic_backups else {"backups.automatic": "false"}),
             **self.host.settings(),
             **self.own_settings,
         }
@@ -284,6 +286,11 @@ class Cluster:
         """Wait for a silent node for as long as in production. Call this before `start`."""
         for agent in self.agents:
             agent.has_short_node_wait = False
+
+    def use_default_backups(self) -> None:
+        """Back up every stack to the other nodes unasked, as in production. Call this before `start`."""
+        for agent in self.agents:
+            agent.has_automatic_backups = True
 
     def start(self, *extra: str, timeout_s: float = READY_DEADLINE_S) -> None:
         for agent in self.agents:

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from swarmlet.cluster.transport import EMPTY, Rpc, TrustLevel
 from swarmlet.features.backups.core.results import RunResult
+from swarmlet.features.backups.core.space import NodeSpace
 from swarmlet.model.backups import BackupPolicy, RepositoryAccess
 from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FrozenModel
@@ -71,6 +72,13 @@ class FileResult(Struct, frozen=True):
     value: FileValue
 
 
+class SpaceRequest(Struct, frozen=True):
+    """The leader's request to measure a repository on a node's disk."""
+
+    repository: str
+
+
+SPACE_RPC = Rpc("backup.space", SpaceRequest, NodeSpace, TrustLevel.VOTER, timeout_s=10.0)
 # Any cluster member may make these calls, but only for a volume that it is assigned to back up, restore or convert.
 GRANT_RPC = Rpc("backup.grant", GrantRequest, Grant, TrustLevel.MEMBER, timeout_s=10.0)
 CONVERSION_RPC = Rpc("backup.conversion", GrantRequest, ConversionGrant, TrustLevel.MEMBER, timeout_s=60.0)

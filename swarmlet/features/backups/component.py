@@ -12,7 +12,7 @@ from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Term
-from swarmlet.features.backups.calls import CONVERSION_RPC, GRANT_RPC, REPOSITORY_RPC, RESULT_RPC
+from swarmlet.features.backups.calls import CONVERSION_RPC, GRANT_RPC, REPOSITORY_RPC, RESULT_RPC, SPACE_RPC
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
@@ -21,6 +21,7 @@ from swarmlet.features.volumes.confinement.containers import CopyContainers
 from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.protection.problems import describe_problems
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
+from swarmlet.features.volumes.protection.schedules import has_automatic_backups
 from swarmlet.features.volumes.storage.rsync import Progress
 from swarmlet.model.backups import REPOSITORIES_DIR
 from swarmlet.model.state import ClusterState
@@ -59,6 +60,7 @@ class BackupsComponent(AgentComponent):
         serve(CONVERSION_RPC, lambda caller, request: self._controller.grant_conversion(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
         serve(REPOSITORY_RPC, lambda caller, call: self._server.serve(caller, call))  # noqa: PLW0108
+        serve(SPACE_RPC, lambda _caller, request: self._server.measure(request))
         volumes.restorers.register(RestoreSourceKind.BACKUP, self._restore)
         volumes.restorers.register(RestoreSourceKind.CONVERSION, self._convert)
 
@@ -72,7 +74,7 @@ class BackupsComponent(AgentComponent):
         duty = partial(
             LeaderDuty,
             # `state.unreadable` holds objects from a newer version. With any, this leader's view is incomplete.
-            has_work=lambda state: _are_backups_used(state) and not state.unreadable,
+            has_work=lambda state: _are_backups_needed(state) and not state.unreadable,
             modules=("swarmlet.features.backups.controller", "swarmlet.features.backups.upkeep"),
             delay_s=LEADERSHIP_SETTLE_S,
             pause_s=PAUSE_S,
@@ -176,3 +178,7 @@ class BackupsComponent(AgentComponent):
 def _are_backups_used(state: ClusterState) -> bool:
     is_recorded = bool(records_of(state) or repositories_of(state))
     return is_recorded or any(stored.value.options.backup for stored in state.volumes.values())
+
+
+def _are_backups_needed(state: ClusterState) -> bool:
+    return _are_backups_used(state) or (bool(state.volumes) and has_automatic_backups(state))

@@ -23,12 +23,14 @@ from swarmlet.features.backups.core.access import (
     find_assigned_restore,
     find_assigned_run,
 )
+from swarmlet.features.backups.core.automatic import wants_default_repository
 from swarmlet.features.backups.core.methods import BackupFailed, policy_of, require_writer
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.core.restore_tests import build_test_result, select_next_test
 from swarmlet.features.backups.core.results import RunResult, build_result
 from swarmlet.features.backups.core.saved_states import find_save_time, has_unnoticed_changes, summarize_changes
-from swarmlet.features.backups.core.scheduler import plan_backups, wants_default_repository
+from swarmlet.features.backups.core.scheduler import plan_backups
+from swarmlet.features.backups.disk_share import SpaceSurvey
 from swarmlet.features.backups.keys import build_repository, decrypt_access, new_password
 from swarmlet.features.backups.repositories import derive_access, open_repository, save_images, save_state
 from swarmlet.features.backups.stack_copies import StackCopier
@@ -106,6 +108,7 @@ class BackupController:
         self._images = images
         self._clocks = clocks
         self._outbound = outbound
+        self._survey = SpaceSurvey(network)
 
     async def grant(self, caller: NodeId, request: GrantRequest) -> Grant:
         """Give a node a volume's credentials, if the committed state assigns it a backup or restore of that volume."""
@@ -216,9 +219,13 @@ class BackupController:
         state = self._state
         if wants_default_repository(state):
             access = RepositoryAccess(url=NODES_URL, password=new_password())
-            creation = await build_repository(state, self._vault, DEFAULT_REPOSITORY, access)
+            creation = await build_repository(state, self._vault, DEFAULT_REPOSITORY, access, is_automatic=True)
             return StepResult([creation])
-        plan = plan_backups(self._inputs())
+        inputs = self._inputs()
+        plan = plan_backups(inputs)
+        if plan.needs_spaces:
+            # Plan on the same state, since a newer one may have deleted backups that the measurements still count.
+            plan = plan_backups(inputs, await self._survey.measure(inputs))
         return StepResult(plan.transactions, plan.wake_at, faults=plan.faults)
 
     async def start_test(self, term: Term) -> StepResult:

@@ -5,12 +5,13 @@ import secrets
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.backups.core.access import derive_password_id
+from swarmlet.features.backups.core.automatic import build_retirement
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import BackupRepository, RepositoryAccess
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import Transaction, build_write, merge_all
 
 
 def new_password() -> str:
@@ -30,16 +31,23 @@ async def build_repository(
     password_id = await asyncio.to_thread(derive_password_id, access.password, name)
     data_key, encrypt = vault.prepare_encryption(state)
     stored = repositories_of(state).get(name)
+    former = stored.value if stored else None
+    steps = [data_key]
+    is_other_location = former is not None and (former.url, former.password_id) != (access.url, password_id)
+    if former and former.is_automatic and not former.former_name and is_other_location:
+        steps.append(build_retirement(state, former))
+        former = None
+
     # Reset `state_failed_at`, so that a failed save of the cluster state is retried at once with the new settings.
-    fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, **flags}
-    fields["password_id"] = password_id
+    fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, "is_automatic": False}
+    fields |= {"password_id": password_id, **flags}
     # Remember the former location, where the existing backups stay if the repository moves to S3 or SFTP.
-    if stored and stored.value.is_on_nodes:
-        fields["url_on_nodes"] = stored.value.url
-    if stored and (stored.value.url, stored.value.password_id) != (access.url, password_id):
+    if former and former.is_on_nodes:
+        fields["url_on_nodes"] = former.url
+    if is_other_location:
         fields["state_saved_at"] = 0.0  # the new location has no saved state yet
-    repository = BackupRepository.model_validate({**dict(stored.value if stored else {}), "name": name, **fields})
-    return build_write(repository, stored, f"set backup repository {name} to {access.url}").merge(data_key)
+    repository = BackupRepository.model_validate({**dict(former or {}), "name": name, **fields})
+    return merge_all([build_write(repository, stored), *steps], f"set backup repository {name} to {access.url}")
 
 
 def find_repository_by_password(

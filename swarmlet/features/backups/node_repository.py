@@ -25,10 +25,14 @@ from msgspec import json
 from swarmlet._util import strict_paths
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.errors import RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.features.backups.calls import REPOSITORY_RPC, Action, FileCall, FileResult, FileValue
-from swarmlet.features.backups.core.access import may_access
+from swarmlet.features.backups.calls import REPOSITORY_RPC, Action, FileCall, FileResult, FileValue, SpaceRequest
+from swarmlet.features.backups.core.access import find_unasked_run, may_access
 from swarmlet.features.backups.core.methods import BackupFailed
+from swarmlet.features.backups.core.requests import require_repository
+from swarmlet.features.backups.core.space import NodeSpace
+from swarmlet.features.backups.disk_share import DiskShare, ShareExhausted
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.backups import NODES_URL
@@ -53,6 +57,19 @@ class RepositoryServer:
     def __init__(self, directory: Path, consensus: Consensus) -> None:
         self._directory = directory
         self._consensus = consensus
+        self._share = DiskShare()
+
+    async def measure(self, request: SpaceRequest) -> NodeSpace:
+        """Return the size of a repository on this node, and the state of its disk."""
+        if request.repository not in repositories_of(self._consensus.replica.state):
+            await self._consensus.read_barrier()
+        repository = require_repository(self._consensus.replica.state, request.repository).value
+        usual = self._directory / repository.name
+        try:
+            directory = await asyncio.to_thread(choose_directory, usual, repository.password_id, "list")
+            return await asyncio.to_thread(self._share.measure, directory)
+        except OSError as error:
+            raise BackupFailed(f"{usual}: {error.strerror or error}") from None
 
     async def serve(self, caller: NodeId, call: FileCall) -> FileResult:
         """Authorize and carry out one call."""
@@ -67,7 +84,7 @@ class RepositoryServer:
         has_moved = not repository.is_on_nodes and repository.url_on_nodes
         url = repository.url_on_nodes if has_moved else repository.url
         # The URL is either `NODES_URL`, for this node's own directory, or the path of a directory.
-        directory = self._directory / call.repository if url == NODES_URL else Path(url)
+        directory = self._directory / (repository.former_name or repository.name) if url == NODES_URL else Path(url)
         try:
             if url == NODES_URL:
                 directory = await asyncio.to_thread(choose_directory, directory, repository.password_id, call.action)
@@ -75,6 +92,10 @@ class RepositoryServer:
                 is_directory = url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
                 if not is_directory:
                     raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
+            # Locks and indexes are always taken, since deleting backups needs them.
+            adds_data = call.action == "write" and call.file.startswith("data/")
+            if adds_data and (run := find_unasked_run(self._consensus.replica.state, call.repository, call.path)):
+                await asyncio.to_thread(self._share.admit, directory, call.path, run.id, len(call.content))
             return FileResult(await asyncio.to_thread(apply_file_call, directory, call))
         except OSError as error:
             raise BackupFailed(f"{directory}: {error.strerror or error}") from None
@@ -186,6 +207,7 @@ class _Bridge:
         self._location = (repository, path)
         self.token = secrets.token_hex(16)
         self.last_error = ""
+        self.has_exhausted_share = False
 
     async def check_node(self) -> None:
         """Fail at once if the node cannot be reached, where restic would retry for minutes."""
@@ -202,6 +224,7 @@ class _Bridge:
             return web.Response(status=400)
         except SwarmletError as error:
             self.last_error = str(error)
+            self.has_exhausted_share |= isinstance(error, RemoteError) and error.code == ShareExhausted.__name__
             if request.transport is not None:
                 request.transport.abort()  # an error status may be too late, since the response may have begun
             return web.Response(status=502)
@@ -270,7 +293,8 @@ async def open_bridge(network: PeerNetwork, node: NodeId, repository: str, path:
         yield f"rest:http://restic:{bridge.token}@127.0.0.1:{runner.addresses[0][1]}/"
     except SwarmletError:
         if bridge.last_error:
-            raise BackupFailed(f"the node that stores the backups: {bridge.last_error}") from None
+            error_class = ShareExhausted if bridge.has_exhausted_share else BackupFailed
+            raise error_class(f"the node that stores the backups: {bridge.last_error}") from None
         raise
     finally:
         await runner.cleanup()

@@ -81,7 +81,8 @@ async def derive_access(access: RepositoryAccess, record: VolumeBackups) -> Repo
 
 def format_backup_tag(backup: Backup) -> str:
     """Return the tag from which `list_backups` rebuilds a backup's record."""
-    fields = backup.model_dump_json(exclude={"repository", "copies", "test"})
+    # Without its defaults, an older release can read a backup that uses nothing new.
+    fields = backup.model_dump_json(exclude={"repository", "copies", "test"}, exclude_defaults=True)
     return f"{RECORD_TAG}={urlsafe_b64encode(fields.encode()).decode()}"
 
 

@@ -73,6 +73,15 @@ class RepositoryNotFound(BackupFailed):
     """restic has found no repository. It reports the same error if it cannot reach the storage."""
 
 
+class RepositoryLocked(BackupFailed):
+    """Another host holds a lock, which ends by itself unless that host still uses the repository."""
+
+
+class _Lock(NamedTuple):
+    host: str
+    is_exclusive: bool
+
+
 class Snapshot(NamedTuple):
     """A restic snapshot."""
 
@@ -130,12 +139,16 @@ class Restic:
             await self.run("init")  # safe even if the storage was only unreachable: it refuses to overwrite
             return []
 
-    async def prepare(self) -> None:
-        """Create the repository if it is new, and remove the locks that interrupted runs have left."""
+    async def prepare(self, *, is_exclusive: bool = True) -> None:
+        """Create the repository if it is new, and remove the locks that interrupted runs have left.
+
+        Without `is_exclusive` the caller only adds data, which the lock of another host's backup does not prevent. A
+        move or a failover leaves such a lock behind.
+        """
         locks = await self.ensure_exists()
         if locks:
             await self.run("unlock")  # removes the locks that were not refreshed for 30 minutes
-            await self._remove_own_locks()
+            await self._remove_own_locks(is_exclusive=is_exclusive)
 
     async def list_snapshots(self) -> list[Snapshot]:
         """List all snapshots, including incomplete ones, oldest first."""
@@ -196,7 +209,8 @@ class Restic:
 
     async def mark_complete(self, snapshot: str, *tags: str) -> None:
         """Tag a snapshot as a finished backup. restic gives a snapshot a new id when its tags change."""
-        await self.run("tag", *(f"--add={tag}" for tag in (COMPLETE, *tags)), snapshot)
+        # restic would ask for an exclusive lock, although only this run knows the snapshot.
+        await self.run("tag", "--no-lock", *(f"--add={tag}" for tag in (COMPLETE, *tags)), snapshot)
 
     async def copy_from(self, source: "Restic", snapshot: str) -> None:
         """Copy a snapshot with its tags from another repository on a node. The copy gets a new id.
@@ -227,6 +241,13 @@ class Restic:
         except BackupFailed:
             # Repacking needs free space. In a full repository, delete only the packs that are entirely unused.
             await self.run("prune", "--quiet", "--max-repack-size=0", timeout_s=LONG_TIMEOUT_S)
+
+    async def delete_incomplete(self) -> None:
+        """Delete the snapshots and the data of unfinished backups, without needing any free space."""
+        await self.prepare()
+        if ids := [snapshot.id for snapshot in await self.list_snapshots() if COMPLETE not in snapshot.tags]:
+            await self.run("forget", "--quiet", *ids, timeout_s=LONG_TIMEOUT_S)
+        await self.run("prune", "--quiet", "--max-repack-size=0", timeout_s=LONG_TIMEOUT_S)
 
     async def run(self, *arguments: str, timeout_s: float = QUICK_TIMEOUT_S) -> bytes:
         """Run a command that takes no input, and return its output."""
@@ -261,35 +282,38 @@ class Restic:
     async def _list_locks(self) -> list[str]:
         return (await self.run("list", "locks", "--no-lock", "--quiet")).decode().split()
 
-    async def _remove_own_locks(self) -> None:
-        """Remove the locks that this host's interrupted runs have left. Raises if another host holds a lock.
+    async def _remove_own_locks(self, *, is_exclusive: bool) -> None:
+        """Remove the locks that this host's interrupted runs have left. Raises if another host's lock is in the way.
 
         restic detects stale locks by process id, which is meaningless across reboots and PID namespaces.
         """
-        locks = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
+        ids = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
         # On S3 or SFTP, an earlier run may still be writing from another host, so each lock's host is checked.
         # A node that stores a repository (`rest:`) rejects writes from earlier runs, so all its locks are stale.
         is_stored_by_node = self._access.url.startswith("rest:")
-        if not is_stored_by_node:
-            for lock in locks:
-                host = await self._read_lock_host(lock)
-                if host not in (None, socket.gethostname()):
-                    raise BackupFailed(
-                        f"host {host} has locked the repository; an abandoned lock ends after 30 minutes"
-                    )
-        if locks:
+        locks = [] if is_stored_by_node else [await self._read_lock(id_) for id_ in ids]
+        other_hosts = {lock.host for lock in locks if lock} - {socket.gethostname()}
+        if other_hosts:
+            # restic can only remove all locks at once, and refuses to work beside a damaged one.
+            if is_exclusive or any(lock is None or lock.is_exclusive for lock in locks):
+                host = min(other_hosts)
+                raise RepositoryLocked(
+                    f"host {host} has locked the repository; an abandoned lock ends after 30 minutes"
+                )
+        elif ids:
             await self.run("unlock", "--remove-all")
 
-    async def _read_lock_host(self, lock: str) -> str | None:
-        """Return the host that holds a lock, or None if its file is damaged, as after a power cut at the storage."""
+    async def _read_lock(self, id_: str) -> _Lock | None:
+        """Return a lock, or None if its file is damaged, as after a power cut at the storage."""
         try:
-            output = await self.run("cat", "lock", "--no-lock", "--quiet", lock)
+            output = await self.run("cat", "lock", "--no-lock", "--quiet", id_)
         except BackupFailed as error:
             # restic never removes such a lock by itself. After any other error, the lock may be in use.
             if DAMAGED_FILE in str(error):
                 return None
             raise
-        return str(json.loads(output).get("hostname"))
+        fields = json.loads(output)
+        return _Lock(str(fields.get("hostname")), bool(fields.get("exclusive")))
 
     def _build_sandbox_prefix(self) -> list[str]:
         """Return the command prefix that restricts restic's privileges, and kills restic if the agent dies."""

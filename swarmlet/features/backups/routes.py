@@ -270,12 +270,14 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         if stored is None and len(repositories_of(state)) >= REPOSITORIES_MAX:
             raise refuse(name, f"there are {REPOSITORIES_MAX} repositories already: remove one")
 
+        if stored and stored.value.former_name:
+            raise refuse(name, f"repository {name} only keeps earlier automatic backups: use another name")
         if requested.url == NODES_URL and not can_store_on_nodes(state):
             raise refuse(name, "the cluster has no other node to keep backups: choose S3, SFTP or a second disk")
 
         # A repository that holds backups must keep its password. Its URL may change only to S3 or SFTP, and the backups
-        # are then assumed to have been moved there.
-        holds_backups = bool(stored and has_backups(state, name))
+        # are then assumed to have been moved there. The automatic repository takes its backups to another name instead.
+        holds_backups = bool(stored and not stored.value.is_automatic and has_backups(state, name))
         if holds_backups:
             password_id = await asyncio.to_thread(derive_password_id, requested.password or former_password, name)
             if stored and password_id != stored.value.password_id:

@@ -12,7 +12,7 @@ from swarmlet.features.backups.core.listings import Location, list_locations, me
 from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.keys import decrypt_access
 from swarmlet.features.backups.repositories import list_backups, open_volume_repository
-from swarmlet.features.backups.restic import COMPLETE, RepositoryNotFound, Restic
+from swarmlet.features.backups.restic import COMPLETE, RepositoryLocked, RepositoryNotFound, Restic
 from swarmlet.features.volumes.protection.records import find_backups_in_use, records_of, repositories_of
 from swarmlet.model.backups import ERROR_CHARACTERS_MAX, Backup, VolumeBackups
 from swarmlet.model.ids import StackName
@@ -21,13 +21,14 @@ from swarmlet.model.transaction import Versioned, build_write, merge_all
 from swarmlet.outbound.rules import OutboundRules
 
 CHECK_INTERVAL_S = 900.0
-"""How often a stack's backups are checked."""
-CHECK_INTERVAL_MAX_S = 24 * 3600.0
-CHECK_INTERVAL_BYTES = 5 << 30
-"""Larger backups are checked less often, in proportion to their size."""
+"""How often a stack's backups are listed, which finds a lost one."""
+FULL_CHECK_INTERVAL_S = 24 * 3600.0
+"""How often `restic check` runs too. It downloads all directory trees, and each backup already ends with one."""
 RECHECK_S = 60.0
 """The delay before a new leader's first check, and before the next check after a failed or skipped check."""
 PRUNE_RETRY_S = 600.0
+LOCK_WAIT_S = 3600.0
+"""For how long a prune waits for another host's lock before that is an error. An abandoned one ends sooner."""
 
 
 class RepositoryUpkeep:
@@ -39,19 +40,21 @@ class RepositoryUpkeep:
         self._vault = vault
         self._outbound = outbound
         self._next_check_at: dict[StackName, float] = {}
+        self._full_check_at: dict[StackName, float] = {}
         self._prune_retry_at: dict[str, float] = {}
+        self._locked_since: dict[str, float] = {}
 
     async def check_backups(self) -> StepResult:
         """Verify for each stack whose check is due that its repositories still contain the recorded backups."""
         stacks = {stored.value.stack for stored in records_of(self._state).values() if stored.value.backups}
         # Schedule a first check for each new stack, and forget the stacks that no longer have backups.
         self._next_check_at = {stack: self._next_check_at.get(stack, self._term.now() + RECHECK_S) for stack in stacks}
+        self._full_check_at = {stack: self._full_check_at.get(stack, 0.0) for stack in stacks}
 
         due_stacks = [stack for stack, due_at in self._next_check_at.items() if due_at <= self._term.now()]
         for stack in due_stacks:
             records = []
             is_idle = True
-            size_bytes = 0
             for _, stored in sorted(records_of(self._state).items()):
                 record = stored.value
                 if record.stack != stack:
@@ -59,13 +62,13 @@ class RepositoryUpkeep:
                 records.append(stored)
                 if record.run or record.is_pruning:
                     is_idle = False
-                if record.backups:
-                    size_bytes += record.backups[-1].size_bytes
 
-            # Larger backups are checked less often. A stack with a backup or a prune in progress is retried soon.
-            interval_s = min(CHECK_INTERVAL_S * max(1.0, size_bytes / CHECK_INTERVAL_BYTES), CHECK_INTERVAL_MAX_S)
-            has_passed = is_idle and await self._check(records)
-            self._next_check_at[stack] = self._term.now() + (interval_s if has_passed else RECHECK_S)
+            # A full check stays due until it passes. A stack with a backup or a prune in progress is retried soon.
+            is_full = self._full_check_at[stack] <= self._term.now()
+            has_passed = is_idle and await self._check(records, is_full=is_full)
+            if is_full and has_passed:
+                self._full_check_at[stack] = self._term.now() + FULL_CHECK_INTERVAL_S
+            self._next_check_at[stack] = self._term.now() + (CHECK_INTERVAL_S if has_passed else RECHECK_S)
         return StepResult(wake_at=min(self._next_check_at.values(), default=inf))
 
     async def prune(self) -> StepResult:
@@ -104,7 +107,7 @@ class RepositoryUpkeep:
                 writable_locations.append(location)
         return writable_locations
 
-    async def _check(self, records: Sequence[Versioned[VolumeBackups]]) -> bool:
+    async def _check(self, records: Sequence[Versioned[VolumeBackups]], *, is_full: bool) -> bool:
         """Check a stack's restic repositories, record missing backups and errors, and return whether that succeeded."""
         listings = {}
         errors = dict[str, str]()
@@ -113,7 +116,8 @@ class RepositoryUpkeep:
             for location in self._list_writable_locations(record, record.backups):
                 try:
                     async with self._open(record, location) as restic:
-                        await restic.check()
+                        if is_full:
+                            await restic.check()
                         listings[location] = await list_backups(restic, location.repository, location.node)
                 except SwarmletError as error:
                     # Record the error, unless it concerns a node that stores only older backups. A node that is down
@@ -155,13 +159,20 @@ class RepositoryUpkeep:
                 await self._forget(record, location, backups)
             except SwarmletError as failure:
                 deleted_ids -= {backup.id for backup in backups}
-                error = str(failure)[:ERROR_CHARACTERS_MAX]
                 self._prune_retry_at[record.name] = self._term.now() + PRUNE_RETRY_S
+                if not (isinstance(failure, RepositoryLocked) and self._may_wait_for_lock(record.name)):
+                    error = str(failure)[:ERROR_CHARACTERS_MAX]
+        if len(deleted_ids) == len(record.discarded):
+            self._locked_since.pop(record.name, None)
 
         # If this commit conflicts, `is_pruning` stays set, and the next round repeats the prune.
         if current := records_of(self._state).get(record.name):
             remaining = tuple(backup for backup in current.value.discarded if backup.id not in deleted_ids)
             await self._term.commit(current.build_update(is_pruning=False, discarded=remaining, prune_error=error))
+
+    def _may_wait_for_lock(self, name: str) -> bool:
+        now = self._term.now()
+        return now - self._locked_since.setdefault(name, now) < LOCK_WAIT_S
 
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:
         """Delete backups from one restic repository, and the incomplete snapshots left by interrupted runs."""

@@ -7,7 +7,11 @@ from swarmlet.features.backups.core.methods import list_restored_together
 from swarmlet.features.backups.core.requests import find_backup_obstacle, find_latest_set
 from swarmlet.features.backups.schema import BackupSetView, StackBackupsView, VolumeBackupsView
 from swarmlet.features.volumes.backup_schema import RestoreTestView
-from swarmlet.features.volumes.protection.problems import BackupProblem
+from swarmlet.features.volumes.protection.problems import (
+    BackupProblem,
+    find_obstacle,
+    list_volumes_with_unlogged_tables,
+)
 from swarmlet.features.volumes.protection.records import (
     BackupSet,
     find_latest,
@@ -20,8 +24,9 @@ from swarmlet.features.volumes.protection.records import (
     repositories_of,
 )
 from swarmlet.features.volumes.protection.schedules import (
+    StackSchedule,
     describe_omitted_data,
-    lacks_destination,
+    describe_schedule,
     list_set_volumes,
     policy_of_set,
 )
@@ -40,13 +45,18 @@ def build_stack_view(
     records = list_stack_records(state, stack)
     volumes = list_set_volumes(state, stack, usage)
     policy = policy_of_set(volumes)
+    schedule = StackSchedule(stack, volumes, policy)
     own_problems = [problem for problem in problems if problem.stack == stack]
+    messages = [problem.message for problem in own_problems]
+    if obstacle := find_obstacle(state, schedule):
+        messages.append(obstacle)
 
     # List the data that the newest set lacks: what is never backed up, and the volumes that have joined since.
     newest = find_newest_set(records, volumes) if volumes else None
     uncovered = list(describe_omitted_data(state, usage, stack))
     if newest:
         uncovered += [volume.name for volume in find_left_out(state, newest.id, volumes)]
+        uncovered += [f"the unlogged tables in {name}" for name in list_volumes_with_unlogged_tables(newest)]
 
     complete_ids = {backup_set.id for backup_set in list_sets(records, stack) if backup_set.is_complete}
     sets = []
@@ -64,19 +74,18 @@ def build_stack_view(
         **_list_activities(state, records),
         "removed": sets and not state.volumes_of_stack(stack),
         "overdue": any(problem.is_overdue for problem in own_problems),
-        "failed": own_problems and has_failed,
+        "failed": (own_problems and has_failed) or (newest and obstacle),
         "suspect": own_problems,
         "partial": newest and uncovered,
         "ok": newest,
     }
-    is_scheduled = bool(volumes) and not state.is_copy(stack) and not lacks_destination(state, policy.repository)
     return StackBackupsView(
         stack=stack,
         state=next((name for name, applies in condition_by_state.items() if applies), "none"),
-        schedule=policy.schedule if is_scheduled else "",
+        schedule=describe_schedule(state, schedule),
         repository=policy.repository,
         obstacle=find_backup_obstacle(state, stack, policy.repository, volumes),
-        problem="; ".join(problem.message for problem in own_problems),
+        problem="; ".join(messages),
         volumes=[volume.name for volume in volumes],
         uncovered=uncovered,
         sets=sets,

@@ -24,6 +24,7 @@ from swarmlet.features.backups.calls import GRANT_RPC, RESULT_RPC, Database, Gra
 from swarmlet.features.backups.core.access import find_assigned_restore, volume_path
 from swarmlet.features.backups.core.methods import BackupFailed, policy_of
 from swarmlet.features.backups.core.results import RunParts, RunResult, find_runs
+from swarmlet.features.backups.disk_share import ShareExhausted
 from swarmlet.features.backups.repositories import DUMP_FILE, format_backup_tag, list_backups, open_repository
 from swarmlet.features.backups.restic import LONG_TIMEOUT_S, SHORT_ID_CHARS, Restic, read_summary
 from swarmlet.features.volumes.core.cluster import node_name
@@ -34,6 +35,7 @@ from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.backups import (
     BACKUP_SNAPSHOT_PREFIX,
     ERROR_CHARACTERS_MAX,
+    HOURLY_LEVEL,
     NODES_URL,
     Backup,
     BackupRun,
@@ -166,6 +168,9 @@ class BackupWorker:
         except Exception as error:  # a bug in backups must not stop the agent
             if not isinstance(error, SwarmletError):
                 log.exception("backup_crashed")
+            if isinstance(error, ShareExhausted):
+                for stored, run in parts:
+                    await self._delete_incomplete(stored.value, run, run.repository_nodes[0])
             _, first_run = parts[0]
             result = RunResult(run=first_run.id, error=(str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX])
 
@@ -200,23 +205,33 @@ class BackupWorker:
                     # A backup with fewer copies is better than none.
                     try:
                         async with self._open(record.name, record, run.repository, node) as (target, _):
-                            await target.prepare()
+                            await target.prepare(is_exclusive=False)
                             await target.copy_from(restic, first_snapshot)
                             await target.check()
                             copies[node], ids_on_node = await _find_copy(target, backup, node)
                             listed_ids |= ids_on_node
                     except SwarmletError as error:
                         copy_errors[record.name] = f"on {node_name(self._state, node)}: {error}"[:ERROR_CHARACTERS_MAX]
+                        if isinstance(error, ShareExhausted):
+                            await self._delete_incomplete(record, run, node)
                 backups[record.name] = backup.model_copy(update={"copies": copies})
                 listed_ids_by_volume[record.name] = tuple(sorted(listed_ids))
         _, first_run = parts[0]
         return RunResult(run=first_run.id, backups=backups, listed=listed_ids_by_volume, copy_errors=copy_errors)
 
+    async def _delete_incomplete(self, record: VolumeBackups, run: BackupRun, node: NodeId) -> None:
+        """Delete the data of a backup that did not fit on a node, which would keep other stacks from the room."""
+        try:
+            async with self._open(record.name, record, run.repository, node) as (restic, _):
+                await restic.delete_incomplete()
+        except SwarmletError as error:
+            log.warning("backup_leftovers_not_removed", error=str(error))
+
     async def _store_part(self, session: RepositorySession, name: str, run: BackupRun) -> tuple[str, Backup]:
         """Store one volume of a run, and return the id of its not yet complete restic snapshot and its description."""
         restic, grant = session
         snapshot_details = {}
-        await restic.prepare()
+        await restic.prepare(is_exclusive=False)
         if grant.database:
             snapshot, manifest = await self._store_dump(restic, run, grant.database)
         else:
@@ -233,6 +248,8 @@ class BackupWorker:
             set_id=run.id,
             set_size=run.set_size,
             is_standalone=run.is_standalone,
+            is_interim=run.is_interim,
+            is_unasked=run.is_unasked,
             created_at=run.taken_at or run.started_at,
             method=run.method,
             manifest=manifest,
@@ -262,6 +279,8 @@ class BackupWorker:
         ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
         exclusions = policy_of(require_volume(self._state, name)).exclusions
         manifest = await self._store.compute_manifest(ref, exclusions, snapshot=run.snapshot)
+        if self._state.active_feature_level < HOURLY_LEVEL:  # an older leader would reject the report
+            manifest = manifest.model_copy(update={"unlogged_table_count": 0})
 
         exclude_options = []
         for pattern in exclusions:

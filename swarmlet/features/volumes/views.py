@@ -12,7 +12,7 @@ from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import FaultKind, VolumeFault
 from swarmlet.features.volumes.core.operations import find_origins
 from swarmlet.features.volumes.core.requests import is_prunable
-from swarmlet.features.volumes.protection.problems import describe_missing_destination, find_problems
+from swarmlet.features.volumes.protection.problems import describe_unprotected_data, find_problems
 from swarmlet.features.volumes.protection.records import record_of
 from swarmlet.model.access import Principal
 from swarmlet.model.backups import Backup
@@ -103,7 +103,7 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
             problems += map(str, health.find_faults(inputs, volume, latest_operations.get(volume.id), usage))
             if volume.is_provisioned and snapshot.is_unaccounted_for(volume.node):
                 problems.append(f"volume {volume.name} is on {snapshot.node_name(volume.node)}, which does not respond")
-    problems += describe_missing_destination(snapshot.state, usage, principal.can_read)
+    problems += describe_unprotected_data(snapshot.state, usage, principal.can_read)
     return list(dict.fromkeys(problems))  # the volumes of a group share their operation
 
 

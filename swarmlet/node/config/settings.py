@@ -360,6 +360,16 @@ class UpdateSettings(ConfigSection):
     """
 
 
+class BackupSettings(ConfigSection):
+    """Backups of volumes. Choose a destination with `swarmlet backup repository set`."""
+
+    automatic: bool = True
+    """Whether a cluster of several nodes that has no destination backs up every stack hourly to its other nodes.
+
+    Those backups take at most a fifth of each disk. With false, only a `backup` key or a request causes one.
+    """
+
+
 class AuditSettings(ConfigSection):
     """This node's audit log of changes and denied requests (`swarmlet auth audit`)."""
 
@@ -458,6 +468,7 @@ class ConfigValues(ConfigSection):
     alerts: AlertSettings = Field(default_factory=AlertSettings)
     logs: TaskLogSettings = Field(default_factory=TaskLogSettings)
     updates: UpdateSettings = Field(default_factory=UpdateSettings)
+    backups: BackupSettings = Field(default_factory=BackupSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)
     outbound: OutboundSettings = Field(default_factory=OutboundSettings)
     log: LogSettings = Field(default_factory=LogSettings)

@@ -3,7 +3,8 @@
 from swarmlet.features.backups.core.restore_tests import build_test_result
 from swarmlet.features.backups.core.results import RunResult, build_result, build_success, find_runs
 from swarmlet.features.backups.core.scheduler import plan_backups
-from swarmlet.features.volumes.protection.problems import find_problems
+from swarmlet.features.backups.core.space import Spaces
+from swarmlet.features.volumes.protection.problems import describe_unprotected_data, find_problems
 from swarmlet.features.volumes.protection.records import records_of, tests_of
 from swarmlet.model.backups import (
     NODES_URL,
@@ -18,10 +19,13 @@ from swarmlet.model.backups import (
 )
 from swarmlet.model.ids import NO_NODE, NodeId, VolumeId, service_id
 from swarmlet.model.objects import Service
+from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.revisions import Rollout, RolloutState
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Transaction, build_write, merge_all
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import CopyRole, VolumeOptions
 from tests.features.volumes.core.simulation import REVISION, SERVICE, STACK, Simulation
 
@@ -43,6 +47,26 @@ def cluster_with(policy: BackupPolicy, *replicas: int) -> Simulation:
     return sim
 
 
+def upgrade(sim: Simulation) -> None:
+    """Let the cluster use all features of this release."""
+    assert sim.commit(build_write(FeatureLevel(level=SUPPORTED_LEVEL), sim.state.feature_level))
+
+
+def automatic_cluster(*replicas: int) -> Simulation:
+    """Return a deployed stack without any backup configuration, and the repository that the leader has created."""
+    sim = Simulation(1, replicas=replicas or (1,), is_scripted=True)
+    sim.settle()
+    upgrade(sim)
+    finish_deploy(sim)
+    access = Ciphertext(by=DataKeyId("key"), text="")
+    sim.commit(build_write(BackupRepository(name="default", url=NODES_URL, access=access, is_automatic=True), None))
+    return sim
+
+
+def status_lines(sim: Simulation) -> list[str]:
+    return describe_unprotected_data(sim.state, VolumeUsage(sim.state), lambda _stack: True)
+
+
 def finish_deploy(sim: Simulation) -> None:
     rollout = Rollout(service=SERVICE, number=1, revision=REVISION, state=RolloutState.DONE, started_at=sim.now)
     sim.commit(build_write(rollout, None))
@@ -57,10 +81,10 @@ def change_service(sim: Simulation, **fields: object) -> None:
     sim.step(20)  # for its task to be replaced
 
 
-def lead(sim: Simulation, after_s: float = 0.0) -> VolumeBackups:
+def lead(sim: Simulation, after_s: float = 0.0, spaces: Spaces | None = None) -> VolumeBackups:
     """Let time pass for the scheduler alone, and apply its decisions."""
     sim.now += after_s
-    while transactions := _plan(sim):
+    while transactions := _plan(sim, spaces or {}):
         assert [transaction for transaction in transactions if sim.commit(transaction)]
     return record(sim)
 
@@ -174,8 +198,8 @@ def problems(sim: Simulation) -> str:
     return "\n".join(problem.message for problem in find_problems(sim.state, sim.now))
 
 
-def _plan(sim: Simulation) -> list[Transaction]:
-    plan = plan_backups(sim.inputs)
+def _plan(sim: Simulation, spaces: Spaces) -> list[Transaction]:
+    plan = plan_backups(sim.inputs, spaces)
     for fault in plan.faults.values():
         raise fault
     return plan.transactions

@@ -88,13 +88,25 @@ def test_imported_backups_bring_their_retention() -> None:
     assert record(sim).discarded == ()
 
 
-@pytest.mark.parametrize("sizes", [(0, 0), (LARGE_BYTES, 1 << 20)], ids=["unused", "cache"])
-def test_an_unused_or_shrinking_volume_is_no_problem_by_default(sizes: tuple[int, ...]) -> None:
+def test_an_unused_volume_is_no_problem_by_default() -> None:
     sim = default_cluster()
 
-    for size_bytes in sizes:
-        back_up(sim, size_bytes)
-        assert problems(sim) == ""
+    back_up(sim, 0, 0)
+
+    assert problems(sim) == ""
+
+
+def test_files_that_shrink_to_a_third_are_a_problem_by_default_until_confirmed() -> None:
+    sim = default_cluster()
+    back_up(sim, LARGE_BYTES, LARGE_BYTES // 2)
+    assert problems(sim) == ""
+
+    back_up(sim, 1 << 20, 1 << 20)
+    assert "it has 1 MiB" in problems(sim)
+
+    sim.commit(build_backup_request(sim.state, STACK, BackupRequest(), sim.now))
+    back_up(sim, 1 << 20)
+    assert problems(sim) == ""
 
 
 def test_a_shrinking_dump_is_a_problem_by_default() -> None:
@@ -122,7 +134,9 @@ def test_vanished_data_is_a_problem_until_confirmed_and_its_last_backup_stays(si
 def test_the_last_much_larger_backup_does_not_expire() -> None:
     sim = default_cluster()
 
-    back_up(sim, LARGE_BYTES + 1, LARGE_BYTES, *[1] * EXPIRING_DAYS)
+    back_up(sim, LARGE_BYTES + 1, LARGE_BYTES, 1)
+    sim.commit(build_backup_request(sim.state, STACK, BackupRequest(), sim.now))
+    back_up(sim, *[1] * EXPIRING_DAYS)
 
     assert [size_bytes for size_bytes in list_sizes(sim) if size_bytes > 1] == [LARGE_BYTES]
 

@@ -21,7 +21,7 @@ from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.node_repository import FileCall, apply_file_call
 from swarmlet.features.backups.repositories import find_state, save_state
-from swarmlet.features.backups.restic import RESTIC_UID, open_restic
+from swarmlet.features.backups.restic import RESTIC_UID, RepositoryLocked, open_restic
 from swarmlet.model.backups import BackupPolicy, BackupRun, RepositoryAccess
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.model.spec import TaskTemplate
@@ -264,3 +264,33 @@ async def test_the_state_that_followed_a_backup_is_kept_as_long_as_that_backup(t
         await save_state(restic, "prod", ["shop"], ["new"], [b"release 2"])
         assert first not in await restic.list_snapshots()
         assert await find_state(restic, set_id="new") != await find_state(restic)
+
+
+@pytest.mark.full
+async def test_a_backup_succeeds_beside_the_lock_that_another_host_s_backup_has_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
+        await restic.prepare()
+        environment = {**os.environ, **restic.environment}
+        frozen = await asyncio.create_subprocess_exec(
+            "restic", "--no-cache", "backup", "--stdin", stdin=subprocess.PIPE, env=environment
+        )
+        try:
+            async with asyncio.timeout(120):
+                while not await restic.ensure_exists():
+                    pass
+            frozen.send_signal(signal.SIGSTOP)
+            monkeypatch.setattr("socket.gethostname", lambda: "the-new-primary")
+
+            await restic.prepare(is_exclusive=False)
+            snapshot, _ = await restic.store_stream("dump", "volume", hook("echo rows"))
+            await restic.mark_complete(snapshot)
+            await restic.check()
+
+            assert [snapshot.tags for snapshot in await restic.list_snapshots()] == [("complete",)]
+            with pytest.raises(RepositoryLocked):
+                await restic.prepare()
+        finally:
+            frozen.kill()
+            await frozen.communicate()

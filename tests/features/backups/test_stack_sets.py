@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarmlet.features.backups.core.automatic import wants_default_repository
 from swarmlet.features.backups.core.recovery import plan_cluster_restore
 from swarmlet.features.backups.core.requests import (
     build_backup_request,
@@ -11,9 +12,8 @@ from swarmlet.features.backups.core.requests import (
 )
 from swarmlet.features.backups.core.results import build_result
 from swarmlet.features.backups.core.saved_states import find_save_time
-from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S, wants_default_repository
+from swarmlet.features.backups.core.scheduler import RETRY_DELAY_S
 from swarmlet.features.volumes.core.requests import build_move
-from swarmlet.features.volumes.protection.problems import describe_missing_destination
 from swarmlet.features.volumes.protection.records import (
     BackupSet,
     list_complete_sets,
@@ -51,6 +51,7 @@ from tests.features.backups.support import (
     report,
     report_from,
     start_run,
+    status_lines,
     take_snapshots,
 )
 from tests.features.volumes.core.simulation import REVISION, STACK, Simulation
@@ -79,10 +80,6 @@ def cluster_without_destination() -> Simulation:
 
 def complete_sets(sim: Simulation) -> list[BackupSet]:
     return list_complete_sets(list_stack_records(sim.state, STACK), STACK)
-
-
-def status_lines(sim: Simulation) -> list[str]:
-    return describe_missing_destination(sim.state, VolumeUsage(sim.state), lambda _stack: True)
 
 
 def unmount(sim: Simulation, volume: str) -> None:
@@ -169,7 +166,10 @@ def test_a_scheduled_backup_waits_for_a_rollout_but_does_not_become_overdue(stat
     assert problem_kinds(sim) == []
 
 
-def test_a_restored_cluster_does_not_wait_for_the_anonymous_volume_of_a_migration() -> None:
+@pytest.mark.parametrize(("is_empty", "awaited"), [(True, [DATA]), (False, [DATA, UPLOADS])])
+def test_a_restored_cluster_drops_the_anonymous_volume_of_a_migration_only_if_it_was_empty(
+    is_empty: bool, awaited: list[str]
+) -> None:
     sim = two_node_stack()
     migration = sim.state.services[service_id(STACK, UPLOADS)]
     spec = migration.value.spec
@@ -177,10 +177,11 @@ def test_a_restored_cluster_does_not_wait_for_the_anonymous_volume_of_a_migratio
     sim.commit(migration.build_update(spec=spec.model_copy(update={"template": template})))
     sim.commit(sim.state.volumes[UPLOADS].build_update(service=migration.value.id, target="/data"))
     report(sim, start_run(sim))
+    sim.commit(sim.state.volumes[UPLOADS].build_update(is_empty=is_empty))
 
     restore = plan_cluster_restore(sim.state, list_stack_records(sim.state, STACK), C)
 
-    assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == [DATA]
+    assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == awaited
 
 
 @pytest.mark.parametrize("uploads_node", [A, B])

@@ -424,7 +424,7 @@ def set_repository(
 ) -> None:
     """Add a repository, or change its location or credentials.
 
-    Once 'default' exists, every stack with data and the cluster state are backed up to it daily.
+    Once 'default' exists, every stack with data and the cluster state are backed up to it hourly.
 
     S3 keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A new repository gets a random password, unless
     you pass one.
@@ -439,7 +439,7 @@ def set_repository(
             command = f"swarmlet backup repository take-over {name}"
             print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
         elif view.name == name == DEFAULT_REPOSITORY:
-            print("every stack with data and the cluster state are backed up to it daily", file=sys.stderr)
+            print("every stack with data and the cluster state are backed up to it hourly", file=sys.stderr)
     if access.url.startswith(("s3:", "sftp:")):
         print(
             "every node that backs up a volume gets these credentials: enable versioning or snapshots there",

@@ -52,6 +52,13 @@ def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:
     return run if run and run.node == node and run.is_assigned else None
 
 
+def find_unasked_run(state: ClusterState, repository: str, path: str) -> BackupRun | None:
+    """Return the run that writes to a restic repository, if it is an automatic one."""
+    stored = records_of(state).get(path.rpartition("/")[2])
+    run = stored.value.run if stored and volume_path(stored.value) == path else None
+    return run if run and run.is_unasked and run.repository == repository else None
+
+
 def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tuple[VolumeBackups, Backup] | None:
     """Return the backup that `node` is assigned to restore into a volume, with the record that lists the backup."""
     stored = state.volumes.get(volume)

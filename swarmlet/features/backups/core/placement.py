@@ -13,7 +13,7 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
 def choose_storage_nodes(
-    inputs: ReconcileInput, usage: VolumeUsage, volumes: Sequence[Volume]
+    inputs: ReconcileInput, usage: VolumeUsage, volumes: Sequence[Volume], full_nodes: Container[NodeId] = ()
 ) -> dict[str, tuple[NodeId, ...]]:
     """Return by volume name the fewest nodes that give its next backup the wanted redundancy, or the best possible.
 
@@ -26,7 +26,8 @@ def choose_storage_nodes(
     chosen_nodes = set[NodeId]()
     for volume in volumes:
         other_nodes = find_storage_nodes(inputs, usage.group_of(volumes=(volume.name,)), volume.node)
-        candidates = _rank_nodes(state, [*other_nodes, volume.node], volume, volumes, chosen_nodes)
+        nodes_with_room = [node for node in (*other_nodes, volume.node) if node not in full_nodes]
+        candidates = _rank_nodes(state, nodes_with_room, volume, volumes, chosen_nodes)
         holders = [node for node in candidates if node != volume.node][:1]
         for node in candidates if holders else ():
             if node not in holders and measure_redundancy(set(holders), volumes) < wanted:

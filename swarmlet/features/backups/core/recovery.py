@@ -22,7 +22,7 @@ from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestSt
 from swarmlet.model.ids import NO_NODE, NodeId, StackName, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
-from swarmlet.model.volume_claims import VolumeUsage, is_scratch_volume
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
 
 COPIED_DISK = NodeId("copied")
@@ -63,7 +63,7 @@ def plan_cluster_restore(state: ClusterState, records: Sequence[VolumeBackups], 
     backup_by_volume: dict[str, Backup | None] = {}
     emptied = {}
     for volume in volumes:
-        if reason := _find_reason_to_start_empty(usage, volume, selected_backups.get(volume.name)):
+        if reason := _find_reason_to_start_empty(volume, selected_backups.get(volume.name)):
             emptied[volume.name] = reason
         elif volume.is_provisioned and volume.node:
             backup_by_volume[volume.name] = selected_backups.get(volume.name)
@@ -84,12 +84,10 @@ def plan_cluster_restore(state: ClusterState, records: Sequence[VolumeBackups], 
     return ClusterRestore(transaction, backup_by_volume, emptied, _find_newer_code(state, backup_by_volume))
 
 
-def _find_reason_to_start_empty(usage: VolumeUsage, volume: Volume, backup: Backup | None) -> str:
+def _find_reason_to_start_empty(volume: Volume, backup: Backup | None) -> str:
     """Return why a volume's services need not wait for its data, or an empty string."""
     if volume.options.is_left_out_of_backups:
         return "it has 'backup: false'"
-    if is_scratch_volume(usage, volume):
-        return "only an init service mounts it, so it is never backed up"
     # A backup is restored even so, since it belongs with the rest of its set.
     if volume.is_empty and backup is None:
         return "it was empty when the state was saved"

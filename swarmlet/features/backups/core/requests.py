@@ -5,6 +5,7 @@ All builders raise `AdmissionError`.
 
 from collections.abc import Sequence
 
+from swarmlet.features.backups.core.automatic import build_opt_out
 from swarmlet.features.backups.core.methods import list_restored_together, policy_of
 from swarmlet.features.backups.core.restore_tests import build_test_start
 from swarmlet.features.backups.core.results import interrupt_run
@@ -348,7 +349,9 @@ def build_backup_removal(state: ClusterState, stack: StackName, set_id: str, now
 
 def build_repository_removal(state: ClusterState, name: str) -> Transaction:
     """Forget a repository and the backups in it. Its files stay where they are."""
-    transaction = require_repository(state, name).build_delete(f"remove backup repository {name}")
+    repository = require_repository(state, name)
+    transaction = repository.build_delete(f"remove backup repository {name}")
+    transaction = transaction.merge(build_opt_out(state, repository.value))
     scheduled_stacks = find_schedules(state.after(transaction))
     volumes_using_it = set()
     for volume, stored_volume in state.volumes.items():

@@ -15,6 +15,7 @@ from swarmlet.features.volumes.protection.records import (
     find_backups_in_use,
     list_stack_records,
     records_of,
+    repositories_of,
 )
 from swarmlet.features.volumes.protection.schedules import declares_policy, policy_of_set
 from swarmlet.model.backups import (
@@ -82,7 +83,9 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
     stored, run = assigned[0]
     # If a dump that swarmlet chose by itself has failed, fall back on a backup of the volume's files.
     if result.error and run.is_automatic and run.method.is_dump:
-        request = BackupRequest(repository=run.repository, is_tested=run.is_tested, avoids_dump=True)
+        request = BackupRequest(
+            repository=run.repository, is_tested=run.is_tested, avoids_dump=True, is_interim=run.is_interim
+        )
         reason = f"volume {stored.value.name} is backed up as files, because its dump failed"
         return stored.build_update(reason, run=None, request=request, dump_error=_sanitize_message(result.error))
     # The volumes are restored together, so a run that missed a volume counts as failed. If it were recorded, retention
@@ -125,7 +128,7 @@ def _is_being_moved_or_restored(state: ClusterState, parts: RunParts) -> bool:
 
 
 def build_run_interruption(state: ClusterState, parts: RunParts) -> Transaction:
-    """End a run that a move, restore or removal has overtaken. That is no failure."""
+    """End a run that a deploy, move, restore or removal has overtaken. That is no failure."""
     updates = [stored.build_update(**interrupt_run(state, stored.value)) for stored, _ in parts]
     first_record, _ = parts[0]
     return merge_all(updates, f"backup of {first_record.value.stack} was interrupted by a change of its volumes")
@@ -223,13 +226,17 @@ def _select_expired_ids(
 ) -> set[str]:
     """Return the ids of the sets that the new one makes unnecessary, except those that are being read."""
     has_policy = declares_policy(volumes)
-    if new.is_standalone and not has_policy:
+    # Deleting needs an exclusive lock and reads the whole repository, so it does not follow each interim set.
+    if new.is_interim or (new.is_standalone and not has_policy):
         return set()
     keep = records[volumes[0].name].keep  # the same for all volumes of the new set
     # A suspect backup of one volume protects the older backups of all volumes, since they are restored together.
     suspect_times = [find_suspect_since(records[name]) for name in new.backups]
     suspect_since = min(filter(None, suspect_times), default=0.0)  # 0 protects no backup
-    expired_sets = select_expired_sets(list(records.values()), new, keep, suspect_since)
+    predecessors = [
+        name for name, stored in repositories_of(state).items() if stored.value.former_name == new.repository
+    ]
+    expired_sets = select_expired_sets(list(records.values()), new, keep, suspect_since, predecessors)
 
     expired_ids = {backup_set.id for backup_set in expired_sets}
     for record in records.values():
@@ -262,6 +269,8 @@ def _apply_run_fields(backup: Backup, run: BackupRun) -> Backup:
         "set_id": run.id,
         "set_size": run.set_size,
         "is_standalone": run.is_standalone,
+        "is_interim": run.is_interim,
+        "is_unasked": run.is_unasked,
         "method": run.method,
         "volume_id": run.volume_id,
         "repository": run.repository,
@@ -292,8 +301,7 @@ def _check_content(
 ) -> str:
     """Return a warning if a new backup is suspiciously empty or small or has a new database, or else an empty string.
 
-    Without a policy the volume may be unused or a cache, so only a volume that has become empty, or a database's dump
-    that has shrunk, is suspect.
+    Without a policy the volume may be unused, so one that has always been empty is not suspect.
     """
     # Find the backup to compare with. Suspect backups are skipped, since otherwise a second small backup would
     # clear the warning. A run that a user requested does not skip them, and thereby confirms the change.
@@ -322,7 +330,7 @@ def _check_content(
     if new_backup.size_bytes == 0:
         is_suspect = has_shrunk or (writer is not None and previous.size_bytes > 0)
     else:
-        is_suspect = has_shrunk and previous.method is new_backup.method and (has_policy or new_backup.method.is_dump)
+        is_suspect = has_shrunk and previous.method is new_backup.method
     if not is_suspect:
         return ""
     sizes = f"{format_size(new_backup.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
@@ -341,7 +349,8 @@ def _add_backup(
     lost_ids = {*run.vanished, *record.missing}
     remaining = [old_backup for old_backup in record.backups if old_backup.id not in lost_ids]
     new_backup = new_backup.model_copy(update={"warning": _sanitize_message("; ".join(warnings))})
-    outcome = {"run": None, "finished_at": now, "error": "", "restore_error": "", "missing": ()}
+    outcome: dict[str, object] = {"run": None, "finished_at": now, "error": "", "restore_error": "", "missing": ()}
+    outcome["duration_s"] = max(0.0, now - run.started_at)
     return record.model_copy(update={"backups": (*remaining, new_backup), "copy_error": run.copy_error, **outcome})
 
 

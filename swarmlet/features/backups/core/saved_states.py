@@ -7,6 +7,8 @@ would have to repeat after a restore, such as a deployment or a secret.
 from math import inf
 
 from swarmlet.features.backups.core.scheduler import CLOCK_SKEW_MAX_S, RETRY_DELAY_S
+from swarmlet.features.volumes.protection.records import list_backups_in
+from swarmlet.features.volumes.protection.schedules import has_automatic_backups
 from swarmlet.model import images
 from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.backups import DEFAULT_REPOSITORY, BackupRepository
@@ -64,7 +66,7 @@ def summarize_changes(state: ClusterState) -> str:
 
 def has_unnoticed_changes(state: ClusterState, repository: BackupRepository) -> bool:
     """Return whether a repository's saved state lacks changes, and `state_changed_at` does not say so yet."""
-    if repository.name != DEFAULT_REPOSITORY or repository.is_read_only or repository.state_changed_at:
+    if repository.is_read_only or repository.state_changed_at or not _follows_changes(state, repository):
         return False
     return repository.saved_changes != summarize_changes(state)
 
@@ -79,12 +81,23 @@ def find_save_time(state: ClusterState, repository: BackupRepository, now: float
         return now if start > now + CLOCK_SKEW_MAX_S else start + delay_s
 
     times = [now if repository.state_outdated_at else inf]
-    if repository.name == DEFAULT_REPOSITORY:
+    if _follows_changes(state, repository):
         times.append(wait_from(repository.state_saved_at, STATE_INTERVAL_S))
     if repository.state_changed_at:
         delay_s = DEPLOYMENT_DELAY_S if _is_deploying(state) else CHANGE_DELAY_S
         times.append(wait_from(repository.state_changed_at, delay_s))
     return max(min(times), wait_from(repository.state_failed_at, RETRY_DELAY_S))
+
+
+def _follows_changes(state: ClusterState, repository: BackupRepository) -> bool:
+    """Return whether a repository gets the state between its backups too."""
+    if repository.name != DEFAULT_REPOSITORY:
+        return False
+    if not repository.is_automatic:
+        return True
+    # The nodes have the state anyway. They need a saved one only to go with backups that are still being made.
+    is_on = has_automatic_backups(state)
+    return any(is_on or not backup.is_unasked for backup in list_backups_in(state, repository.name))
 
 
 def _is_deploying(state: ClusterState) -> bool:

@@ -3,12 +3,15 @@
 A run covers all of a stack's volumes, whatever has made it due. It has a part for each, which that volume's node
 stores: first the dumps, then the files from one set of snapshots. A scheduled time that was missed, for example while
 the cluster was down, causes one backup as soon as possible.
+
+A scheduled run gives way to a deploy, a move or a restore, and is repeated afterwards.
 """
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from swarmlet.features.backups.core.automatic import remove_empty_retired
 from swarmlet.features.backups.core.methods import (
     BackupFailed,
     choose_method,
@@ -28,14 +31,17 @@ from swarmlet.features.backups.core.results import (
     find_runs,
     is_overtaken,
 )
+from swarmlet.features.backups.core.space import RoomPlan, Spaces, build_thinning, plan_room
 from swarmlet.features.volumes.core.cluster import is_available, is_lost, is_missing, node_name
-from swarmlet.features.volumes.core.requests import build_snapshot_set
+from swarmlet.features.volumes.core.operations import find_origins
+from swarmlet.features.volumes.core.requests import build_cancel, build_snapshot_set
 from swarmlet.features.volumes.protection.records import (
     BackupSet,
     build_record_write,
     find_left_out,
     find_newest_set,
     is_being_tested,
+    list_complete_sets,
     list_stack_records,
     next_scheduled,
     record_of,
@@ -50,16 +56,15 @@ from swarmlet.features.volumes.protection.redundancy import (
     measure_set_redundancy,
 )
 from swarmlet.features.volumes.protection.schedules import (
-    can_store_on_nodes,
-    declares_policy,
+    find_interim_interval_s,
     find_schedules,
-    lacks_destination,
+    is_unasked,
     list_set_volumes,
-    list_stacks_with_data,
     policy_of_set,
 )
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
+    HOURLY_LEVEL,
     NODES_URL,
     BackupMethod,
     BackupPolicy,
@@ -75,7 +80,7 @@ from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes
-from swarmlet.model.volumes import OperationStep, Volume
+from swarmlet.model.volumes import OperationKind, OperationStep, Volume, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -105,24 +110,13 @@ class BackupPlan(NamedTuple):
     """The Unix time at which the next pass is due, even if the cluster state does not change."""
     faults: Mapping[str, Exception]
     """The unexpected errors, by the stack, volume or test whose planning raised them."""
+    needs_spaces: bool = False
+    """An automatic backup waits for a pass that has the nodes' measurements."""
 
 
-def plan_backups(inputs: ReconcileInput) -> BackupPlan:
+def plan_backups(inputs: ReconcileInput, spaces: Spaces | None = None) -> BackupPlan:
     """Return the next steps of all runs, restores and tests, and start the runs that are due."""
-    return _SchedulingPass(inputs).plan()
-
-
-def wants_default_repository(state: ClusterState) -> bool:
-    """Return whether to create `default` on the cluster's nodes, because a policy or a request asks for backups."""
-    if not lacks_destination(state, DEFAULT_REPOSITORY) or not can_store_on_nodes(state):
-        return False
-    for stored in records_of(state).values():
-        if stored.value.request and stored.value.request.repository == DEFAULT_REPOSITORY:
-            return True
-    for _, volumes, policy in list_stacks_with_data(state):
-        if policy.repository == DEFAULT_REPOSITORY and declares_policy(volumes):
-            return True
-    return False
+    return _SchedulingPass(inputs, spaces).plan()
 
 
 class _Attempt(NamedTuple):
@@ -133,6 +127,12 @@ class _Attempt(NamedTuple):
     record_updates: Mapping[str, object]
     """The field updates for each volume's record, whether or not the run can start."""
     is_standalone: bool = False
+    is_interim: bool = False
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a user has asked for it. Only the leader requests a backup in place of a failed dump."""
+        return self.request is not None and not self.request.avoids_dump
 
     @property
     def repository(self) -> str:
@@ -143,13 +143,16 @@ class _Attempt(NamedTuple):
 class _SchedulingPass:
     """One pass of the scheduler over the stacks, and the backup records (`VolumeBackups`) of their volumes."""
 
-    def __init__(self, inputs: ReconcileInput) -> None:
+    def __init__(self, inputs: ReconcileInput, spaces: Spaces | None) -> None:
         self._inputs = inputs
+        self._spaces = spaces
+        self._needs_spaces = False
         self._state = inputs.state
         self._now = inputs.now
         self._usage = VolumeUsage(self._state)
         self._schedules = find_schedules(self._state, self._usage)
         self._runs = find_runs(self._state)
+        self._origins = find_origins(self._state)
         self._busy_stacks = set[StackName]()
         self._active_parts: list[BackupRun] = []
         """The parts of all runs, including those that this pass starts."""
@@ -164,7 +167,7 @@ class _SchedulingPass:
     def plan(self) -> BackupPlan:
         """Plan the next step of each test restore, run, record and stack. An error in one does not stop the others."""
         inputs = self._inputs
-        steps = list(self._create_records())
+        steps = [*self._create_records(), *remove_empty_retired(self._state)]
         faults = dict[str, Exception]()
         for _, test in sorted(tests_of(self._state).items()):
             with isolate_object(f"the test restore of {test.value.stack}", steps, faults):
@@ -187,7 +190,7 @@ class _SchedulingPass:
 
         if tests_of(self._state):
             self._wake_times.append(self._now + TEST_POLL_S)
-        return BackupPlan(steps, min(self._wake_times, default=NEVER), faults)
+        return BackupPlan(steps, min(self._wake_times, default=NEVER), faults, self._needs_spaces)
 
     def _create_records(self) -> Iterator[Transaction]:
         """Create a backup record for each volume that has a backup schedule but no record yet."""
@@ -230,6 +233,8 @@ class _SchedulingPass:
         if attempt is None or not self._may_start_run(attempt.volumes):
             return None
         try:
+            if self._is_unasked(attempt):
+                return self._start_unasked_run(attempt)
             return self._start_run(attempt)
         except (BackupFailed, AdmissionError) as error:
             failures = []
@@ -239,6 +244,43 @@ class _SchedulingPass:
                     failures.append(build_failure(stored, self._now, str(error), **attempt.record_updates))
             return merge_all(failures, describe_failure(stack, str(error))) if failures else None
 
+    def _is_unasked(self, attempt: _Attempt) -> bool:
+        if attempt.is_requested or attempt.repository != DEFAULT_REPOSITORY:
+            return False
+        return is_unasked(self._state, attempt.volumes)
+
+    def _start_unasked_run(self, attempt: _Attempt) -> Transaction | None:
+        """Start an automatic backup, make room for it, or record what keeps it from starting."""
+        room = self._plan_room(attempt.volumes)
+        if room is None:
+            return None
+        if room.crowded_node:
+            return build_thinning(self._state, room.crowded_node, self._now)
+        if not room.obstacle:
+            return self._start_run(attempt, room.nodes_by_volume)
+
+        # The backup stays due, so it starts as soon as the obstacle is gone.
+        updates = []
+        for volume in attempt.volumes:
+            stored = records_of(self._state).get(volume.name)
+            if stored is None or stored.value.stack != volume.stack:
+                continue
+            if stored.value.request or stored.value.obstacle != room.obstacle:
+                updates.append(stored.build_update(obstacle=room.obstacle, request=None))
+        return merge_all(updates, f"the backup of {attempt.volumes[0].stack} cannot begin") if updates else None
+
+    def _plan_room(self, volumes: Sequence[Volume]) -> RoomPlan | None:
+        """Return where an automatic backup fits, or None if the nodes must be measured first."""
+        if not all(choose_storage_nodes(self._inputs, self._usage, volumes).values()):
+            cause = "No other node is up that its placement constraints allow"
+            return RoomPlan(
+                {}, f"{cause}. Add one, or set a destination with 'swarmlet backup repository set default URL'"
+            )
+        if self._spaces is None:
+            self._needs_spaces = True
+            return None
+        return plan_room(self._inputs, self._usage, volumes, self._spaces)
+
     def _find_requested_attempt(self, stack: StackName) -> _Attempt | None:
         """Return the backup that is requested for a stack, or else for one of its volumes that no service mounts."""
         set_volumes = list_set_volumes(self._state, stack, self._usage)
@@ -246,7 +288,7 @@ class _SchedulingPass:
         # A request in any record covers the whole stack, including the volumes that have joined it since.
         for volume in set_volumes:
             if request := self._record_of(volume).request:
-                return _Attempt(set_volumes, request, consumed)
+                return _Attempt(set_volumes, request, consumed, is_interim=request.is_interim)
         for volume in self._state.volumes_of_stack(stack):
             request = self._record_of(volume).request
             if request and request.is_standalone:
@@ -280,25 +322,56 @@ class _SchedulingPass:
             # A time far in the future comes from a wrong clock, and would postpone all backups.
             plausible_times = [timestamp for timestamp in times if timestamp <= self._now + CLOCK_SKEW_MAX_S]
             start_times.append(max(plausible_times, default=0.0))
-        scheduled_at = next_scheduled(policy, min(start_times))
+        regular_at = next_scheduled(policy, min(start_times))
+        scheduled_at = min(regular_at, min(start_times) + find_interim_interval_s(self._state, self._schedules[stack]))
 
         # After a failed backup, even a poorly protected stack waits for its retry or its schedule.
         last_attempt = max(records, key=lambda record: record.finished_at)
-        if self._now >= scheduled_at or (not last_attempt.error and self._needs_immediate_backup(volumes, policy)):
-            # Record the present, not the scheduled time, so that several missed times cause only one backup.
-            return _Attempt(volumes, None, {"scheduled_at": self._now, "retries_left": RETRIES})
+        # Record the present, not the scheduled time, so that several missed times cause only one backup.
+        first_try = {"scheduled_at": self._now, "retries_left": RETRIES}
+        # An interruption resets `scheduled_at`, and must not turn an interim backup into one that `keep` counts.
+        is_regular_due = self._now >= regular_at and all(record.scheduled_at for record in records)
+        if is_regular_due or (not last_attempt.error and self._needs_immediate_backup(volumes, policy)):
+            return _Attempt(volumes, None, first_try)
+        if self._now >= scheduled_at or self._has_failed_over(volumes):
+            return _Attempt(volumes, None, first_try, is_interim=self._has_regular_set(volumes, policy))
         will_retry = bool(last_attempt.error) and last_attempt.retries_left > 0
         retry_at = last_attempt.finished_at + RETRY_DELAY_S if will_retry else NEVER
         if self._now >= retry_at:
-            return _Attempt(volumes, None, {"retries_left": last_attempt.retries_left - 1})
+            retry = {"retries_left": last_attempt.retries_left - 1}
+            return _Attempt(volumes, None, retry, is_interim=self._has_regular_set(volumes, policy))
         self._wake_times.append(min(scheduled_at, retry_at))
         return None
+
+    def _has_regular_set(self, volumes: Sequence[Volume], policy: BackupPolicy) -> bool:
+        """Return whether the volumes have the set that their schedule last asked for, so that a new one is interim."""
+        state = self._state
+        if state.active_feature_level < HOURLY_LEVEL:
+            return False
+        stack = volumes[0].stack
+        for backup_set in reversed(list_complete_sets(list_stack_records(state, stack), stack)):
+            if not backup_set.is_interim and backup_set.repository == policy.repository:
+                is_current = backup_set.taken_at <= self._now < next_scheduled(policy, backup_set.taken_at)
+                return is_current and not any(find_left_out(state, backup_set.id, volumes))
+        return False
+
+    def _has_failed_over(self, volumes: Sequence[Volume]) -> bool:
+        """Return whether a volume has failed over since the last attempt, and its services have started again."""
+        for volume in volumes:
+            origin = self._origins.get(volume.id)
+            if origin is None or origin.kind is not OperationKind.FAILOVER:
+                continue
+            record = self._record_of(volume)
+            newest = record.newest_of(volume.id)
+            if max(record.scheduled_at, newest.created_at if newest else 0.0) < origin.step_since <= self._now:
+                return self._is_stack_settled(volumes)
+        return False
 
     def _needs_immediate_backup(self, volumes: Sequence[Volume], policy: BackupPolicy) -> bool:
         """Return whether a stack is so poorly protected that its backup should not wait for the schedule.
 
-        That is the case if its newest backup is not part of one complete set of all its volumes, or if a new set
-        would survive the loss of more nodes, as after a move or a join.
+        That is the case if its newest backup is not part of one complete set of all its volumes, if its destination
+        has replaced the automatic one, or if a new set would survive the loss of more nodes, as after a move or a join.
         """
         newest_set = find_newest_set(list_stack_records(self._state, volumes[0].stack), volumes)
         is_exposed = newest_set is None or any(find_left_out(self._state, newest_set.id, volumes))
@@ -316,6 +389,9 @@ class _SchedulingPass:
                 is_exposed = True
         if newest_set and newest_set.repository == policy.repository and self._can_add_redundancy(newest_set, volumes):
             is_exposed = True
+        repository = repositories_of(self._state).get(newest_set.repository) if newest_set else None
+        if repository and repository.value.former_name:
+            is_exposed = True
         return is_exposed and self._is_stack_settled(volumes)
 
     def _can_add_redundancy(self, newest_set: BackupSet, volumes: Sequence[Volume]) -> bool:
@@ -330,6 +406,11 @@ class _SchedulingPass:
         if not all(is_available(self._inputs, volume.node) for volume in volumes):
             return False
         nodes_by_volume = choose_storage_nodes(self._inputs, self._usage, volumes)
+        if is_unasked(state, volumes):
+            room = self._plan_room(volumes)
+            if room is None or room.obstacle:
+                return False
+            nodes_by_volume = room.nodes_by_volume
         return all(measure_redundancy(set(nodes), volumes) > redundancy for nodes in nodes_by_volume.values())
 
     def _is_stack_settled(self, volumes: Sequence[Volume]) -> bool:
@@ -370,7 +451,9 @@ class _SchedulingPass:
                 self._wake_times.append(release_at)  # plan again when a slot becomes free
         return all(len(runs) < NODE_RUNS_MAX for runs in runs_by_node.values())
 
-    def _start_run(self, attempt: _Attempt) -> Transaction:
+    def _start_run(
+        self, attempt: _Attempt, storage_nodes: Mapping[str, tuple[NodeId, ...]] | None = None
+    ) -> Transaction:
         """Build the transaction that starts one backup run for all volumes of an attempt."""
         state = self._state
         volumes = attempt.volumes
@@ -380,27 +463,34 @@ class _SchedulingPass:
 
         # Choose each volume's method. Avoid a dump if dumps of the volume have failed, or if no test would verify it.
         # Only a stack's sole volume gets an automatic dump, so the first volume's record decides.
-        replaces_failed_dump = request.avoids_dump  # only the leader makes such a request, never a user
-        has_dump_failed_test = self._record_of(first_volume).unusable_dumps_of == first_volume.id
-        has_dump_failed = replaces_failed_dump or has_dump_failed_test
+        first_record = self._record_of(first_volume)
+        has_dump_failed_test = first_record.unusable_dumps_of == first_volume.id
+        # Only the next scheduled backup tries a dump again.
+        has_dump_failed_today = attempt.is_interim and bool(first_record.dump_error)
+        has_dump_failed = request.avoids_dump or has_dump_failed_test or has_dump_failed_today
         avoids_dump = has_dump_failed or policy_of_set(volumes).test is RestoreTestMode.NONE
         methods = [choose_method(state, volume, volumes, avoids_dump=avoids_dump) for volume in volumes]
-        record_updates = attempt.record_updates if has_dump_failed else {**attempt.record_updates, "dump_error": ""}
+        record_updates = {**attempt.record_updates, "obstacle": ""}
+        if not has_dump_failed:
+            record_updates["dump_error"] = ""
+        is_test_due = not attempt.is_interim and self._is_test_due(volumes, methods, repository.value.name)
 
         run = BackupRun(
             id=hashlib.sha256(f"{first_volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
             set_size=len(volumes),
             is_standalone=attempt.is_standalone,
+            is_interim=attempt.is_interim,
+            is_unasked=self._is_unasked(attempt),
             started_at=self._now,
             volume_id=first_volume.id,
             epoch=first_volume.epoch,
             node=first_volume.node,
             repository=repository.value.name,
             method=methods[0],
-            is_tested=request.is_tested or self._is_test_due(volumes, methods, repository.value.name),
-            is_requested=attempt.request is not None and not replaces_failed_dump,
+            is_tested=request.is_tested or is_test_due,
+            is_requested=attempt.is_requested,
         )
-        storage_nodes = self._choose_storage_nodes(repository.value, volumes)
+        storage_nodes = storage_nodes or self._choose_storage_nodes(repository.value, volumes)
         parts = {}
         for volume, method in zip(volumes, methods, strict=True):
             parts[volume.name] = self._build_part(run, volume, method, storage_nodes[volume.name])
@@ -457,7 +547,8 @@ class _SchedulingPass:
         for volume, method in zip(volumes, methods, strict=True):
             record = self._record_of(volume)
             test = record.last_test_of(volume.id)
-            newest = record.newest_of(volume.id)
+            regular_backups = [backup for backup in record.backups_of(volume.id) if not backup.is_interim]
+            newest = next(reversed(regular_backups), None)
             if method.is_dump and policy_of(volume).method is BackupMethod.AUTO:
                 return True  # any change to a schema can make a dump unloadable, which only a load reveals
             if newest is None or (newest.repository, newest.method) != (repository, method):
@@ -508,6 +599,8 @@ def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | Non
     """End a backup run that cannot complete, take it to its next stage, or record its set."""
     if is_overtaken(inputs.state, parts):
         return build_run_interruption(inputs.state, parts)
+    if step := _give_way(inputs, parts):
+        return step
     if error := _find_run_error(inputs, parts):
         return build_run_failure(parts, inputs.now, error)
     runs = [part for _, part in parts]
@@ -518,6 +611,45 @@ def _supervise_run(inputs: ReconcileInput, parts: RunParts) -> Transaction | Non
     if all(part.backup or part.awaits_dumps for part in runs):
         return _follow_dumps(inputs, parts)
     return None
+
+
+def _give_way(inputs: ReconcileInput, parts: RunParts) -> Transaction | None:
+    """End a scheduled run that still reads the live data, if a deployment or another operation needs its volumes.
+
+    A dump would make a migration wait for its locks, and a snapshot would freeze the services during their rollout.
+    """
+    state = inputs.state
+    first_record, run = parts[0]
+    reads_live_data = any(part.operation or (part.method.is_dump and not part.backup) for _, part in parts)
+    if run.is_requested or not reads_live_data:
+        return None
+
+    deployment = state.current_deployment(first_record.value.stack)
+    is_rolling_out = deployment is not None and not deployment.value.status.is_outcome
+    is_overrun = (
+        deployment is not None and is_rolling_out and run.started_at < deployment.value.activated_at <= inputs.now
+    )
+    unfinished_ids = set()
+    for _, part in parts:
+        if snapshot := state.volume_operations.get(part.operation):
+            is_overrun = is_overrun or _was_displaced(state, snapshot)
+            if not snapshot.value.is_finished:
+                unfinished_ids.add(part.operation)
+    if not is_overrun:
+        return None
+    interruption = build_run_interruption(state, parts)
+    cancellations = [build_cancel(inputs, id_) for id_ in sorted(unfinished_ids)]
+    return merge_all([interruption, *cancellations], interruption.reason)
+
+
+def _was_displaced(state: ClusterState, snapshot: Versioned[VolumeOperation]) -> bool:
+    """Return whether another operation has taken a volume from a backup's snapshot before that had ended."""
+    ended_at_revision = snapshot.revision if snapshot.value.is_finished else NEVER
+    for other in state.volume_operations.values():
+        has_same_volume = not set(other.value.volumes).isdisjoint(snapshot.value.volumes)
+        if has_same_volume and snapshot.created < other.created < ended_at_revision:
+            return True
+    return False
 
 
 def _find_run_error(inputs: ReconcileInput, parts: RunParts) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
@@ -142,6 +143,16 @@ def volumes_of(state: ClusterState, operation: VolumeOperation) -> list[Volume]:
         if stored and stored.value.operation == operation.id:
             volumes.append(stored.value)
     return volumes
+
+
+def is_displaceable(state: ClusterState, operation: VolumeOperation) -> bool:
+    """Return whether an operation is the snapshot of a scheduled backup, whose volumes any other operation may take.
+
+    The snapshot is then cancelled, and the backup is repeated later.
+    """
+    stored = state.tables[VOLUME_BACKUPS].objects.get(operation.volumes[0].name) if operation.volumes else None
+    run = stored.value.run if stored else None
+    return run is not None and run.operation == operation.id and not run.is_requested
 
 
 def deleted_volumes(operation: VolumeOperation) -> list[VolumeRef]:

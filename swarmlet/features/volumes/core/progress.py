@@ -19,6 +19,7 @@ from swarmlet.features.volumes.core.operations import (
     find_set_operations,
     volumes_of,
 )
+from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, Task
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, merge_all
@@ -122,6 +123,8 @@ class _Progress:
         if operation.kind is OperationKind.DELETE:
             return self._decide_deletion()
         if tuple(volume.ref for volume in self._volumes) != operation.volumes:
+            # The snapshot of a backup gives way, which is no fault.
+            self._is_cancelled = operation.snapshot.startswith(BACKUP_SNAPSHOT_PREFIX)
             return self._fail("its volumes were changed by another request")
         if error := self._find_reported_error() or self._find_partner_error():
             return self._fail(error)

@@ -26,6 +26,7 @@ from swarmlet.features.volumes.core.operations import (
     build_failure,
     describe_operation,
     find_origins,
+    is_displaceable,
     new_operation,
     start_operation,
 )
@@ -571,8 +572,9 @@ def _require_sanitized(state: ClusterState, volume: Volume) -> None:
 
 
 def _require_idle(state: ClusterState, volume: Volume) -> Volume:
-    """Return the volume, or raise `AdmissionError` if an operation on it is in progress."""
-    if operation := state.operation_of(volume):
+    """Return the volume, or raise `AdmissionError` if an operation on it is in progress and does not give way."""
+    operation = state.operation_of(volume)
+    if operation and not is_displaceable(state, operation):
         message = f"it has a {operation.kind} in progress: see 'swarmlet volume inspect {volume.name}'"
         raise _refusal(volume.name, message)
     return volume

@@ -2,11 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import NamedTuple
 
 from swarmlet.features.volumes.core.cluster import node_name
 from swarmlet.features.volumes.protection.records import (
+    BackupSet,
     find_newest_set,
+    list_backups_in,
     list_stack_records,
     next_scheduled,
     record_of,
@@ -20,15 +23,23 @@ from swarmlet.features.volumes.protection.redundancy import (
     measure_set_redundancy,
 )
 from swarmlet.features.volumes.protection.schedules import (
+    INTERIM_INTERVAL_S,
+    StackSchedule,
     advise_destination,
+    declares_policy,
+    describe_foreign_data,
+    find_interim_interval_s,
     find_schedules,
+    has_automatic_backups,
     is_left_behind,
-    lacks_destination,
+    is_scheduled,
+    is_unasked,
     list_stacks_with_data,
 )
-from swarmlet.model.backups import DEFAULT_REPOSITORY, Backup, BackupRepository, VolumeBackups
+from swarmlet.model.backups import Backup, BackupRepository, VolumeBackups
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import StackName
-from swarmlet.model.quantities import format_name_list, format_time
+from swarmlet.model.quantities import format_duration, format_name_list, format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
@@ -36,6 +47,7 @@ from swarmlet.model.volumes import Volume
 OVERDUE_AFTER_S = 2 * 3600.0
 """The time after its scheduled start within which a backup must succeed. It covers the retries."""
 STATE_OVERDUE_AFTER_S = 900.0
+DAY_S = 24 * 3600.0
 
 
 class BackupProblem(NamedTuple):
@@ -69,22 +81,67 @@ def find_problems(state: ClusterState, now: float) -> Iterator[BackupProblem]:
         yield from _check_repository(repository.value, now)
 
 
-def describe_missing_destination(state: ClusterState, usage: VolumeUsage, is_shown: Callable[[str], bool]) -> list[str]:
-    """Return the line for `swarmlet status` about the stacks whose data has no place to be backed up to, if any.
+def describe_unprotected_data(state: ClusterState, usage: VolumeUsage, is_shown: Callable[[str], bool]) -> list[str]:
+    """Return the lines for `swarmlet status` about data that is not backed up, or less often than it should be.
 
-    It raises no alert, because nothing has failed.
+    They raise no alert, because nothing has failed.
     """
-    if not lacks_destination(state, DEFAULT_REPOSITORY):
-        return []
-    schedules = [schedule for schedule in list_stacks_with_data(state, usage) if is_shown(schedule.stack)]
-    stacks = [schedule.stack for schedule in schedules if lacks_destination(state, schedule.policy.repository)]
+    lines = []
+    stacks = []
+    for schedule in list_stacks_with_data(state, usage):
+        if not is_shown(schedule.stack):
+            continue
+        if is_scheduled(state, schedule):
+            lines += _describe_gaps(state, usage, schedule)
+        elif not has_automatic_backups(state):  # otherwise the leader is about to create the repository
+            stacks.append(schedule.stack)
     if not stacks:
-        return []
+        return lines
     if repositories_of(state):
         summary = f"The data of {format_name_list(stacks)} is not backed up."
     else:
         summary = f"Nothing is backed up, including the data of {format_name_list(stacks)}."
-    return [f"{summary} {advise_destination(state)}"]
+    return [f"{summary} {advise_destination(state)}", *lines]
+
+
+def _describe_gaps(state: ClusterState, usage: VolumeUsage, schedule: StackSchedule) -> Iterator[str]:
+    """Yield a line for each way in which a stack's scheduled backups fall short."""
+    stack, volumes, _ = schedule
+    newest = find_newest_set(list_stack_records(state, stack), volumes)
+    if obstacle := find_obstacle(state, schedule):
+        summary = f"has had no backup since {format_time(newest.taken_at)}" if newest else "has no backup"
+        yield f"The data of {stack} {summary}. {obstacle}."
+        return
+
+    if names := list_volumes_with_unlogged_tables(newest):
+        yield (
+            f"The backups of {stack} lack the rows of PostgreSQL's unlogged tables in {format_name_list(names)}. "
+            "To include them, write 'method: postgres' under that volume's 'backup' key."
+        )
+    # Whoever writes a `backup` key expects all of the stack's data to be covered.
+    if declares_policy(volumes) and (paths := list(describe_foreign_data(state, usage, stack))):
+        yield f"The backups of {stack} do not include {format_name_list(paths)}. Keep that data in a volume of {stack}."
+    interval_s = find_interim_interval_s(state, schedule)
+    if 2 * INTERIM_INTERVAL_S <= interval_s < inf:
+        interval = format_duration(min(interval_s, DAY_S) // INTERIM_INTERVAL_S * INTERIM_INTERVAL_S)
+        yield (
+            f"The data of {stack} is backed up only every {interval}, because its last backup took long or froze its "
+            "services for seconds. To choose how often, write a 'schedule' under a volume's 'backup' key."
+        )
+
+
+def find_obstacle(state: ClusterState, schedule: StackSchedule) -> str:
+    """Return why a stack's automatic backup cannot begin, or an empty string."""
+    if not is_unasked(state, schedule.volumes) or not is_scheduled(state, schedule):
+        return ""
+    records = [record_of(state, volume) for volume in schedule.volumes]
+    return max((record.obstacle for record in records if record), default="")
+
+
+def list_volumes_with_unlogged_tables(backup_set: BackupSet | None) -> list[str]:
+    """Return the volumes whose unlogged tables are empty after a restore of a set, although they had rows."""
+    backups = backup_set.backups if backup_set else {}
+    return [name for name, backup in backups.items() if backup.manifest.unlogged_table_count]
 
 
 def describe_problems(state: ClusterState, now: float) -> list[str]:
@@ -92,12 +149,27 @@ def describe_problems(state: ClusterState, now: float) -> list[str]:
     lines = [str(problem) for problem in find_problems(state, now)]
     lines += _describe_weak_redundancy(state)
     for name, stored in sorted(repositories_of(state).items()):
-        if not stored.value.is_password_exported:
+        if not stored.value.is_password_exported and _needs_exported_password(state, stored.value):
             lines.append(
                 f"backup repository {name} is unreadable without its password if the cluster is lost: keep the output "
                 f"of 'swarmlet backup repository password {name}' in a safe place"
             )
     return lines
+
+
+def _needs_exported_password(state: ClusterState, repository: BackupRepository) -> bool:
+    """Return whether a repository's backups are meant to survive a loss that can take all copies of its password.
+
+    Each voter has the password. So automatic backups need no export while there are more voters than lost nodes.
+    """
+    if not repository.is_automatic:
+        return True
+    backups = list_backups_in(state, repository.name)
+    if not all(backup.is_unasked for backup in backups):
+        return True
+    voter_count = sum(state.role_of(node) is NodeRole.VOTER for node in state.nodes)
+    survived_loss_count = int(find_wanted_redundancy(state))
+    return bool(backups) and voter_count <= survived_loss_count
 
 
 def _check_stack(state: ClusterState, stack: StackName) -> Iterator[BackupProblem]:
@@ -106,6 +178,8 @@ def _check_stack(state: ClusterState, stack: StackName) -> Iterator[BackupProble
     for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
         record = record_of(state, volume)
         if record is None or volume.options.is_left_out_of_backups:
+            continue
+        if _has_ended_unasked(state, record, stack):
             continue
         for kind, fault in _describe_faults(state, record, volume):
             faults_by_kind[kind][fault].append(volume.name)
@@ -120,6 +194,13 @@ def _check_stack(state: ClusterState, stack: StackName) -> Iterator[BackupProble
             affected_volumes.update(names)
         volumes = tuple(sorted(affected_volumes))
         yield BackupProblem(stack, stack, kind, "; ".join(phrases), f"swarmlet backup ls {stack}", volumes=volumes)
+
+
+def _has_ended_unasked(state: ClusterState, record: VolumeBackups, stack: StackName) -> bool:
+    """Return whether a volume had only automatic backups, and gets none any more that would clear their faults."""
+    if has_automatic_backups(state) or not is_unasked(state, state.volumes_of_stack(stack)):
+        return False
+    return not record.restore_error and all(backup.is_unasked for backup in record.backups)
 
 
 def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[tuple[str, str]]:
@@ -182,8 +263,13 @@ def _describe_weak_redundancy(state: ClusterState) -> Iterator[str]:
 
 def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
     """Yield a problem for each stack whose scheduled backup is more than `OVERDUE_AFTER_S` late."""
-    for stack, volumes, policy in find_schedules(state).values():
-        newest = find_newest_set(list_stack_records(state, stack), volumes)
+    for schedule in find_schedules(state).values():
+        stack, volumes, policy = schedule
+        records = list_stack_records(state, stack)
+        newest = find_newest_set(records, volumes)
+        obstacle = find_obstacle(state, schedule)
+        if newest is None and obstacle:
+            continue  # like a stack without a destination, it has a line in `status`
         protected_times = []
         restore_times = []
         for volume in volumes:
@@ -194,7 +280,11 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
         # Count from the newest set. Without one, count from when a volume and its backup record first existed.
         since = newest.taken_at if newest else min(protected_times)
         # A restore of all volumes starts the schedule anew.
-        due_at = next_scheduled(policy, max(since, min(restore_times)))
+        counted_from = max(since, min(restore_times))
+        due_at = next_scheduled(policy, counted_from)
+        # A stack whose backups have only just become hourly has missed none.
+        if obstacle or any(record.error for record in records):
+            due_at = min(due_at, counted_from + find_interim_interval_s(state, schedule))
         if now > due_at + OVERDUE_AFTER_S:
             message = f"stack {stack} has had no backup since {format_time(since)}"
             names = tuple(volume.name for volume in volumes)

@@ -47,6 +47,11 @@ class BackupSet(NamedTuple):
         return any(backup.is_standalone for backup in self.backups.values())
 
     @property
+    def is_interim(self) -> bool:
+        """Whether the set was taken between two scheduled ones."""
+        return any(backup.is_interim for backup in self.backups.values())
+
+    @property
     def is_one_instant(self) -> bool:
         """Whether all volumes are from the same instant. A dump is older than the files beside it."""
         return len(self.backups) == 1 or not any(backup.method.is_dump for backup in self.backups.values())
@@ -161,12 +166,17 @@ def has_backups(state: ClusterState, repository: str) -> bool:
     return False
 
 
+def list_backups_in(state: ClusterState, repository: str) -> list[Backup]:
+    """Return the recorded backups of all volumes in a repository."""
+    backups = list[Backup]()
+    for stored in records_of(state).values():
+        backups += [backup for backup in stored.value.backups if backup.repository == repository]
+    return backups
+
+
 def list_set_ids(state: ClusterState, repository: str) -> set[str]:
     """Return the ids of the recorded sets of all stacks in a repository."""
-    ids = set[str]()
-    for stored in records_of(state).values():
-        ids.update(backup.set_id for backup in stored.value.backups if backup.repository == repository)
-    return ids
+    return {backup.set_id for backup in list_backups_in(state, repository)}
 
 
 def is_being_tested(state: ClusterState, record: VolumeBackups) -> bool:

@@ -22,6 +22,8 @@ DATABASE_ID_PATTERNS = {
     b"/aria_log_control": rb"\xfe\xfe\x0c.(.{16})",  # MariaDB's Aria UUID
 }
 """The files in which databases keep the identifier that they choose when they are initialized, by the path's end."""
+INIT_FORK_PATTERN = re.compile(rb"(?P<table>(?:(?P<cluster>.*)/base|.*/PG_\d+_\d+)/\d+/\d+)_init", re.DOTALL)
+"""Matches the file that marks an unlogged relation of PostgreSQL, in its data directory or in a tablespace."""
 DATABASE_ID_BYTES_MAX = 256
 DATABASE_IDS_MAX = 16
 """As in `model.backups`, which the helper does not import."""
@@ -34,6 +36,7 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
     size_bytes = 0
     is_sparse = False
     database_ids = set()
+    unlogged_table_count = 0
     prefix_length = len(os.fsencode(root)) + 1  # cutting off the root and its slash makes a path relative
 
     def is_included(path: bytes) -> bool:
@@ -53,6 +56,7 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
             is_sparse |= status.st_size - status.st_blocks * 512 >= HOLE_BYTES_MIN
             if database_id := _read_database_id(path):
                 database_ids.add(database_id)
+            unlogged_table_count += _marks_unlogged_rows(path, status)
         elif stat.S_ISLNK(status.st_mode):
             fields.append(os.readlink(path))  # noqa: PTH115 - Path would normalize the target
         digest.update(repr(fields).encode())
@@ -62,7 +66,19 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
         "size_bytes": size_bytes,
         "is_sparse": is_sparse,
         "database_ids": sorted(database_ids)[:DATABASE_IDS_MAX],
+        "unlogged_table_count": unlogged_table_count,
     }
+
+
+def _marks_unlogged_rows(path: bytes, status: os.stat_result) -> bool:
+    """Return whether a file marks a table that has pages, and that PostgreSQL would empty at its next start."""
+    match = INIT_FORK_PATTERN.fullmatch(path)
+    if match is None or status.st_size:  # the marker of an index or a sequence has a page
+        return False
+    # A server that was shut down has removed this file, and keeps its unlogged tables.
+    if match["cluster"] and not os.path.lexists(match["cluster"] + b"/postmaster.pid"):
+        return False
+    return os.path.lexists(match["table"]) and os.lstat(match["table"]).st_size > 0
 
 
 def _read_database_id(path: bytes) -> str:
