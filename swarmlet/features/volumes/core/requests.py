@@ -6,7 +6,7 @@ Commit the transaction, then follow `state.volume_operations[operation.id]` unti
 
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from swarmlet.features.volumes.core.cluster import (
@@ -93,13 +93,17 @@ def build_create(
     node: NodeId = NO_NODE,
     options: VolumeOptions = DEFAULT_OPTIONS,
     source: RestoreSource | None = None,
+    is_adopted: bool = False,
+    host_names: Mapping[str, str] | None = None,
 ) -> NewOperation:
     """Start the operation that creates a volume, empty or from an upload or a backup.
 
     If the operation fails, the volume is removed again, unless deployed services wait for its data.
     """
     source = source or RestoreSource(kind=RestoreSourceKind.EMPTY)
-    return build_restore(inputs, [new_volume(inputs, name, stack, options)], source, node=node)
+    volume = new_volume(inputs, name, stack, options)
+    volume = volume.model_copy(update={"is_adopted": is_adopted, "host_names": dict(host_names or {})})
+    return build_restore(inputs, [volume], source, node=node)
 
 
 def new_volume(inputs: ReconcileInput, name: str, stack: StackName, options: VolumeOptions = DEFAULT_OPTIONS) -> Volume:

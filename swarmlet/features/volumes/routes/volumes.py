@@ -47,7 +47,6 @@ from swarmlet.model.volumes import (
     OperationKind,
     OperationStep,
     RestoreSource,
-    RestoreSourceKind,
     Volume,
     VolumeOperation,
     VolumeOptions,
@@ -291,9 +290,16 @@ def build_new_volume(
         raise web.HTTPForbidden(text=f"the name {name!r} may be another stack's: begin it with '{stack}_'")
     node = resolve_node(inputs, request.node)
     options = VolumeOptions(replicas=request.replicas)
-    volume = builders.new_volume(inputs, name, stack, options)
-    volume = volume.model_copy(update={"is_adopted": request.is_adopted, "host_names": request.host_names})
-    return builders.build_restore(inputs, [volume], source or RestoreSource(kind=RestoreSourceKind.EMPTY), node=node)
+    return builders.build_create(
+        inputs,
+        name,
+        stack,
+        node=node,
+        options=options,
+        source=source,
+        is_adopted=request.is_adopted,
+        host_names=request.host_names,
+    )
 
 
 def resolve_node(inputs: ReconcileInput, name: str) -> NodeId:
