@@ -7,6 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.api.schema import Problem, WriteReply
+from swarmlet.api.schema.nodes import NodeView
 from swarmlet.api.schema.services import ScaleRequest
 from swarmlet.client import ApiClient, ApiError, OutcomeUnknown
 from swarmlet.features.stacks.endpoints import REMOVE_STACK, SCALE_SERVICE
@@ -89,10 +90,11 @@ def test_non_idempotent_commands_are_sent_once(
 
 
 def test_evicting_a_node_is_sent_once(raw_peer: RawPeers, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second = raw_peer(NOTHING), raw_peer(DONE)
+    node = NodeView(id="n1", name="node1", address="192.0.2.1:8421", liveness="dead", status="down", role="learner")
+    first, second = raw_peer(NOTHING, to_reads=an_http_response(200, node.model_dump_json())), raw_peer(DONE)
     monkeypatch.setenv("SWARMLET_ADDR", f"{first.address},{second.address}")
 
     failure = CliRunner().invoke(app, ["machine", "rm", "--force", "node1", "--yes"]).exception
 
     assert isinstance(failure, OutcomeUnknown) and failure.shown_by == "swarmlet machine ls"
-    assert (first.asked, second.asked) == (["POST /v1/nodes/node1/remove?force=1"], [])
+    assert (first.asked, second.asked) == (["GET /v1/nodes/node1", "POST /v1/nodes/node1/remove?force=1"], [])

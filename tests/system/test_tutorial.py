@@ -123,6 +123,7 @@ class Reader:
         assert expected in file + text, "an earlier step failed, or the page has changed"
         pattern = f"({'|'.join(map(re.escape, self.replacements))})(?![0-9])"
         text = re.sub(pattern, lambda match: self.replacements[match[0]], text)
+        text = re.sub(r"swarmlet machine (pool )?rm", r"\g<0> --yes", text)  # the reader confirms
         output = self.type(f"cat >{file} <<'END'\n{text}END" if file else text, status)
         self.position += 1
         assert has_lines(output, shown.splitlines()), shown

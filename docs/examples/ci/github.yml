@@ -47,4 +47,4 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - run: pipx install "$SWARMLET_SOURCE"
-      - run: swarmlet rm "$PREVIEW" --yes
+      - run: swarmlet rm "$PREVIEW" --yes --force

@@ -46,4 +46,4 @@ remove-preview:
   variables:
     GIT_STRATEGY: none  # the branch may be gone
   script:
-    - swarmlet rm "$PREVIEW" --yes
+    - swarmlet rm "$PREVIEW" --yes --force

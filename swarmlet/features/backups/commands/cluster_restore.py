@@ -51,9 +51,12 @@ def prepare_config(file: Path | None, settings: Sequence[str], *, dry_run: bool)
     """Yield the node's configuration. A missing file is created as by `swarmlet init`, unless the block fails."""
     file = file or default_config_path()
     if strict_paths.exists(file):
-        yield Config.load(file, settings)
+        config = Config.load(file, settings)
+        _require_writable(config.data_dir, config.images.dir)
+        yield config
         return
     planned = PlannedConfig(file, settings)
+    _require_writable(file.parent, planned.config.data_dir, planned.config.images.dir)
     if not dry_run:
         # Write the file first, so that a killed command never leaves a restored state without its configuration.
         planned.write()
@@ -62,6 +65,16 @@ def prepare_config(file: Path | None, settings: Sequence[str], *, dry_run: bool)
     except Exception:
         file.unlink(missing_ok=True)  # the next attempt may have other settings
         raise
+
+
+def _require_writable(*directories: Path) -> None:
+    """Raise `RecoveryRefused` unless this user may write to each directory, or create it. Nothing is written."""
+    for directory in directories:
+        absolute = directory.absolute()
+        existing = next(path for path in (absolute, *absolute.parents) if os.path.lexists(path))
+        if not (existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)):
+            cause = f"{directory} cannot be written, because {existing} is not a writable directory"
+            raise RecoveryRefused(f"{cause}: run this as root, or configure another path")
 
 
 def restore_from_file(

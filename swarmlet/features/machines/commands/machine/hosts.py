@@ -178,7 +178,7 @@ def remove(
         str, typer.Argument(metavar="NODE", help="A node's name or ID.", autocompletion=complete_names(LIST_NODES))
     ],
     force: Annotated[
-        bool, typer.Option("--force", help="Remove it at once, without a drain or SSH, even if data is lost with it.")
+        bool, typer.Option("--force", help="Remove it at once, without a drain, and give up the data on it.")
     ] = False,
     password_file: PasswordOption = None,
     dry_run: DryRunOption = False,
@@ -194,11 +194,10 @@ def remove(
     from swarmlet.features.machines.commands.provisioning.logins import Logins
     from swarmlet.features.machines.commands.provisioning.removal import evict_node, remove_machine
 
-    if force:
-        evict_node(connect(), node, yes)
-        return
-
     with Logins(password_file) as logins:
+        if force:
+            evict_node(connect(), node, logins, yes)
+            return
         removal = remove_machine(node, logins, yes)
 
     removal.node.lost = removal.losses

@@ -84,11 +84,32 @@ def _describe_plan(node: NodeView, host_action: str) -> str:
     return f"drain {node.name}{volume_moves}, {host_action} and remove the node"
 
 
-def evict_node(client: ApiClient, name: str, yes: bool) -> None:
-    """Remove a node and revoke its certificate at once, and give up its data."""
-    reply = destroy(client, Destruction(REMOVE_NODE, name), f"Remove {name} without a drain?", yes=yes, force=True)
-    summary = f"{name}: removed; its certificate and its join token are revoked"
-    print_result(reply, [summary, *reply.warnings])
+def evict_node(client: ApiClient, name: str, logins: Logins, yes: bool) -> None:
+    """Remove a node and revoke its certificate at once, and give up its data. Then uninstall it, if it was drained."""
+    node = client.call(GET_NODE, name)
+    # A host that is evicted without a drain may be compromised, so nobody logs in to it.
+    is_drained = node.liveness == "alive" and node.drain is not None and not (node.drain.left or node.data)
+    uninstalls = is_drained and node.ssh != ""
+    question = f"Remove {name} at once{', and uninstall swarmlet from it' if uninstalls else ''}?"
+    reply = destroy(client, Destruction(REMOVE_NODE, name), question, yes=yes, force=True)
+    lines = [f"{name}: removed; its certificate and its join token are revoked", *reply.warnings]
+    if uninstalls:
+        _forget_address(node.ssh)
+        try:
+            _uninstall_removed_node(node, logins)
+        except ActionFailed as error:
+            cause = f"{name} is removed, but swarmlet is still installed there ({error})."
+            raise ActionFailed(error.kind, f"{cause} Run 'swarmlet uninstall' on the host.") from error
+        lines.append(f"{name}: swarmlet is uninstalled")
+    print_result(reply, lines)
+
+
+def _uninstall_removed_node(node: NodeView, logins: Logins) -> None:
+    (host,) = logins.open([node.ssh])
+    if steps.inspect_host(host).node_id != node.id:
+        raise HostFailed(node.ssh, f"it is not {node.name}")
+    with heartbeat(f"{node.name}: uninstalling"):
+        steps.uninstall(host)
 
 
 def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, yes: bool) -> list[Loss]:

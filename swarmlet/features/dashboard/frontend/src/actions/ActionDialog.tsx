@@ -3,12 +3,15 @@ import { signal } from "@preact/signals";
 import type { ComponentChildren as Children } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { request } from "../api/http";
+import type { Loss } from "../api/schema";
 import { Command } from "../components/Command";
 import { Input } from "../components/Input";
 import { Loaded, Notice } from "../components/layout";
+import { addForce, areSameLosses } from "../logic/losses";
 import { can, readOnlyReason } from "../state/cluster";
 import type { Resource } from "../state/resource";
 import type { Action } from "./action";
+import { fetchLosses, findRefusedLosses, Losses } from "./Losses";
 import { PLAN_CHANGED } from "./Plan";
 import { useSubmit } from "./useSubmit";
 
@@ -57,6 +60,11 @@ function ActionDialog({ action }: { action: Action }) {
   const title = action.title ?? `${action.label} ${action.target}`.trim();
   const call = action.build(...values);
   const [preview, setPreview] = useState<Resource<unknown>>({});
+  const listsLosses = action.listsLosses || call.method === "DELETE";
+  const [losses, setLosses] = useState<Resource<Loss[]>>({});
+  const [isForced, setForced] = useState(false);
+  /** Show other losses. Consent to the earlier ones does not cover them. */
+  const showLosses = (data: Loss[] | undefined) => (setLosses({ data }), setForced(false));
 
   useEffect(() => {
     action.load?.().then(
@@ -67,7 +75,13 @@ function ActionDialog({ action }: { action: Action }) {
   useLayoutEffect(() => {
     let isCurrent = true;
     setPreview({});
+    showLosses(listsLosses ? undefined : []);
     if (!loaded.data || action.validate?.(...values)) return;
+    if (listsLosses)
+      fetchLosses(call).then(
+        (data) => isCurrent && showLosses(data),
+        (error: Error) => isCurrent && setLosses({ error: error.message }),
+      );
     action.preview?.fetch(call).then(
       (data) => isCurrent && setPreview({ data }),
       (error: Error) => isCurrent && setPreview({ error: error.message }),
@@ -82,7 +96,21 @@ function ActionDialog({ action }: { action: Action }) {
       setPreview({ data: current });
       if (!action.preview.isSame(preview.data, current)) throw new Error(PLAN_CHANGED);
     }
-    const reply = await request(call.method, call.path, call.body ?? {});
+    if (listsLosses || isForced) {
+      const current = await fetchLosses(call);
+      if (!areSameLosses(losses.data ?? [], current)) {
+        showLosses(current);
+        throw new Error(PLAN_CHANGED);
+      }
+    }
+    const path = isForced ? addForce(call.path) : call.path;
+    const reply = await request(call.method, path, call.body ?? {}).catch((error: unknown) => {
+      // An edit usually loses nothing, so only the agent's refusal shows that this one does.
+      const refusedLosses = findRefusedLosses(error);
+      if (!refusedLosses) throw error;
+      showLosses(refusedLosses);
+      throw new Error("Nothing was done, because this loses an only copy. Give it up to continue.");
+    });
     const shown = action.onDone?.(reply, ...values);
     if (shown) return setResult(shown);
     toast.value = `${title}: accepted`;
@@ -91,7 +119,8 @@ function ActionDialog({ action }: { action: Action }) {
   useLayoutEffect(() => dialog.current?.showModal(), []);
   const forget = () => pending.value === action && (pending.value = null);
   const objection = action.validate?.(...values) || "";
-  const isReady = !objection && !!loaded.data && (!action.preview || !!preview.data);
+  const areLossesAccepted = !!losses.data && (isForced || !losses.data.some((loss) => loss.is_only_copy));
+  const isReady = !objection && !!loaded.data && areLossesAccepted && (!action.preview || !!preview.data);
 
   const form = (
     <>
@@ -113,10 +142,13 @@ function ActionDialog({ action }: { action: Action }) {
           )
         }
       </Loaded>
+      {loaded.data && !objection && !preview.error && (
+        <Loaded from={losses}>{(data) => <Losses losses={data} isForced={isForced} onForce={setForced} />}</Loaded>
+      )}
       {action.preview && loaded.data && !objection && (
         <Loaded from={preview}>{(data) => action.preview!.show(data)}</Loaded>
       )}
-      <Command text={call.command} />
+      <Command text={isForced ? `${call.command} --force` : call.command} />
       <div class={action.preview || action.details ? "column" : "column tight sticky"}>
         <Notice text={objection} />
         <Notice tone="bad" text={error || readOnlyReason.value} />

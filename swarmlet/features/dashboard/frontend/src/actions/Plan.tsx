@@ -4,13 +4,14 @@ import type { FieldChangeView, PlanView, RiskView, TaskPlanView } from "../api/s
 import { Notice } from "../components/layout";
 import { Badge } from "../components/values";
 import { formatCount, shortenImage } from "../logic/format";
+import { addForce } from "../logic/losses";
 import { describeFiles, isDeclared, isSamePlan } from "../logic/plans";
 import type { Preview } from "./action";
 
 export const PLAN_CHANGED = "The plan has changed, so nothing was done. Review it and confirm again.";
 
 export const PLAN: Preview<PlanView> = {
-  fetch: (call) => request(call.method, call.path.replace("/v1/", "/v1/dry-run/"), call.body ?? {}),
+  fetch: (call) => request(call.method, addForce(call.path.replace("/v1/", "/v1/dry-run/")), call.body ?? {}),
   show: (plan) => <Plan plan={plan} />,
   isSame: isSamePlan,
 };

@@ -21,6 +21,8 @@ export interface Action {
   /** Why it cannot work now. Its button is then disabled, and says this. */
   obstacle?: string | false;
   isDestructive?: boolean;
+  /** The dialog lists what the call loses before it is confirmed. It always does for a DELETE. */
+  listsLosses?: boolean;
   fields?: Field[];
   preview?: Preview<any>;
   /** Fetch the initial values of the fields. */

@@ -44,9 +44,7 @@ export const controlStack = (stack: string, label: keyof typeof CONTROLS): Actio
 export const removeStack = ({ name, parent }: api.StackView): Action => ({
   ...onStack(name),
   label: "Remove",
-  description: parent
-    ? "Remove this preview and DELETE its volumes."
-    : "Remove all services, with the stack's history and Compose source. Its volumes and their backups are kept.",
+  description: parent ? "Remove this preview with its volumes." : "Remove all services. Volumes and backups are kept.",
   isDestructive: true,
   fields: [{ label: `Type ${name} to confirm`, pattern: name }],
   preview: PLAN,
@@ -154,6 +152,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
     target: name,
     description: `${TAKES_EFFECT}${isEdit ? "" : " The value cannot be recovered."}`,
     isDestructive: !isEdit,
+    listsLosses: !isEdit,
     fields: isEdit ? [{ label: "Value", kind: "textarea", isOptional: true }] : [],
     async load() {
       const { items } = await request<{ items: api.VariableView[] }>("GET", pathOf(stack, "/env/values"));
@@ -181,7 +180,7 @@ export const createSecret = (stack: string): Action => ({
   build: (name, value) => ({
     method: "POST",
     path: `/v1/secrets/${encodeURIComponent(name)}`,
-    body: { value: encodeBase64(value), stacks: [stack] } satisfies api.SecretCreation,
+    body: { value: encodeBase64(value), stacks: [stack] } satisfies Partial<api.SecretCreation>,
     command: `swarmlet secret create ${quote(name || "NAME")} --stack ${stack}`,
   }),
 });

@@ -1,4 +1,5 @@
 /** Requests to the public API. All URLs are relative to the page, so any path prefix works. */
+import type { Loss } from "./schema";
 
 const TIMEOUT_MS = 300_000;
 
@@ -10,6 +11,8 @@ export interface Problem {
   line?: number;
   column?: number;
   refusals?: { rule: string; detail: string; file?: string; line?: number; column?: number }[] | null;
+  /** What the request would have lost, if it was refused because of that. */
+  lost?: Loss[] | null;
 }
 
 /** A failed request. `message` gives the cause and the next step. `status` is 0 if the agent did not respond. */
