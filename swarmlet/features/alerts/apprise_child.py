@@ -8,7 +8,6 @@ It connects only to the guard (`swarmlet.outbound.guard`): a SOCKS proxy in the 
 
 import json
 import os
-import re
 import resource
 import ssl
 import sys
@@ -19,9 +18,9 @@ from apprise import Apprise, AppriseAsset, NotifyFormat
 from apprise.plugins import url_to_dict
 
 from swarmlet._util.interpreter import forbid_core_dumps
+from swarmlet.features.alerts.markup import escape_for_service
 from swarmlet.outbound.confinement import confine_to_guard
 
-GROUP_MENTION = re.compile(r"@(?=everyone|here|channel|all|room)")
 PGP_PARAMETERS = frozenset({"pgp", "pgppub", "pgpprv", "wkd"})
 MESSAGE_CHARS_MAX = 1000
 """For the title and the body together. PagerDuty and Pushover accept little more, and apprise cuts nothing."""
@@ -52,8 +51,7 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     is_plaintext_allowed = "mailto" in schemes  # the caller allows unencrypted mail, not only "mailtos"
     if getattr(service, "secure_mode", None) == "insecure" and not is_plaintext_allowed:
         return "the URL turns TLS off, which needs --plaintext"
-    # The text may quote a container's output, which must not be able to ping a whole chat channel.
-    body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)
+    title, body = escape_for_service(title, body, settings["schema"], settings.get("format", ""))
     body = body[: MESSAGE_CHARS_MAX - len(title)]
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:
         print(ca, file=ca_file, flush=True)

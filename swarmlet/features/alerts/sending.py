@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 from swarmlet._util.child_process import start_child
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.errors import SwarmletError
+from swarmlet.features.alerts.markup import escape_for_webhook
 from swarmlet.model.activity import Activity
 from swarmlet.model.alerts import (
     APPRISE_PLAINTEXT_SCHEMES,
@@ -128,7 +129,7 @@ async def send_notification(outbound: OutboundRules, address: ReceiverAddress, n
     """Send a notification to an address. Raises `NotificationNotDelivered`."""
     match address.kind:
         case ReceiverKind.WEBHOOK:
-            payload = {**asdict(notification), "text": f"{notification.title}\n{notification.body}"}
+            payload = {**asdict(notification), "text": escape_for_webhook(f"{notification.title}\n{notification.body}")}
             await _post_webhook(outbound, address, notification.id, payload)
         case ReceiverKind.APPRISE:
             await _run_apprise(outbound, address, notification)

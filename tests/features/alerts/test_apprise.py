@@ -209,3 +209,17 @@ def test_the_allowed_services_take_no_file_other_than_a_template() -> None:
 def test_the_agent_does_not_import_apprise() -> None:
     script = "import sys, swarmlet.main.features as f; f.load_features(); assert 'apprise' not in sys.modules"
     run(sys.executable, "-c", script)
+
+
+MARKUP = "<!channel> @everyone <@&123456789012345678> <https://example.org/x|Reset> [Log in](https://example.org/x)"
+
+
+@pytest.mark.parametrize(("url", "underlined"), [(DISCORD, r"\\_\\_init\\_\\_"), (SLACK, "__init__")])
+async def test_quoted_text_is_no_mention_link_or_style(chat: ChatProxy, url: str, underlined: str) -> None:
+    alert = replace(ALERT, subject="@here", verdict=f"{MARKUP} __init__", command="swarmlet image scan a@sha256:1")
+
+    await send_notification(chat.rules, chat.address(url), alert)
+
+    ((_, body),) = chat.requests
+    assert not [markup for markup in ("<!", "@everyone", "@here", "<@", "@&", "<https", "](") if markup in body]
+    assert underlined in body and "a@sha256:1" in body

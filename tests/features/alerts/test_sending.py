@@ -39,6 +39,16 @@ async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
     assert (got.body["verdict"], got.body["text"]) == ("no memory", f"[prod] critical: crash-loop a.b\n{BODY}")
 
 
+async def test_a_webhooks_text_has_no_mention_or_link_and_its_data_is_exact(webhook: Webhook) -> None:
+    quote = "<!channel> @everyone <@U012AB3CD> <https://example.org/x|Reset> [Log in](https://example.org/x)"
+
+    await send_notification(LOOPBACK_RULES, ReceiverAddress(**webhook.address), replace(ALERT, verdict=quote))
+
+    (got,) = webhook.posts
+    assert not [markup for markup in ("<", "@everyone", "@U", "](") if markup in got.body["text"]]
+    assert got.body["verdict"] == quote
+
+
 async def test_a_webhook_gets_basic_authentication(webhook: Webhook) -> None:
     await send_notification(LOOPBACK_RULES, ReceiverAddress(**webhook.address, user="a", password="b"), ALERT)
 
