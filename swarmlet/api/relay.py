@@ -82,7 +82,9 @@ def find_api_socket() -> str | None:
     # Root found no socket at the default path, so the configuration may name another.
     import tomllib
 
-    with suppress(OSError, ValueError, LookupError), Path(SYSTEM_CONFIG).open("rb") as file:
-        config = tomllib.load(file)
+    from swarmlet._util.text_files import UnreadableFile, read_exact_text
+
+    with suppress(UnreadableFile, ValueError, LookupError):
+        config = tomllib.loads(read_exact_text(Path(SYSTEM_CONFIG)))
         return str(config.get("api", {}).get("unix") or Path(config["data_dir"], "api.sock"))
     return SYSTEM_SOCKET

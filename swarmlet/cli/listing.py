@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat, print_if_machine_readable
 from swarmlet.cli.selection import RowFilter, RowSelection, TableColumn
+from swarmlet.cli.terminal import print_exact
 from swarmlet.errors import escape_unprintable
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ def show_table(
     *,
     empty: str = "",
     whole: "BaseModel | None" = None,
+    exact_line: Callable[[ModelT], str] | None = None,
     **cells: Callable[[ModelT], object],
 ) -> Sequence[ModelT]:
     """Print items as a table or in the selected output format, filtered and sorted, and return the printed ones.
@@ -74,6 +76,7 @@ def show_table(
             `-o wide`. `-o name` prints the column marked `*TITLE`, or else the first.
         empty: The message to print if there are no items.
         whole: The response that contains `items` as a field. JSON and YAML output print it instead of the items.
+        exact_line: Formats an item as a line that is meant to be saved. Such lines take the place of the table.
         **cells: Functions that compute cells, by title (`from_` for a Python keyword).
     """
     all_columns, name_column = _parse_columns(columns, cells)
@@ -95,7 +98,9 @@ def show_table(
     for item in selected_items:
         rows.append([_format_cell(column, item, is_wide=output is OutputFormat.WIDE) for column in visible])
 
-    if sys.stdout.isatty():
+    if exact_line is not None:
+        print_exact("".join(f"{exact_line(item)}\n" for item in selected_items))
+    elif sys.stdout.isatty():
         _print_terminal_table(titles, rows)
     else:
         print("\n".join(_format_plain_rows([titles, *rows])), flush=True)

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 
 from swarmlet.cli.heartbeat import HEARTBEAT
+from swarmlet.cli.terminal import escape_output, print_exact
 from swarmlet.errors import escape_unprintable
 from swarmlet.model import quantities
 
@@ -62,15 +63,17 @@ def print_document(value: object) -> None:
     """Print a model or plain data as YAML if that format is selected, otherwise as indented JSON."""
     from pydantic_core import to_json
 
-    print(_format_yaml(value) if OUTPUT_FORMAT.get() is OutputFormat.YAML else to_json(value, indent=2).decode())
+    text = _format_yaml(value) if OUTPUT_FORMAT.get() is OutputFormat.YAML else to_json(value, indent=2).decode()
+    print_exact(f"{text}\n")
 
 
 def print_record(value: "BaseModel | Mapping[str, object]") -> None:
     """Print one item of a stream: a YAML document if that format is selected, otherwise a line of JSON."""
     if OUTPUT_FORMAT.get() is OutputFormat.YAML:
-        print(_format_yaml(value), flush=True)
+        text = _format_yaml(value)
     else:
-        print(json.dumps(value) if isinstance(value, Mapping) else value.model_dump_json(), flush=True)
+        text = json.dumps(value) if isinstance(value, Mapping) else value.model_dump_json()
+    print_exact(f"{text}\n")
 
 
 def _format_yaml(value: object) -> str:
@@ -85,6 +88,12 @@ def print_result(value: "BaseModel | Sequence[BaseModel]", text: str | Iterable[
     """Print a command's result: `value` in machine-readable formats, otherwise the given text."""
     if not print_if_machine_readable(value):
         print_text(text if isinstance(text, str) else "\n".join(text))
+
+
+def print_exact_result(value: "BaseModel", text: str) -> None:
+    """Print a result that is meant to be saved: `value` in machine-readable formats, otherwise exactly the text."""
+    if not print_if_machine_readable(value):
+        print_exact(text)
 
 
 def print_text(text: str) -> None:
@@ -187,7 +196,8 @@ class ProgressPrinter:
 
         self.is_live = True
         try:
-            with HEARTBEAT.muted(), create_live_display(self._rows, lambda: self.elapsed_s):
+            # The display puts streams of its own in place, which would interpret escape sequences.
+            with HEARTBEAT.muted(), create_live_display(self._rows, lambda: self.elapsed_s), escape_output():
                 yield
         finally:
             self.is_live = False

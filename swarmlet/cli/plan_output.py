@@ -50,7 +50,7 @@ def print_plan(view: PlanView) -> PlanView:
     """Print a plan, and exit with 1 if the change would not converge."""
     if not print_if_machine_readable(view):
         for warning in view.warnings:
-            print(f"warning: {warning}", file=sys.stderr)
+            print(escape_unprintable(f"warning: {warning}"), file=sys.stderr)
         print_losses(view.lost)
         _print_plan_table(view)
         for line in format_risks(view.risks):
@@ -145,7 +145,7 @@ def _print_plan_table(view: PlanView) -> None:
         *_format_other_stack_changes(view),
         *_format_required_images(view),
     ):
-        print(_mark_unbuilt(line))
+        print(escape_unprintable(_mark_unbuilt(line)))
     print(_format_summary(view))
 
 

@@ -15,6 +15,7 @@ from contextlib import redirect_stderr, redirect_stdout, suppress
 import typer
 
 from swarmlet.cli.output import is_machine_readable
+from swarmlet.cli.terminal import escape_output, unwrap
 from swarmlet.errors import SwarmletError, escape_unprintable
 
 WATCH_INTERVAL_S = 2.0
@@ -40,7 +41,12 @@ def watch(show: Callable[[], None]) -> None:
         captured_stdout = _CapturedOutput(in_place)
         captured_stderr = io.StringIO()
         try:
-            with redirect_stdout(captured_stdout), redirect_stderr(captured_stderr), suppress(typer.Exit):
+            with (
+                redirect_stdout(captured_stdout),
+                redirect_stderr(captured_stderr),
+                escape_output(),
+                suppress(typer.Exit),
+            ):
                 show()
         except SwarmletError as error:
             # An error is fatal only if there has been nothing to show yet. Otherwise it is shown, so that the user sees
@@ -53,10 +59,10 @@ def watch(show: Callable[[], None]) -> None:
         table = captured_stdout.getvalue()
         errors = captured_stderr.getvalue()
         if in_place:
-            print(CLEAR_SCREEN + _fit_to_screen(table + errors), flush=True)
+            print(CLEAR_SCREEN + _fit_to_screen(table + errors), file=unwrap(sys.stdout), flush=True)
         elif (table, errors) != previous_output:
             separator = "\n" if previous_output and not is_machine_readable() else ""
-            print(separator + table, end="", flush=True)
+            print(separator + table, end="", file=unwrap(sys.stdout), flush=True)
             print(errors, end="", file=sys.stderr, flush=True)
         previous_output = table, errors
         time.sleep(WATCH_INTERVAL_S)

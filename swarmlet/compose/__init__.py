@@ -15,4 +15,10 @@ from swarmlet.compose.parse_context import (
 from swarmlet.compose.service.build import BUILT_TAG, BuildSpec
 from swarmlet.compose.stack import STACK_VARIABLE, ParsedStack, check_stack, declared_name, parse_stack
 from swarmlet.compose.top_level import FILE_BYTES_MAX as CONTENT_BYTES_MAX
-from swarmlet.compose.tree.env_file import locate_variables, parse_env_file
+from swarmlet.compose.tree.env_file import (
+    EnvValue,
+    evaluate_env_file,
+    format_env_line,
+    locate_variables,
+    parse_env_file,
+)

@@ -49,6 +49,31 @@ class MissingInput:
     name: str
 
 
+@dataclass(frozen=True, slots=True)
+class AbsentVariable:
+    """A reference to a variable that is unset or empty."""
+
+    name: str
+    place: SourceLocation
+    default: str = field(default="", repr=False)
+    """The text that takes its place."""
+    is_blank: bool = False
+    """Whether it is unset and the reference is a plain `$NAME`, which does not say that this is expected."""
+    service: str = ""
+    """Empty for a reference outside the services."""
+
+
+@dataclass(frozen=True, slots=True)
+class EnvFileUse:
+    """An env file that a service or an included project reads if it exists."""
+
+    path: str
+    service: str = ""
+    """Empty for an included project."""
+    inline_names: frozenset[str] = frozenset()
+    """The variables that the service's `environment` overrides."""
+
+
 class ComposeError(SwarmletError):
     """An error in a Compose file, printed as `compose.yaml:12:5: services.web.foo: problem, fix`."""
 
@@ -110,8 +135,9 @@ class ParseDiagnostics:
         self._filename = filename
         self._errors: list[ComposeError] = []
         self._suppressed_locations: set[SourceLocation] = set()
-        self.unset_variables: set[str] = set()
-        """The names of the variables that the files use without a default, and that are not set."""
+        self.absent_variables: dict[AbsentVariable, None] = {}
+        """An ordered set."""
+        self.included_env_files: list[EnvFileUse] = []
         self._unset: dict[str, dict[str, tuple[SourceLocation, str]]] = {}
         """The first use of each unset variable, by file name and variable name."""
         # A dict keeps the order and removes duplicates, so an anchor that is aliased twice warns once.
@@ -121,10 +147,11 @@ class ParseDiagnostics:
         """Record a warning, unless the same message is already recorded for that location."""
         self._warnings.setdefault((place, message), ComposeWarning(place, key_path, message))
 
-    def warn_unset_variable(self, place: SourceLocation, name: str, key_path: str = "") -> None:
-        """Record a warning that a value refers to an unset variable."""
-        self.unset_variables.add(name)
-        self._unset.setdefault(place.filename, {}).setdefault(name, (place, key_path))
+    def note_absent_variable(self, variable: AbsentVariable, key_path: str = "") -> None:
+        """Record a reference to a variable without a value, and warn if the reference does not expect that."""
+        self.absent_variables[variable] = None
+        if variable.is_blank:
+            self._unset.setdefault(variable.place.filename, {}).setdefault(variable.name, (variable.place, key_path))
 
     def report_error(self, error: ComposeError) -> None:
         """Record an error. After `ERRORS_MAX` errors, raise it through all `collect_errors` blocks instead."""
@@ -187,7 +214,7 @@ def _unset_variables_warning(names: Mapping[str, tuple[SourceLocation, str]]) ->
             shown_names += " …"
         problem = f"{len(names)} variables are not set ({shown_names})"
         remedy = "set them, or write ${NAME:-default}"
-    return ComposeWarning(place, path, f"{problem} and treated as empty, {remedy}")
+    return ComposeWarning(place, path, f"{problem} and treated as empty, which a first deploy refuses: {remedy}")
 
 
 VOLUME_NAME_PATTERN = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"

@@ -11,6 +11,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from msgspec import Struct
 
+from swarmlet.compose.characters import describe_invisible
 from swarmlet.compose.empty_values import empty_value_error
 from swarmlet.compose.normalization import assignments_to_mapping
 from swarmlet.compose.parse_context import ParseContext, compose_error_at
@@ -263,7 +264,19 @@ def name_value_pairs(node: Node) -> tuple[NameValuePair, ...]:
             raise compose_error_at(
                 pair.node, f"the name {quote_for_message(pair.name)} cannot be used, write NAME: value or NAME=value"
             )
+        if character := describe_invisible(pair.name):
+            raise compose_error_at(pair.node, f"the name {quote_for_message(pair.name)} has {character}, remove it")
     return tuple(pairs)
+
+
+def variable_pairs(node: Node) -> tuple[NameValuePair, ...]:
+    """Parse the variables of a program like `name_value_pairs`. No program would find a name with spaces around it."""
+    pairs = name_value_pairs(node)
+    for pair in pairs:
+        if pair.name != pair.name.strip():
+            problem = f"the name {quote_for_message(pair.name)} begins or ends with a space"
+            raise compose_error_at(pair.node, f"{problem}, write NAME=value without spaces around the =")
+    return pairs
 
 
 def parse_or_raise_at(node: Node, parse: Callable[..., T], *arguments: str) -> T:

@@ -49,6 +49,7 @@ from swarmlet.compose.validation import (
     resolve_dependencies,
     resolve_shared_networks,
 )
+from swarmlet.compose.variable_use import VariableUse, describe_variable_use
 from swarmlet.compose.yaml_nodes import MappingEntry, Node, SourceLocation, get_mapping_value, walk_tree
 from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
@@ -95,10 +96,9 @@ class ParsedStack:
     """By service, for those that declare some."""
     image_places: Mapping[str, SourceLocation] = field(default_factory=dict)
     """Where each service's `image` is written."""
-    unset_variables: frozenset[str] = frozenset()
-    """The names of the variables that the files use without a default, and that are not set."""
     services_with_unread_rules: Collection[str] = ()
     """The services whose routes may lack access rules that were written for another proxy."""
+    variable_use: VariableUse = field(default_factory=VariableUse)
 
     @property
     def spec(self) -> StackSpec:
@@ -228,7 +228,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         rehearsal_overrides=rehearsal_overrides,
         image_places=image_places,
         services_with_unread_rules=tuple(services_with_unread_rules),
-        unset_variables=frozenset(diagnostics.unset_variables),
+        variable_use=describe_variable_use(tree, parsed_services, context),
     )
 
 

@@ -38,6 +38,7 @@ from swarmlet.compose.normalization import resolve_relative_path, scalar_text
 from swarmlet.compose.parse_context import (
     DEFAULT_NETWORK,
     VOLUME_NAME_PATTERN,
+    AbsentVariable,
     DeclaredFile,
     DeclaredVolume,
     InputKind,
@@ -362,6 +363,8 @@ def _read_variable_content(node: Node, context: ParseContext) -> str | None:
         message = f"the variable {quote_for_message(name)} is not set, set it before you deploy"
         _report_missing_content(node, message, MissingInput(InputKind.VARIABLE, name), context)
         return None
+    if not value:
+        context.diagnostics.note_absent_variable(AbsentVariable(name, node.place))
     return _encode_base64(value)
 
 

@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import redirect_stderr
 from typing import get_args
 
 import structlog
@@ -19,6 +20,7 @@ from swarmlet._util.packed_wheels import LIBRARIES, PackedWheelFinder
 from swarmlet._util.waiting import wait_for_event
 from swarmlet.agent.agent import Agent
 from swarmlet.agent.component import AgentParts
+from swarmlet.cli.terminal import unwrap
 from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, JOIN_TOKEN_FILE, AlreadyMember, bootstrap_cluster
 from swarmlet.cluster.identity.join_client import JoinUnanswered
 from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
@@ -42,7 +44,8 @@ log = structlog.get_logger()
 def run_agent(config: Config) -> int:
     """Run the agent until SIGTERM or SIGINT, and return the exit status. Raises `ConfigError` before any write."""
     check_host(config)
-    configure_logging(config.log.level, config.log.format)
+    with redirect_stderr(unwrap(sys.stderr)):  # the log has colours, and quotes its values itself
+        configure_logging(config.log.level, config.log.format)
     for result in run_basic_host_checks(config):
         if result.needs_attention:
             log.warning("host_check", check=result.check, problem=result.message, fix=result.fix)

@@ -20,7 +20,8 @@ from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS, print_error, usa
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.remedies import REMEDIES
 from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_help
-from swarmlet.errors import SwarmletError
+from swarmlet.cli.terminal import escape_output
+from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.projects.commands.names import suggest_full_names
 from swarmlet.main.features import FEATURES
 
@@ -86,8 +87,8 @@ class LazyGroup(TyperGroup):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the subcommand, printing usage errors as one line."""
-        with usage_errors_in_one_line(ctx, list(ctx.args)), suggest_full_names():
+        """Run the subcommand, printing usage errors as one line, and control characters as escapes."""
+        with escape_output(), usage_errors_in_one_line(ctx, list(ctx.args)), suggest_full_names():
             return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
@@ -134,7 +135,7 @@ def main() -> None:
         # A broken pipe only means that the reader, such as `head`, has seen enough.
         if not isinstance(error, BrokenPipeError):
             message = f"{error.filename}: {error.strerror}" if error.filename else error
-            print(f"swarmlet: {message}", file=sys.stderr)
+            print(escape_unprintable(f"swarmlet: {message}"), file=sys.stderr)
         # Point standard output at /dev/null, or Python's final flush would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         sys.exit(FAILURE_STATUS)

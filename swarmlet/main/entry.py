@@ -22,6 +22,6 @@ def main() -> None:
     from swarmlet.main.cli import main as run_command
 
     # Logs can hold any character, and the locale's encoding may lack it. Standard error does the same by default.
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+    if isinstance(sys.stdout, io.TextIOWrapper) and (sys.stdout.errors == "strict" or sys.stdout.encoding != "utf-8"):
         sys.stdout.reconfigure(errors="backslashreplace")
     run_command()

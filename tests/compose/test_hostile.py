@@ -120,7 +120,7 @@ def test_env_files_of_many_services_share_one_limit() -> None:
 
 
 def test_long_dependency_cycle_is_abbreviated() -> None:
-    text = "services:\n" + "".join(f"  s{n}: {{image: x, depends_on: [s{(n + 1) % 2000}]}}\n" for n in range(2000))
+    text = "services:\n" + "".join(f"  s{n}: {{image: x, depends_on: [s{(n + 1) % 1000}]}}\n" for n in range(1000))
 
     error = parse_error(text)
 

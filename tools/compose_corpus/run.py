@@ -24,10 +24,11 @@ from msgspec import Struct
 
 from compose_corpus.invented import invented
 from compose_corpus.planning import PlanVerdict, plan
+from swarmlet._util.text_files import UnreadableFile
 from swarmlet.compose import CachingLookup, ComposeError, ComposeSource, check_stack
 from swarmlet.compose.service.mounts import HOME_VARIABLE
 from swarmlet.compose.yaml_nodes import SourceLocation
-from swarmlet.features.projects.commands.compose_files import UnreadableFile, read_compose_files
+from swarmlet.features.projects.commands.compose_files import read_compose_files
 
 NAMED = re.compile(r"(docker-)?compose[^/]*\.ya?ml|[^/]*docker-compose\.ya?ml", re.IGNORECASE)
 HAS_SERVICES = re.compile(r"^services:", re.MULTILINE)

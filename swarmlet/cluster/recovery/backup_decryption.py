@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 
+from swarmlet._util.text_files import read_text
 from swarmlet.cluster.pki.age import IDENTITY_PREFIX, unwrap_with_age_identity
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
@@ -118,7 +119,7 @@ def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
 
     Raises `BadBackup` if the key decrypts nothing, or an error from reading the key.
     """
-    key_file_content = key_file.read_text(errors="replace")
+    key_file_content = read_text(key_file)
     if IDENTITY_PREFIX in key_file_content:
         vault = Vault()
         for id_, stored in state.tables[DATA_KEYS].objects.items():

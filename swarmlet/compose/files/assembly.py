@@ -9,7 +9,7 @@ import functools
 from collections.abc import Mapping as MappingOf
 from posixpath import basename, dirname
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.compose.files.extends import ComposeFile, ExtendsResolver
@@ -23,8 +23,11 @@ from swarmlet.compose.files.merging import (
 from swarmlet.compose.keys import expand_short_syntax, list_reader
 from swarmlet.compose.normalization import assignments_to_mapping, resolve_relative_path
 from swarmlet.compose.parse_context import (
+    AbsentVariable,
     CachingLookup,
+    ComposeError,
     ComposeSource,
+    EnvFileUse,
     ParseBudget,
     ParseContext,
     compose_error_at,
@@ -53,6 +56,10 @@ DEPTH_MAX = 16
 """Maximum nesting depth of `include`."""
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of a stack's interpolated values, in characters."""
+SERVICES_MAX = 1_000
+"""Maximum number of declared services. `STACK_BYTES_MAX` lets about half as many be active, but is checked last."""
+FILE_TEXT_LENGTH_MAX = 4 * 1024 * 1024
+"""Maximum total length of the included and extended files and their env files, in characters."""
 _REMOTE_MARKERS = ("://", "git@")
 
 
@@ -64,6 +71,8 @@ class _Project(Struct, frozen=True):
     """The project's directory, relative to the stack's directory. Empty for the top-level project."""
     chain: tuple[str, ...]
     """Paths of the files whose includes led to this project."""
+    included_variables: dict[tuple[tuple[str, ...], bool], MappingOf[str, str]] = field(default_factory=dict)
+    """The variables of the projects that it includes, by their env files and whether those are optional."""
 
 
 class StackAssembler:
@@ -83,6 +92,9 @@ class StackAssembler:
         )
         self._file_budget = ParseBudget(
             FILES_MAX, "more than {limit} files in one stack, include fewer or write fewer 'extends'"
+        )
+        self._file_text_budget = ParseBudget(
+            FILE_TEXT_LENGTH_MAX, "more than {limit} characters in included files, include fewer or shorter ones"
         )
 
     def assemble(self) -> Node:
@@ -119,12 +131,15 @@ class StackAssembler:
                 # `root` still has its `!reset` and `!override` tags, which remove keys of the earlier files.
                 merged = remove_tagged_keys(merged, root, pattern="", context=self._context)
                 merged = merge(merged, resolved_root, pattern="")
+            _require_few_services(merged)
         assert isinstance(merged, Mapping), "there is at least one file, and a mapping merged stays one"
         return merged
 
     def _read_file(self, source: ComposeSource, project: _Project) -> ComposeFile:
         """Parse one file, interpolate its variables, and make its paths relative to the stack's directory."""
-        tree = self._alias_expander.expand(parse_yaml_tree(source.text, source.filename))
+        tree = parse_yaml_tree(source.text, source.filename)
+        _require_few_services(tree)
+        tree = self._alias_expander.expand(tree)
         variables = CachingLookup(project.variables.get)
         interpolated = interpolate(tree, variables, self._context.diagnostics, self._text_budget)
         self.substituted.update(variables.items())
@@ -151,6 +166,7 @@ class StackAssembler:
         text = self._context.inputs.files.get(path)
         if text is None:
             raise compose_error_at(node, f"the file {path} is missing, create it or write the path of an existing file")
+        self._file_text_budget.consume(len(text), node.place, node.path)
         return ComposeSource(path, text)
 
     def _load_include(self, project: _Project, item: Node) -> Mapping:
@@ -196,6 +212,8 @@ class StackAssembler:
 
         def fill(value: Node, name: str) -> Node:
             text = variables.get(name) if is_null(value) else None
+            if text == "":  # a name without any variable stays, and is noted when the service is parsed
+                self._context.diagnostics.note_absent_variable(AbsentVariable(name, value.place))
             self._text_budget.consume(len(text or ""), value.place, value.path)
             return value if text is None else Scalar(value.place, value.path, text, plain=False)
 
@@ -208,15 +226,19 @@ class StackAssembler:
         values: dict[str, str] = {}
         # The default `.env` is optional, but files that are named explicitly must exist.
         paths = (resolve_relative_path(base, ".env"),) if env_files is None else env_files
+        key = (paths, env_files is None)
+        if key in project.included_variables:  # many includes share one `.env`
+            return project.included_variables[key]
         for path in paths:
+            self._context.diagnostics.included_env_files.append(EnvFileUse(path))
             text = self._context.inputs.files.get(path)
             if text is not None:
-                values |= parse_env_file(
-                    text, path, project.variables, self._context.diagnostics.warn_unset_variable, values
-                )
+                self._file_text_budget.consume(len(text), node.place, node.path)
+                values |= parse_env_file(text, path, project.variables, values, self._context.diagnostics)
             elif env_files is not None:
                 raise compose_error_at(node, f"the file {path} is missing, create it or remove it from 'env_file'")
-        return chain_variables(project.variables, values)
+        project.included_variables[key] = chain_variables(project.variables, values)
+        return project.included_variables[key]
 
     def _add_included(self, root: Mapping, included: Mapping) -> Mapping:
         """Add an included file's declarations to `root`, rejecting conflicting duplicates."""
@@ -249,6 +271,14 @@ class StackAssembler:
                 )
                 self._context.report_error(first_declaration, message)
         return replace(existing, entries=tuple(declared.values()))
+
+
+def _require_few_services(root: Node) -> None:
+    """Raise `ComposeError` if a tree has too many services, before any time is spent on them."""
+    services = get_mapping_value(root, "services")
+    if isinstance(services, Mapping) and len(services.entries) > SERVICES_MAX:
+        problem = f"{len(services.entries):,} services are declared, and {SERVICES_MAX:,} are allowed"
+        raise ComposeError(services.entries[SERVICES_MAX].place, "services", f"{problem}: split the stack")
 
 
 def _add_default_build_context(base: str, node: Node) -> Node:

@@ -5,6 +5,7 @@ rejected, and every copied node counts against the stack's node budget.
 """
 
 from collections.abc import Callable
+from functools import cached_property
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -30,14 +31,15 @@ CHAIN_MAX = 16
 _EXTENDS_KEY = "extends"
 
 
-class ComposeFile(Struct, frozen=True):
+class ComposeFile(Struct, frozen=True, dict=True):
     """One Compose file after interpolation, with its paths relative to the stack's directory."""
 
     path: str
     root: Mapping
 
+    @cached_property
     def services(self) -> dict[str, MappingEntry]:
-        """Return the entries of the `services` section by service name."""
+        """The entries of the `services` section by service name."""
         services = get_mapping_value(self.root, "services")
         return {entry.key: entry for entry in services.entries} if isinstance(services, Mapping) else {}
 
@@ -58,7 +60,7 @@ class ExtendsResolver(Struct, frozen=True):
 
     def resolve_file(self, file: ComposeFile) -> Mapping:
         """Return the file's root with every service merged with the services it extends."""
-        services = file.services()
+        services = file.services
         if not any(get_mapping_value(entry.value, _EXTENDS_KEY) for entry in services.values()):
             return file.root
 
@@ -89,7 +91,7 @@ class ExtendsResolver(Struct, frozen=True):
         """
         service_key = (file.path, name)
         if service_key not in self._resolved:
-            node = file.services()[name].value
+            node = file.services[name].value
             extends_node = get_mapping_value(node, _EXTENDS_KEY)
             self._resolved[service_key] = (
                 self._merge_with_base(file, node, extends_node, (*chain, service_key)) if extends_node else (node, 0)
@@ -105,7 +107,7 @@ class ExtendsResolver(Struct, frozen=True):
         name = extends.service
         path = extends.file
         source = self.open_file(path, extends_node) if path else file
-        services = source.services()
+        services = source.services
         if name not in services:
             remedy = suggest_closest(name, services, "the name of one")
             raise compose_error_at(

@@ -28,7 +28,7 @@ from swarmlet.compose.normalization import (
     short_or_long_syntax_getter,
 )
 from swarmlet.compose.parse_context import ParseContext, SecretSource, compose_error_at, suggest_closest
-from swarmlet.compose.scalars import boolean, name_value_pairs, pattern_reader, string
+from swarmlet.compose.scalars import boolean, name_value_pairs, pattern_reader, string, variable_pairs
 from swarmlet.compose.service.placement import platform
 from swarmlet.compose.yaml_nodes import Node, is_null
 from swarmlet.errors import quote_for_message
@@ -108,7 +108,7 @@ def expand_build(node: Node) -> Node:
 
 
 def _read_name_value_mapping(node: Node) -> dict[str, str | None]:
-    return {pair.name: pair.value for pair in name_value_pairs(node)}
+    return {pair.name: pair.value for pair in variable_pairs(node)}
 
 
 class BuildSecretFields(ComposeMapping):

@@ -29,7 +29,14 @@ from swarmlet.compose.normalization import (
     short_or_long_syntax_getter,
     wrap_in_list,
 )
-from swarmlet.compose.parse_context import CachingLookup, InputKind, MissingInput, ParseContext, compose_error_at
+from swarmlet.compose.parse_context import (
+    AbsentVariable,
+    CachingLookup,
+    InputKind,
+    MissingInput,
+    ParseContext,
+    compose_error_at,
+)
 from swarmlet.compose.scalars import (
     boolean,
     name_value_pairs,
@@ -38,6 +45,7 @@ from swarmlet.compose.scalars import (
     pattern_reader,
     string,
     string_list,
+    variable_pairs,
 )
 from swarmlet.compose.service.build import BuildFields, expand_build, read_build, rebase_context
 from swarmlet.compose.tree.env_file import parse_env_file, parse_raw_env_file
@@ -164,9 +172,7 @@ def _load_env_files(
             if file.format == "raw":
                 file_values = parse_raw_env_file(content, file.path, variables)
             else:
-                file_values = parse_env_file(
-                    content, file.path, variables, context.diagnostics.warn_unset_variable, values
-                )
+                file_values = parse_env_file(content, file.path, variables, values, context.diagnostics)
             if any("\0" in name + value for name, value in file_values.items()):
                 raise compose_error_at(file.node, f"the file {file.path} has a NUL character in a variable, remove it")
 
@@ -180,11 +186,11 @@ def _load_env_files(
 def _read_environment(node: Node, context: ParseContext) -> dict[str, str | None]:
     """Parse `environment`. A name without a value takes the client's variable, or None if that is unset."""
     environment: dict[str, str | None] = {}
-    for pair in name_value_pairs(node):
+    for pair in variable_pairs(node):
         if pair.value is None:
             environment[pair.name] = context.inputs.variables.get(pair.name)
-            if environment[pair.name] is None:
-                context.diagnostics.unset_variables.add(pair.name)
+            if not environment[pair.name]:
+                context.diagnostics.note_absent_variable(AbsentVariable(pair.name, pair.node.place))
         else:
             environment[pair.name] = pair.value
     return environment

@@ -9,18 +9,19 @@ support the backslash escapes of `echo -e`, and those for a quote and a dollar s
 
 Variables are interpolated everywhere except in single quotes. They are looked up in the client's variables, then in
 earlier lines, then in earlier files. A name without a value takes the client's variable, or is omitted if there is
-none.
+none. Unlike in Compose, a plain `$NAME` that is not set is an error.
 """
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
 from types import MappingProxyType
 
-from swarmlet.compose.parse_context import ComposeError, ParseBudget
+from msgspec import Struct
+
+from swarmlet.compose.parse_context import AbsentVariable, CachingLookup, ComposeError, ParseBudget, ParseDiagnostics
 from swarmlet.compose.tree.interpolation import (
+    Absence,
     TemplateError,
-    chain_variables,
     parse_template,
     render_template,
 )
@@ -28,9 +29,10 @@ from swarmlet.compose.tree.yaml_parser import check_file_size
 from swarmlet.compose.yaml_nodes import SourceLocation
 from swarmlet.errors import quote_for_message
 
-OnUnset = Callable[[SourceLocation, str], None]
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of one file's values after interpolation, in characters."""
+REFERENCES_MAX = 100_000
+"""Maximum number of references to other lines in one file, counting the references of those lines too."""
 
 _SPACES = " \t\v\f\r\x85\xa0"
 _TRAILING_SPACES = _SPACES + "\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
@@ -52,32 +54,129 @@ Assignment = tuple[str, SourceLocation, str | None]
 """A variable's name, source location and value template. The template is None for a bare name."""
 
 
+class EnvValue(Struct, frozen=True):
+    """A variable of an env file."""
+
+    value: str
+    """The value that Docker Compose gives it."""
+    place: SourceLocation
+    references: Mapping[str, bool] = {}
+    """The variables that the value is made of, also through other lines, and whether each has a value."""
+    absent: tuple[AbsentVariable, ...] = ()
+    """Its own references to variables without a value."""
+    fault: ComposeError | None = None
+    """Set if the value must not be used, because it or a line that it refers to is cut at a `$`."""
+
+
 def parse_env_file(
     text: str,
     filename: str,
     variables: Mapping[str, str],
-    on_unset: OnUnset = lambda place, name: None,
     earlier: Mapping[str, str] = MappingProxyType({}),
+    diagnostics: ParseDiagnostics | None = None,
 ) -> dict[str, str]:
     """Parse an env file into its variables. Raises `ComposeError` with a location in that file.
 
     A `${NAME}` is looked up in `variables`, then in the lines above, then in `earlier`, the values of earlier files.
+    `diagnostics` gets the references to variables without a value.
     """
-    values: dict[str, str] = {}
-    scope = chain_variables(variables, values, earlier)
+    start = SourceLocation(filename, 1, 1)
+    earlier_lines = CachingLookup(lambda name: EnvValue(earlier[name], start) if name in earlier else None)
+    lines = evaluate_env_file(text, filename, variables, earlier_lines)
+    for line in lines.values():
+        if line.fault is not None:
+            raise line.fault
+        if diagnostics is not None:
+            diagnostics.absent_variables.update(dict.fromkeys(line.absent))
+    return {name: line.value for name, line in lines.items()}
+
+
+def evaluate_env_file(
+    text: str, filename: str, variables: Mapping[str, str], earlier: Mapping[str, EnvValue]
+) -> dict[str, EnvValue]:
+    """Parse an env file like `parse_env_file`, but leave the fault of each value to the caller that uses it."""
+    lines: dict[str, EnvValue] = {}
     budget = ParseBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
+    reference_budget = ParseBudget(REFERENCES_MAX, "more than {limit} references between variables, write fewer")
+
+    def find_line(name: str) -> EnvValue | None:
+        line = None if name in variables else lines.get(name) or earlier.get(name)
+        if line is not None:
+            reference_budget.consume(1 + len(line.references), line.place, name)
+        return line
+
     for name, place, template in _parse_assignments(text, filename):
-        if template is None:
-            value = variables.get(name)
-        else:
-            try:
-                value = render_template(parse_template(template), scope, partial(on_unset, place))
-            except TemplateError as error:
-                raise ComposeError(place, name, str(error)) from error
-        if value is not None:
-            budget.consume(len(value), place, name)
-            values[name] = value
-    return values
+        if template is None and name not in variables:
+            continue
+        line = EnvValue(variables[name] if template is None else template, place)
+        if template is not None and "$" in template:
+            line = _evaluate_line(name, place, template, variables, find_line)
+        budget.consume(len(line.value), place, name)
+        lines[name] = line
+    return lines
+
+
+def _evaluate_line(
+    name: str,
+    place: SourceLocation,
+    template: str,
+    variables: Mapping[str, str],
+    find_line: Callable[[str], EnvValue | None],
+) -> EnvValue:
+    used_lines = CachingLookup(find_line)
+
+    def find_value(reference: str) -> str | None:
+        line = used_lines.get(reference)
+        return line.value if line else variables.get(reference)
+
+    scope = CachingLookup(find_value)
+    absences: dict[Absence, None] = {}  # an ordered set
+    try:
+        value = render_template(parse_template(template), scope, absences.setdefault)
+    except TemplateError as error:
+        raise ComposeError(place, name, str(error)) from error
+
+    references = {reference: bool(scope.get(reference)) for reference in sorted(scope.requested)}
+    blank = next((absence for absence in absences if absence.is_blank), None)
+    fault = _refuse_unset(name, place, blank.name) if blank else None
+    for line in used_lines.values():
+        references.update(line.references)
+        fault = fault or line.fault
+    absent = tuple(absence.locate(place) for absence in absences)
+    return EnvValue(value, place, references, absent, fault)
+
+
+def _refuse_unset(name: str, place: SourceLocation, reference: str) -> ComposeError:
+    # Compose only warns, and inserts nothing. That would turn the password `pa$word` into `pa`.
+    remedy = "set it, or put the value in single quotes to keep the $"
+    return ComposeError(place, "", f"${reference} is not set above, but {name} refers to it: {remedy}")
+
+
+def format_env_line(name: str, value: str) -> str:
+    """Return one line of an env file that gives a variable exactly this value, with quotes only where it needs some."""
+    if re.fullmatch(r"[\w@%+=:,./-]*", value):
+        return f"{name}={value}"
+    if not re.search(r"['\\\x00-\x08\x0a-\x1f\x7f-\x9f]", value):
+        return f"{name}='{value}'"
+
+    def escape(special: re.Match[str]) -> str:
+        character = special[0]
+        if character in '"\\$':
+            return f"\\{character}"
+        return {"\n": "\\n", "\r": "\\r"}.get(character, f"\\0{ord(character):03o}")
+
+    escaped = re.sub(r'["\\$\x00-\x08\x0a-\x1f\x7f-\x9f]', escape, value)
+    return f'{name}="{escaped}"'
+
+
+def outline_env_file(text: str) -> dict[str, bool | None]:
+    """Return whether each variable of an env file is given any text, or None if it has only its name."""
+    try:
+        templates = {name: template for name, _, template in _parse_assignments(text, "")}
+    except ComposeError:  # it has the format `raw`
+        assignments = (line.strip().partition("=") for line in _normalize(text).split("\n"))
+        templates = {name: value if equals else None for name, equals, value in assignments}
+    return {name: None if template is None else bool(template) for name, template in templates.items()}
 
 
 def locate_variables(text: str, filename: str) -> dict[str, int]:
@@ -90,7 +189,7 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
     """Parse an env file like `docker run --env-file`, taking values literally. Raises `ComposeError`."""
     check_file_size(text, filename)
     values: dict[str, str] = {}
-    for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(_normalize(text).split("\n"), 1):
         name, equals, value = line.removesuffix("\r").lstrip().partition("=")
         if (not name.strip() and not equals) or name.startswith("#"):
             continue
@@ -107,10 +206,19 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
     return values
 
 
+def _normalize(text: str) -> str:
+    """Remove a byte order mark, and end a line at a lone carriage return, which a comment would otherwise run over."""
+
+    def convert(line_end: re.Match[str]) -> str:
+        return line_end[0] if line_end[0].endswith("\n") else "\n" * len(line_end[0])
+
+    return re.sub(r"\r+\n?", convert, text.removeprefix("\ufeff"))
+
+
 def _parse_assignments(text: str, filename: str) -> Iterator[Assignment]:
     """Yield each assignment in an env file, skipping blank lines and comments."""
     check_file_size(text, filename)
-    text = text.removeprefix("\ufeff")
+    text = _normalize(text)
     offset = 0
     line = 1
     while offset < len(text):

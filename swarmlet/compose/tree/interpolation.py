@@ -15,8 +15,15 @@ from typing import cast
 
 from msgspec import Struct
 
-from swarmlet.compose.parse_context import InputKind, MissingInput, ParseBudget, ParseDiagnostics, compose_error_at
-from swarmlet.compose.yaml_nodes import EmptyVariable, Node, Scalar, map_children
+from swarmlet.compose.parse_context import (
+    AbsentVariable,
+    InputKind,
+    MissingInput,
+    ParseBudget,
+    ParseDiagnostics,
+    compose_error_at,
+)
+from swarmlet.compose.yaml_nodes import EmptyVariable, Node, Scalar, SourceLocation, map_children
 from swarmlet.errors import SwarmletError, quote_for_message
 
 NESTING_MAX = 16
@@ -43,7 +50,20 @@ class VariableReference(Struct, frozen=True):
     operand: "Template" = ()
 
 
+class Absence(Struct, frozen=True):
+    """A variable without a value, as a template has used it. The fields are those of `AbsentVariable`."""
+
+    name: str
+    default: str
+    is_blank: bool
+
+    def locate(self, place: SourceLocation) -> AbsentVariable:
+        """Return the record of this absence in the value at `place`."""
+        return AbsentVariable(self.name, place, self.default, self.is_blank)
+
+
 Template = tuple[str | VariableReference, ...]
+OnAbsent = Callable[[Absence], None]
 
 
 def chain_variables(*layers: Mapping[str, str]) -> Mapping[str, str]:
@@ -59,12 +79,12 @@ def parse_template(text: str) -> Template:
     return tuple(_split_template(text, depth=0))
 
 
-def render_template(template: Template, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
-    """Substitute variables into a template, calling `on_unset` for each unset plain `$VAR`."""
+def render_template(template: Template, variables: Mapping[str, str], on_absent: OnAbsent) -> str:
+    """Substitute variables into a template, calling `on_absent` for each one that is unset or empty."""
     rendered: list[str] = []
     length = 0
     for part in template:
-        piece = part if isinstance(part, str) else _evaluate(part, variables, on_unset)
+        piece = part if isinstance(part, str) else _evaluate(part, variables, on_absent)
         length += len(piece)
         if length > TEXT_LENGTH_MAX:
             raise TemplateError(f"longer than {TEXT_LENGTH_MAX:,} characters with its variables, write a shorter value")
@@ -72,28 +92,31 @@ def render_template(template: Template, variables: Mapping[str, str], on_unset: 
     return "".join(rendered)
 
 
-def _evaluate(variable: VariableReference, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
+def _evaluate(variable: VariableReference, variables: Mapping[str, str], on_absent: OnAbsent) -> str:
     """Return the text for one reference: `-` supplies a default, `+` a replacement, and `?` requires a value."""
     value = variables.get(variable.name)
     empty_counts_as_unset = variable.operator.startswith(":")
     is_set = bool(value) if empty_counts_as_unset else value is not None
-    match variable.operator.removeprefix(":"):
-        case "":
-            if value is None:
-                on_unset(variable.name)
-            return value or ""
-        case "-":
-            return (value or "") if is_set else render_template(variable.operand, variables, on_unset)
-        case "+":
-            return render_template(variable.operand, variables, on_unset) if is_set else ""
-    # Only the `?` operator remains. Its operand is the error message.
-    if is_set:
-        return value or ""
-    reason = " ".join(render_template(variable.operand, variables, on_unset).split()) or "it is required"
+    operator = variable.operator.removeprefix(":")
+    if operator == "?" and not is_set:
+        raise _refuse_missing(variable, value, render_template(variable.operand, variables, on_absent))
+
+    text = value or ""
+    if operator == "-" and not is_set:
+        text = render_template(variable.operand, variables, on_absent)
+    elif operator == "+":
+        text = render_template(variable.operand, variables, on_absent) if is_set else ""
+    if not value:
+        on_absent(Absence(variable.name, text, is_blank=value is None and not operator))
+    return text
+
+
+def _refuse_missing(variable: VariableReference, value: str | None, operand: str) -> TemplateError:
+    reason = " ".join(operand.split()) or "it is required"
     state = "empty" if value is not None else "not set"
     error = TemplateError(f"the variable {variable.name} is {state}: {reason}, set {variable.name} and deploy again")
     error.missing = MissingInput(InputKind.VARIABLE, variable.name)
-    raise error
+    return error
 
 
 def _split_template(text: str, depth: int) -> Iterator[str | VariableReference]:
@@ -174,12 +197,14 @@ def interpolate(
     text = node.text
     if "$" not in text:
         return node
+
+    def note_absence(absence: Absence) -> None:
+        diagnostics.note_absent_variable(absence.locate(node.place), node.path)
+
     empty_variables: tuple[EmptyVariable, ...] = ()
     try:
         template = parse_template(text)
-        text = render_template(
-            template, variables, lambda name: diagnostics.warn_unset_variable(node.place, name, node.path)
-        )
+        text = render_template(template, variables, note_absence)
         empty_variables = tuple(dict.fromkeys(_find_empty_variables(template, variables)))
     except TemplateError as error:
         diagnostics.report_root_cause(compose_error_at(node, str(error), error.missing))

@@ -4,14 +4,17 @@ Only PyYAML's event stream is used, never its constructors. Thus no tag can crea
 1.1 boolean or sexagesimal number, and limits apply before further text is read. An alias shares its anchor's node until
 `YamlAliasExpander` copies it and assigns key paths.
 
-For `<<` (https://yaml.org/type/merge.html), the mapping's own keys win, then earlier merged mappings. Every copied node
-and merged entry counts against one budget, so that nested aliases ("billion laughs") cannot exhaust memory.
+For `<<` (https://yaml.org/type/merge.html), the mapping's own keys win, then earlier merged mappings. Every copied
+node, merged mapping and merged entry counts against one budget, so that nested aliases ("billion laughs") cannot
+exhaust memory or time.
 """
 
+import re
 from collections.abc import Iterator
 
 import yaml
 
+from swarmlet.compose.characters import INVISIBLE, describe_invisible
 from swarmlet.compose.parse_context import ComposeError, ParseBudget, ParseDiagnostics
 from swarmlet.compose.yaml_nodes import (
     Mapping,
@@ -35,12 +38,15 @@ NODES_MAX = 100_000
 TEXT_LENGTH_MAX = 4 * FILE_BYTES_MAX
 """Maximum total characters after alias expansion, where a value counts once for each alias."""
 MERGE_KEY = "<<"
+SYNTAX_ERROR_LAG_LINES = 5
 
 _YAML_TAG = "tag:yaml.org,2002:"
 _PLAIN_TAGS = frozenset(_YAML_TAG + name for name in ("int", "float", "bool", "null", "merge"))
 _STRING_TAGS = frozenset({"!", _YAML_TAG + "str"})
 _MERGE_TAGS = {tag.value: tag for tag in (MergeTag.RESET, MergeTag.OVERRIDE)}
 _COLLECTION_TAGS = frozenset({"!", _YAML_TAG + "seq", _YAML_TAG + "map"})
+_INVISIBLE_LAYOUT = re.compile(rf"(?m)^ *(?:- +)?(?:-|[\w.-]+:)?{INVISIBLE}")
+"""Matches a line up to an invisible character in its indentation, or in place of the space after a dash or a key."""
 # libyaml is about twenty times faster and ships in PyYAML's wheels. The pure Python loader is equivalent.
 _Loader: type[yaml.SafeLoader] | type[yaml.CSafeLoader] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
@@ -59,12 +65,13 @@ def check_file_size(text: str, filename: str) -> None:
 def parse_yaml_tree(text: str, filename: str) -> Node:
     """Parse a single YAML document into a tree. Raises `ComposeError` if it is invalid, too large or too deep."""
     check_file_size(text, filename)
+    text = text.removeprefix("\N{BYTE ORDER MARK}")
     try:
         return _TreeBuilder(filename, yaml.parse(text, Loader=_Loader)).build_document()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         place = _place(filename, mark.line, mark.column) if mark else SourceLocation(filename, 1, 1)
-        raise ComposeError(place, "", _syntax_message(error)) from error
+        raise _find_invisible_layout(text, place) or ComposeError(place, "", _syntax_message(error)) from error
     except (yaml.reader.ReaderError, UnicodeEncodeError) as error:
         message = "a character that YAML does not allow, remove it (or write it as an escape in double quotes)"
         raise ComposeError(_locate_forbidden_character(text, filename), "", message) from error
@@ -77,6 +84,7 @@ class _TreeBuilder:
         self._filename = filename
         self._events = events
         self._anchors: dict[str, Node] = {}
+        self._node_count = 0
 
     def build_document(self) -> Node:
         """Consume all events and return the root node. The stream must have exactly one document."""
@@ -97,6 +105,10 @@ class _TreeBuilder:
         """Build the node that starts with `event`, consuming the events of its children."""
         if depth > DEPTH_MAX:
             raise self._error_at(event, f"nested deeper than {DEPTH_MAX} levels, write it flatter")
+        # The expander would refuse these too, but only after the whole file has been built. Keys are counted as well.
+        self._node_count += 1
+        if self._node_count > 2 * NODES_MAX:
+            raise self._error_at(event, f"more than {NODES_MAX:,} values, split the file into several stacks")
         # Key paths stay empty ("") here. They are assigned when aliases are expanded.
         node: Node
         match event:
@@ -167,7 +179,12 @@ class _TreeBuilder:
                     )
                 raise ComposeError(place, "", message)
             line_by_key[key.text] = place.line
-            yield MappingEntry(key.text, place, self._build_node(next(self._events), depth + 1))
+            value = self._build_node(next(self._events), depth + 1)
+            # YAML takes such a character for a letter, so the line becomes a key of another mapping, or a string.
+            _reject_invisible_layout(key)
+            if value.place.line > place.line:
+                _reject_invisible_layout(value)
+            yield MappingEntry(key.text, place, value)
 
     def _place(self, event: yaml.Event) -> SourceLocation:
         mark = event.start_mark
@@ -181,6 +198,25 @@ class _TreeBuilder:
 def _place(filename: str, line: int, column: int) -> SourceLocation:
     """Convert PyYAML's 0-based line and column to a 1-based location."""
     return SourceLocation(filename, line + 1, column + 1)
+
+
+def _reject_invisible_layout(node: Node) -> None:
+    """Raise `ComposeError` if unquoted text at the start of a line was meant as indentation, a key or a list item."""
+    if isinstance(node, Scalar) and node.plain and not node.text.isascii() and _INVISIBLE_LAYOUT.match(node.text):
+        raise _refuse_invisible_layout(node.place, node.text)
+
+
+def _find_invisible_layout(text: str, place: SourceLocation) -> ComposeError | None:
+    """Return the error about an invisible character that explains a syntax error at `place`, if there is one."""
+    for number, line in enumerate(text.split("\n", place.line)[: place.line], 1):
+        # The parser notices the fault only where the next key or item fails to fit.
+        if number >= place.line - SYNTAX_ERROR_LAG_LINES and (match := _INVISIBLE_LAYOUT.match(line)):
+            return _refuse_invisible_layout(SourceLocation(place.filename, number, match.end()), match[0])
+    return None
+
+
+def _refuse_invisible_layout(place: SourceLocation, text: str) -> ComposeError:
+    return ComposeError(place, "", f"{describe_invisible(text)} is no space in YAML, write an ordinary space")
 
 
 def _locate_forbidden_character(text: str, filename: str) -> SourceLocation:
@@ -261,6 +297,7 @@ class YamlAliasExpander:
             if not isinstance(source, Mapping):
                 message = f"only mappings can be merged, this is {source.kind}, write <<: *name of a mapping's anchor"
                 raise ComposeError(source.place, join_key_path(path, MERGE_KEY), message)
+            self._node_budget.consume(1, source.place, path)  # even an empty mapping takes work
             for key, entry in self._apply_merge_keys(source, path, depth + 1).items():
                 self._node_budget.consume(1, source.place, path)
                 winning_entry = merged.setdefault(key, entry)

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import read_text
 from swarmlet.api.common_endpoints import LIST_SERVICES, LIST_STACKS
 from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
 from swarmlet.cli.completion import complete_names
@@ -231,7 +232,7 @@ def add_signer(
     dry_run: PolicyDryRunOption = False,
 ) -> None:
     """Require images to be signed by this key or another trusted one."""
-    pem = key.read_text(errors="replace")
+    pem = read_text(key)
     if "PRIVATE KEY" in pem:
         raise ActionFailed(
             "PrivateKey", f"{key} is a private key and was not sent: pass the public key, such as cosign.pub"

@@ -16,21 +16,15 @@ class PastedVariables(NamedTuple):
 
 
 def parse_pasted_variables(text: str) -> PastedVariables:
-    """Parse an env file as Compose does in an empty environment. Raises `HTTPBadRequest`, which names the line."""
+    """Parse an env file in an empty environment. Raises `HTTPBadRequest`, which names the line."""
     if not text:
         return PastedVariables({}, {})
 
     # Imported here, because an agent that never parses a Compose file need not load the parser.
     from swarmlet.compose import ComposeError, locate_variables, parse_env_file
-    from swarmlet.compose.yaml_nodes import SourceLocation
-
-    def refuse_unset(place: SourceLocation, name: str) -> None:
-        # Compose only warns, and inserts nothing. That would store the password `pa$word` as `pa`.
-        remedy = "set it, or put the value in single quotes to keep the $"
-        raise ComposeError(place, "", f"${name} is not set above: {remedy}")
 
     try:
-        values = parse_env_file(text, FILENAME, {}, refuse_unset)
+        values = parse_env_file(text, FILENAME, {})
         lines = locate_variables(text, FILENAME)
     except ComposeError as error:
         cause = f"{error.key_path}: {error.message}" if error.key_path else error.message

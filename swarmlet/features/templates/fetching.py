@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from swarmlet._util.text_files import UnreadableFile, decode_text
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.templates.core.catalogue import (
     CATALOGUE_BYTES_MAX,
@@ -139,9 +140,9 @@ def _decode(contents: dict[str, bytes], source: str, commit: str) -> Catalogue:
     """Return the catalogue in some files, without those that are too large or no text."""
     files = {}
     for path, content in contents.items():
-        with suppress(UnicodeDecodeError):
+        with suppress(UnreadableFile):
             if len(content) <= FILE_BYTES_MAX:
-                files[path] = content.decode("utf-8-sig")
+                files[path] = decode_text(content, path)
     return build_catalogue(files, source, commit)
 
 

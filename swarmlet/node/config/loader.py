@@ -21,6 +21,7 @@ from msgspec import Struct
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
+from swarmlet._util.text_files import UnreadableFile, read_exact_text
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import CheckedModel
 from swarmlet.model.redaction import has_credentials
@@ -31,8 +32,9 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
-SIZE_BYTES_MAX = 1024 * 1024
-"""Size limit that rejects a wrong file (a disk image, a log) without reading all of it."""
+KEY_PARTS_MAX = 32
+"""The parser's time and memory grow with the square of a dotted key's length. No setting has more than a few parts."""
+_LONG_KEY = re.compile(rf"""(?m)^[ \t\[]*(?:(?:[\w-]+|"[^"\n]*"|'[^'\n]*')[ \t]*\.[ \t]*){{{KEY_PARTS_MAX}}}""")
 VALUE_SHOWN_MAX = 60
 """Maximum characters of a value in an error message, to keep the error on one line."""
 ON_COMMAND_LINE = Path("--set")
@@ -87,19 +89,11 @@ class ConfigFile(Struct, frozen=True):
     def read(cls, file: Path, settings: Sequence[str] = ()) -> "ConfigFile":
         """Read a configuration file. Raises `ConfigError`."""
         try:
-            with file.open("rb") as stream:
-                content = stream.read(SIZE_BYTES_MAX + 1)
-        except OSError as error:
-            raise ConfigError(file, "", "", f"can't be read: {error.strerror or error}") from error
-        if len(content) > SIZE_BYTES_MAX:
-            raise ConfigError(
-                file, "", "", f"is larger than {SIZE_BYTES_MAX} bytes, too large for a configuration file"
-            )
-        try:
-            return cls(file, content.decode(), tuple(settings))
-        except UnicodeDecodeError as error:
-            line = content.count(b"\n", 0, error.start) + 1
-            raise ConfigError(file, "", "", "is not UTF-8 text", line) from error
+            return cls(file, read_exact_text(file), tuple(settings))
+        except UnreadableFile as error:
+            if isinstance(error.__cause__, OSError):
+                raise ConfigError(file, "", "", f"can't be read: {error.problem}") from error
+            raise ConfigError(file, "", "", error.problem, error.line or None, error.remedy) from error
 
     def error(self, key: str, value: str, message: str, fix: str = "") -> ConfigError:
         """Build an error for a dotted key, with its location. List items are written `key[0]`."""
@@ -137,8 +131,15 @@ class ConfigFile(Struct, frozen=True):
 
 def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
     """Parse and validate a configuration file as `model`. Raises `ConfigError`."""
+    if long_key := _LONG_KEY.search(source.text):
+        line = source.text.count("\n", 0, long_key.start()) + 1
+        raise ConfigError(source.file, "", "", f"a key has more than {KEY_PARTS_MAX} parts", line, "shorten it")
     try:
         document = tomllib.loads(source.text)
+    except RecursionError:
+        raise ConfigError(
+            source.file, "", "", "has values that are nested too deeply", fix="write them flatter"
+        ) from None
     except tomllib.TOMLDecodeError as error:
         raise _syntax_error(source, str(error)) from error
 
@@ -178,7 +179,7 @@ def _parse_override_value(text: str) -> Any:
     """Parse the value of a `--set` option as TOML, or return it as a string if it is not one TOML value."""
     try:
         document = tomllib.loads(f"value = {text}")
-    except tomllib.TOMLDecodeError:
+    except (tomllib.TOMLDecodeError, RecursionError):
         return text
     is_single_value = len(document) == 1  # text with a line break could define further keys
     return document["value"] if is_single_value else text

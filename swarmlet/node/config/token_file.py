@@ -4,6 +4,7 @@ import os
 import stat
 from pathlib import Path
 
+from swarmlet._util.text_files import UnreadableFile, decode_text
 from swarmlet.errors import SwarmletError
 
 FILE_SIZE_BYTES_MAX = 1024
@@ -47,4 +48,7 @@ def _read_private(path: Path) -> str:
         raise BadTokenFile(path, error.strerror or str(error)) from error
     if len(content) > FILE_SIZE_BYTES_MAX:
         raise BadTokenFile(path, f"is larger than {FILE_SIZE_BYTES_MAX} bytes, too large for a token file")
-    return content.decode("ascii", errors="replace")
+    try:
+        return decode_text(content, path)
+    except UnreadableFile as error:
+        raise BadTokenFile(path, f"line {error.line} {error.problem}: {error.remedy}") from error

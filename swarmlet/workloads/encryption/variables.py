@@ -24,6 +24,22 @@ def list_variable_names(state: ClusterState, stack: StackName) -> tuple[str, ...
     return stored.value.names if stored else ()
 
 
+def list_unset_names(state: ClusterState, stack: StackName) -> tuple[str, ...]:
+    """Return the variables whose stored values were deleted while a deployment may have used them."""
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    return stored.value.unset_names if stored else ()
+
+
+def list_waived_names(state: ClusterState, stack: StackName) -> set[str]:
+    """Return the variables that the next deploy may go without. A waiver returns with a rollback of that deploy."""
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    if stored is None:
+        return set()
+    current = state.current_deployment(stack)
+    numbers = {current.value.number, current.value.rollback_to or None} if current else {0}
+    return {name for name, number in stored.value.waivers.items() if number in numbers}
+
+
 def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> dict[str, str]:
     """Return the stored variables that a deploy uses. Raises `NoDataKey`, or `AdmissionError` if a value is lost."""
     stored = state.tables[STACK_VARIABLES].objects.get(stack)
@@ -93,10 +109,12 @@ def build_variables_change(
     now: float,
     *,
     generated: Collection[str] = (),
+    waived: Collection[str] = (),
 ) -> tuple[Transaction, list[str]]:
     """Return the transaction that sets variables, or unsets those that are None, and the names that it changes.
 
-    `generated` names the values that were made in the cluster, and so have no other copy.
+    `generated` names the values that were made in the cluster, and so have no other copy. The next deploy may go
+    without a value for the variables in `waived`.
     """
     stored = state.tables[STACK_VARIABLES].objects.get(stack)
     old_names = set(stored.value.names) if stored else set()
@@ -110,15 +128,24 @@ def build_variables_change(
 
     removed_names = old_names - new_names
     updated_names = {name for name in new_values if new_values[name] != old_values.get(name)}
-    changed_names = sorted(removed_names | updated_names)
+    old_waived_names = list_waived_names(state, stack)
+    changed_names = sorted(removed_names | updated_names | (set(waived) - old_waived_names))
     if not changed_names:
         return Transaction((), ()), []
     if len(new_names) > VARIABLES_MAX or len(plaintext) > VARIABLES_BYTES_MAX:
         raise _refuse(stack, f"may store {VARIABLES_MAX} variables of {VARIABLES_BYTES_MAX:,} bytes in all: unset some")
 
+    # A value that was lost in a restore is not remembered, since nobody can set it again.
+    unset_names = list(list_unset_names(state, stack))
+    if state.deployments.get(stack):
+        unset_names += [name for name in changes if old_values.get(name) and not new_values.get(name)]
+    unset_names = [name for name in unset_names if not new_values.get(name) and name not in waived]
+    current = state.current_deployment(stack)
+    waived_names = sorted((old_waived_names - updated_names).union(waived))
+
     data_key_transaction, encrypt = vault.prepare_encryption(state)
     ciphertext = encrypt(plaintext) if new_values else None
-    supplied_names = set(stored.value.supplied if stored else ()).difference(changed_names)
+    supplied_names = set(stored.value.supplied if stored else ()).difference(removed_names, updated_names)
     supplied_names |= updated_names.difference(generated)
     variables = StackVariables(
         stack=stack,
@@ -126,6 +153,8 @@ def build_variables_change(
         supplied=tuple(sorted(supplied_names)),
         values=ciphertext,
         changed_at=now,
+        unset_names=tuple(unset_names[-VARIABLES_MAX:]),
+        waivers=dict.fromkeys(waived_names[:VARIABLES_MAX], current.value.number if current else 0),
     )
     write = build_write(variables, stored, f"change {format_name_list(changed_names)} of {stack}")
     return write.merge(data_key_transaction), changed_names

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.compose import check_stack
+from swarmlet.compose import ComposeError, check_stack
 from swarmlet.model.spec import (
     DependencyCondition,
     ImageHealthCheck,
@@ -160,10 +160,9 @@ def test_an_env_files_path_may_hold_variables() -> None:
     assert a_template("env_file: $STAGE.env", {"STAGE": "test"}, {"test.env": "A=1"}).environment == {"A": "1"}
 
 
-def test_an_unset_variable_in_an_env_file_warns_with_its_line() -> None:
-    (warning,) = parse(a_file("env_file: a.env"), files={"a.env": "A=1\nB=$NOWHERE\n"}).warnings
-
-    assert str(warning).startswith("a.env:2:1: the variable 'NOWHERE' is not set")
+def test_an_unset_variable_in_an_env_file_is_refused_with_its_line() -> None:
+    with pytest.raises(ComposeError, match=r"^a\.env:2:1: \$NOWHERE is not set above"):
+        parse(a_file("env_file: a.env"), files={"a.env": "A=1\nB=$NOWHERE\n"})
 
 
 def test_user_working_dir_capabilities_and_grace_period_are_parsed() -> None:

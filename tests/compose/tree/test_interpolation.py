@@ -155,7 +155,7 @@ def test_keys_are_not_interpolated() -> None:
 def test_unset_variable_is_empty_and_warns_with_its_location() -> None:
     assert parse_warnings(a_file("environment:\n  A: x$B")) == [
         "compose.yaml:5:10: services.web.environment.A: the variable 'B' is not set and treated as empty, "
-        "set it, or write ${B:-default}"
+        "which a first deploy refuses: set it, or write ${B:-default}"
     ]
 
 

@@ -99,7 +99,7 @@ def test_binary_or_oversized_file_is_refused(tmp_path: Path) -> None:
 
     with pytest.raises(ConfigError, match=r"a\.toml:2: is not UTF-8 text"):
         Config.load(tmp_path / "a.toml")
-    with pytest.raises(ConfigError, match=r"b\.toml: is larger than 1048576 bytes"):
+    with pytest.raises(ConfigError, match=r"b\.toml: is larger than 1 MiB"):
         Config.load(tmp_path / "b.toml")
 
 

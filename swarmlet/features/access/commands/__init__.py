@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from swarmlet._util.text_files import read_text
 from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -165,7 +166,7 @@ def certificate(
 ) -> None:
     """Sign and print a client certificate for SWARMLET_CERT_FILE."""
     fields = {"name": name, "role": role, "stacks": stacks, "permissions": permissions, "ttl_s": parse_duration_s(ttl)}
-    request = build_validated_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **fields)
+    request = build_validated_request(schema.ClientCertificateRequest, csr=read_text(csr), **fields)
     issued = connect().call(ISSUE_CLIENT_CERTIFICATE, body=request)
     print_result(issued, issued.credential.splitlines())
 

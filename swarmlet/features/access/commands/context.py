@@ -1,11 +1,11 @@
 """`swarmlet context`: manage the saved addresses and credentials of clusters. Credentials are never printed."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import STANDARD_INPUT, read_text
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.listing import listing_command, show_table
@@ -82,7 +82,7 @@ def create(
         ca_file=ca_file and ca_file.absolute(),
         cert_file=cert_file and cert_file.absolute(),
         key_file=key_file and key_file.absolute(),
-        token=sys.stdin.read().strip() if token_stdin else None,
+        token=read_text(STANDARD_INPUT).strip() if token_stdin else None,
     )
     if context.token is not None and (problem := describe_invalid_api_token(context.token)):
         raise ActionFailed(

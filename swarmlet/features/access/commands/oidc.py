@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import read_text
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
@@ -63,7 +64,7 @@ def set_provider(
     """Set the provider. Users have no role until a mapping grants one."""
     client: dict[str, object] = {"issuer": issuer, "client_id": client_id}
     if ca_file:
-        client["ca"] = ca_file.read_text(errors="replace")
+        client["ca"] = read_text(ca_file)
         if "PRIVATE KEY" in str(client["ca"]):
             raise ActionFailed(
                 "BadOption", f"{ca_file} contains a private key, which would become public: pass only the certificate"

@@ -12,13 +12,15 @@ from typing import NamedTuple
 import typer
 
 from swarmlet._util import strict_paths
+from swarmlet._util.text_files import read_exact_text
 from swarmlet.client import ApiClient
-from swarmlet.compose import ComposeInputs, ParsedStack, parse_env_file, parse_stack
+from swarmlet.compose import ComposeInputs, EnvValue, ParsedStack, evaluate_env_file, parse_stack
 from swarmlet.errors import ActionFailed
 from swarmlet.features.adoption.commands import engine
 from swarmlet.features.adoption.core import docker
 from swarmlet.features.adoption.core.planning import Plan, Survey, plan_adoption
-from swarmlet.features.projects.commands.compose_files import find_default_compose_files, load_variables, read_text
+from swarmlet.features.projects.commands.compose_files import find_default_compose_files
+from swarmlet.features.projects.commands.dot_env import load_variables
 from swarmlet.features.projects.commands.names import find_project
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables, read_project
 
@@ -117,13 +119,12 @@ def _require_same_options(client: ApiClient, container: docker.Container, files:
         raise ActionFailed("OtherOptions", f"{cause}: move {files[0].name} there, and run 'docker compose up -d'")
 
     variables = load_variables(folder, {**fetch_stored_variables(client, stack), **os.environ})
-    values: dict[str, str] = {}
-    origins: dict[str, str] = {}
+    # Docker runs with these values even if a deploy would refuse their lines.
+    lines: dict[str, EnvValue] = {}
     for path in container.list_paths("project.environment_file"):
-        file_values = parse_env_file(read_text(Path(path)), path, os.environ, earlier=values)
-        values |= file_values
-        origins |= dict.fromkeys(file_values, path)
-    for name, value in values.items():
-        if variables.get(name) != value and name not in os.environ:
-            cause = f"Docker runs {stack} with {name} from {origins[name]}, which 'swarmlet deploy' would not use"
-            raise ActionFailed("OtherOptions", f"{cause}: run 'swarmlet env set --file {origins[name]}'")
+        lines |= evaluate_env_file(read_exact_text(Path(path)), path, os.environ, earlier=lines)
+    for name, line in lines.items():
+        if variables.get(name) != line.value and name not in os.environ:
+            origin = line.place.filename
+            cause = f"Docker runs {stack} with {name} from {origin}, which 'swarmlet deploy' would not use"
+            raise ActionFailed("OtherOptions", f"{cause}: run 'swarmlet env set --file {origin}'")

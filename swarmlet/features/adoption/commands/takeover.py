@@ -227,6 +227,9 @@ def _build_request(
             if parsed.services[service].template.image == f"{build.repository}:{BUILT_TAG}":
                 built[builder] = digest
     request = build_encrypted_deploy_request(client, project.stack, replace(inputs, built=built))
+    # Docker runs with these variables empty, and the plan has compared the services with its containers.
+    defaulted_names = {variable.name for variable in parsed.variable_use.absent if variable.default}
+    request.variables |= {blank.name: "" for blank in parsed.variable_use.blanks if blank.name not in defaulted_names}
     request.digests = dict(digests)
     request.vacated_ports = sorted({port.number for port in project.plan.ports})
     # The cluster learns of an image's VOLUME only from its first task. Until then, the copy looks like abandoned data.

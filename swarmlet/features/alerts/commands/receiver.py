@@ -1,11 +1,11 @@
 """`swarmlet alert receiver`: manage the destinations of notifications."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import read_input_line, read_text
 from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -74,10 +74,10 @@ def set_receiver(
     """Add or replace a receiver. Its URL and password are encrypted and never shown."""
     fields = {
         "kind": kind,
-        "url": sys.stdin.readline().strip() if url == "-" else url,
+        "url": read_input_line().strip() if url == "-" else url,
         "user": user,
-        "password": password_file.read_text(errors="replace").rstrip("\r\n") if password_file else "",
-        "ca": ca_file.read_text(errors="replace") if ca_file else "",
+        "password": read_text(password_file).rstrip("\r\n") if password_file else "",
+        "ca": read_text(ca_file) if ca_file else "",
         "plaintext": plaintext,
     }
     with translate_validation_errors():

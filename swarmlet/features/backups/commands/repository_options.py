@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import read_text
 from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.model.backups import RepositoryAccess
 
@@ -45,4 +46,4 @@ def read_access(
 
 
 def _read(file: Path | None) -> str:
-    return file.read_text(errors="replace") if file else ""
+    return read_text(file) if file else ""

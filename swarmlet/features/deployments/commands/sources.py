@@ -6,8 +6,10 @@ from http import HTTPStatus
 
 import typer
 
-from swarmlet.cli.output import print_result
+from swarmlet.cli.output import print_exact_result, print_result
 from swarmlet.client import ApiClient, ApiError
+from swarmlet.compose import format_env_line
+from swarmlet.errors import escape_unprintable
 from swarmlet.features.deployments.endpoints import (
     DIFF_DEPLOYMENTS,
     GET_SOURCE,
@@ -24,13 +26,12 @@ def print_source(client: ApiClient, stack: str, deployment: int | None, file: st
     """Print the Compose files and variables of a deployment, by default the current one, or only one `file`."""
     view = client.call(GET_SOURCE, stack, query=SourceQuery(deployment=deployment, reveal=reveal))
     if file is None:
-        files = _list_source_files(view)
-        lines = []
-        for name, text in files.items():
-            lines += [f"# {name}", *text.splitlines()]
-        print_result(view, lines)
+        listing = ""
+        for name, text in _list_source_files(view).items():
+            listing += f"# {escape_unprintable(name)}\n" + text.removesuffix("\n") + "\n"
+        print_exact_result(view, listing)
     elif file in view.files:
-        print_result(view.model_copy(update={"files": {file: view.files[file]}}), view.files[file].splitlines())
+        print_exact_result(view.model_copy(update={"files": {file: view.files[file]}}), view.files[file])
     else:
         raise typer.BadParameter(f"choose from {', '.join(view.files)}", param_hint="--file")
 
@@ -43,7 +44,7 @@ def print_diff(client: ApiClient, stack: str, old: int | None, new: int | None) 
 
 def _list_source_files(view: SourceView) -> dict[str, str]:
     variables = {**view.variables, **({"COMPOSE_PROFILES": ",".join(view.profiles)} if view.profiles else {})}
-    assignments = "\n".join(f"{name}={value}" for name, value in sorted(variables.items()))
+    assignments = "\n".join(format_env_line(name, value) for name, value in sorted(variables.items()))
     return {**view.files, **({"(variables)": assignments} if assignments else {})}
 
 
@@ -51,9 +52,8 @@ def _format_diff(client: ApiClient, stack: str, view: StackDiffView) -> Iterator
     yield f"{stack}: deployment {view.old} to {view.new}" + ("" if view.services else ", no service differs")
     for service in view.services:
         yield f"{SIGNS[service.action]} {service.name}"
-        yield from (
-            f"    {field.key}: {field.before or '(unset)'} -> {field.after or '(unset)'}" for field in service.fields
-        )
+        for field in service.fields:
+            yield escape_unprintable(f"    {field.key}: {field.before or '(unset)'} -> {field.after or '(unset)'}")
     try:
         old = client.call(GET_SOURCE, stack, query=SourceQuery(deployment=view.old))
         new = client.call(GET_SOURCE, stack, query=SourceQuery(deployment=view.new))

@@ -6,6 +6,7 @@ from functools import partial
 
 from aiohttp import web
 
+from swarmlet._util.text_files import UnreadableFile, decode_text
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call, note_for_audit
 from swarmlet.api.problems import NotFound
@@ -160,9 +161,9 @@ async def _read_inputs(call: Call[DeployRequest]) -> Inputs:
     """Parse the body, which is either the text of one Compose file or a JSON `DeployRequest`."""
     if call.request.content_type in call.endpoint.consumes:
         try:
-            request = DeployRequest(compose=call.content.decode())
-        except UnicodeDecodeError as error:
-            raise web.HTTPBadRequest(text=f"not UTF-8 text: {error.reason} at byte {error.start}") from error
+            request = DeployRequest(compose=decode_text(call.content, "compose.yaml"))
+        except UnreadableFile as error:
+            raise web.HTTPBadRequest(text=str(error)) from error
     else:
         request = call.body
 

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from swarmlet._util.text_files import STANDARD_INPUT, read_text
 from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
@@ -27,7 +28,6 @@ from swarmlet.features.git.endpoints import (
     OptionChanges,
     PreviewChanges,
 )
-from swarmlet.features.projects.commands.compose_files import read_text
 from swarmlet.features.projects.commands.default_stack import (
     AllStacksOption,
     DefaultStackArgument,
@@ -136,7 +136,7 @@ def follow(
         previews=_choose_preview_change(previews, preview_changes),
         ca=read_text(Path(ca_file)) if ca_file else ca_file,
     )
-    token = sys.stdin.read().strip() if token_stdin else None
+    token = read_text(STANDARD_INPUT).strip() if token_stdin else None
     request = build_validated_request(
         FollowRequest, options=changes, token=token, forge_url=forge_url, checks_access=not force
     )

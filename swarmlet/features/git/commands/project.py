@@ -8,6 +8,7 @@ from pathlib import Path
 
 import typer
 
+from swarmlet._util.text_files import read_text
 from swarmlet.client import ApiClient
 from swarmlet.compose import BuildSpec, CachingLookup, ComposeInputs, ParsedStack, check_stack, parse_stack
 from swarmlet.errors import quote_for_message
@@ -17,7 +18,7 @@ from swarmlet.features.git.commands.output import RunOutput
 from swarmlet.features.git.core import web_service
 from swarmlet.features.git.core.runs import RunRequest
 from swarmlet.features.images.building.context import BuildContext
-from swarmlet.features.projects.commands import compose_files
+from swarmlet.features.projects.commands import compose_files, dot_env
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 
 DOCKERFILES = ("Dockerfile", "Containerfile")
@@ -77,7 +78,7 @@ def _read_files(folder: Path, request: RunRequest, fetch_stored: FetchStored) ->
         is_generated = True
 
     require_inside(folder, [*paths, paths[0].parent / ".env"], stack)
-    env_files = compose_files.load_variables(Path(), {}).get(compose_files.ENV_FILES_VARIABLE, "")
+    env_files = dot_env.load_variables(Path(), {}).get(dot_env.ENV_FILES_VARIABLE, "")
     require_inside(folder, env_files.split(","), stack)
     project = compose_files.read_compose_files(paths, stack=stack, is_commit=True, fetch_stored=fetch_stored)
     if is_generated:
@@ -98,7 +99,7 @@ def _write_web_service(folder: Path, request: RunRequest, fetch_stored: FetchSto
     if not request.options.builds:
         raise _refuse_build(f"it has only a {dockerfile}", request)
 
-    stage = web_service.read_last_stage(Path(dockerfile).read_text("utf-8-sig", "replace"))
+    stage = web_service.read_last_stage(read_text(Path(dockerfile)))
     if any("$" in path for path in stage.volumes):
         raise CommitRejected("a VOLUME depends on a variable of the base image: write its path, or add a compose.yaml")
     stored_variables = fetch_stored(request.stack)

@@ -22,6 +22,7 @@ from typing import IO, NamedTuple
 
 from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_regular_file
+from swarmlet._util.text_files import read_text
 from swarmlet.compose import BuildSpec
 from swarmlet.errors import ActionFailed
 from swarmlet.features.images.building.core.arguments import create_build_redactor
@@ -78,9 +79,9 @@ class BuildContext:
         # Read the Dockerfile and the ignore rules. An ignore file named after the Dockerfile takes precedence.
         names = _list_dockerfile_names(spec)
         dockerfile = self._find_file(names) or self._root / names[0]
-        self.dockerfile = spec.dockerfile_inline or dockerfile.read_text("utf-8-sig", "replace")
+        self.dockerfile = spec.dockerfile_inline or read_text(dockerfile)
         ignore_file = self._find_file([f"{dockerfile}.dockerignore", *IGNORE_FILES])
-        self._rules = IgnoreRules(ignore_file.read_text("utf-8-sig", "replace") if ignore_file else "")
+        self._rules = IgnoreRules(read_text(ignore_file) if ignore_file else "")
 
         # Secret files are identified by inode, so that a hard link to one is also left out of the context.
         secret_statuses = [path.stat() for path in secret_files if strict_paths.exists(path)]

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import STANDARD_INPUT, read_text
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
@@ -39,7 +40,7 @@ def login(
         username = input("Username: ")
     if not username:
         raise ActionFailed("NoUsername", "the user name is missing: pass --username NAME")
-    password = sys.stdin.read().rstrip("\r\n") if password_stdin else getpass("Password: ")
+    password = read_text(STANDARD_INPUT).rstrip("\r\n") if password_stdin else getpass("Password: ")
     if not password:
         raise ActionFailed("NoPassword", "the password is empty: nothing was stored")
 

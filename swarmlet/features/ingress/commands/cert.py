@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util.text_files import read_text
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, destroy
@@ -58,7 +59,7 @@ def import_certificate(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Import or replace the certificate for a host name."""
-    request = CertificateImport(certificate=cert.read_text(errors="replace"), key=key.read_text(errors="replace"))
+    request = CertificateImport(certificate=read_text(cert), key=read_text(key))
     reply = connect().call(IMPORT_CERTIFICATE, host, body=request)
     print_result(reply, f"imported the certificate for {host}")
 

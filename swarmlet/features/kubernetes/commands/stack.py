@@ -12,7 +12,8 @@ from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import print_if_machine_readable
-from swarmlet.compose import parse_stack
+from swarmlet.cli.terminal import print_exact
+from swarmlet.compose import ComposeError, parse_stack
 from swarmlet.features.kubernetes.commands.migration.commands import migrate, unlock
 from swarmlet.features.kubernetes.commands.options import (
     AllowUnprotectedOption,
@@ -31,6 +32,7 @@ from swarmlet.features.projects.commands.compose_files import (
 )
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.kubernetes import ExportOptions
+from swarmlet.model.quantities import format_name_list
 
 app = typer.Typer(name="kubernetes", no_args_is_help=True, help="Export or move a stack to Kubernetes.")
 
@@ -77,7 +79,7 @@ def export(
     # Repeat the YAML's leading comments, which list the lost settings, since standard output is often redirected.
     for line in takewhile(lambda line: line.startswith("# "), view.text.splitlines()):
         print(line.removeprefix("# "), file=sys.stderr)
-    print(view.text, end="")
+    print_exact(view.text)
 
 
 def _export_compose_files(
@@ -90,6 +92,9 @@ def _export_compose_files(
 
     stack, inputs = read_compose_files(paths, profiles, stack=stack)
     parsed = parse_stack(stack, inputs)
+    if blanks := parsed.variable_use.blanks:
+        names = format_name_list(sorted({blank.name for blank in blanks}))
+        raise ComposeError(blanks[0].place, "", f"no value is set for {names}: write NAME= in .env if empty is meant")
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     # Read the local files that services mount, which go into ConfigMaps. The initial data of volumes (seeds) is not

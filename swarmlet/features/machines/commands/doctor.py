@@ -16,6 +16,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.cli.output import format_count, print_if_machine_readable
+from swarmlet.cli.terminal import unwrap
 from swarmlet.client import ApiClient, NoAgentError
 from swarmlet.client.contexts import LOCAL, select_context
 from swarmlet.client.errors import ADDRESS_VARIABLE
@@ -85,7 +86,7 @@ def doctor(
             results.append(_skipped_cluster_result(error))
 
     if not print_if_machine_readable(results):
-        print("\n".join(_format_results(results)))  # `print_result` would escape the colours
+        print("\n".join(_format_results(results)), file=unwrap(sys.stdout))  # with its colours
     if any(result.severity == "failure" for result in results):
         raise SystemExit(FAILURE_STATUS)
 

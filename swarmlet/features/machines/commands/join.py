@@ -1,11 +1,11 @@
 """`swarmlet join`: add this host to a cluster."""
 
-import sys
 from typing import Annotated
 
 import typer
 
 from swarmlet._util.platform import require_agent_platform
+from swarmlet._util.text_files import read_input_line
 from swarmlet.cli.config_options import PlannedConfigOption
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.commands.installation import (
@@ -47,7 +47,7 @@ def join(
     from swarmlet.node.config.planned import PlannedConfig, default_config_path
     from swarmlet.node.config.values import parse_address
 
-    parsed_token = ParsedJoinToken.parse(sys.stdin.readline() if token == "-" else token)
+    parsed_token = ParsedJoinToken.parse(read_input_line() if token == "-" else token)
     try:
         peers = [parse_address(peer, PEER_PORT) for peer in addresses]
     except ValueError as error:

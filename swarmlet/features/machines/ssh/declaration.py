@@ -5,7 +5,8 @@ from typing import Annotated, TypeVar
 import yaml
 from pydantic import BaseModel, BeforeValidator, Field, IPvAnyNetwork, ValidationError
 
-from swarmlet.compose.tree.yaml_parser import parse_yaml_tree
+from swarmlet.compose.parse_context import ParseDiagnostics
+from swarmlet.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
 from swarmlet.errors import ActionFailed
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import NodeRole
@@ -51,8 +52,8 @@ class Declaration(FrozenModel):
 
 def parse_document(kind: type[ModelT], text: str, filename: str) -> ModelT:
     """Parse a pool file. Raises `SwarmletError`."""
-    # Parse once only to reject repeated keys. `yaml.safe_load` would silently keep the last value.
-    parse_yaml_tree(text, filename)
+    # Parse once only for the checks. `yaml.safe_load` keeps the last of repeated keys, and has no limit on aliases.
+    YamlAliasExpander(ParseDiagnostics(filename)).expand(parse_yaml_tree(text, filename))
     try:
         return validate_document(kind, yaml.safe_load(text), f"{filename}: ")
     except yaml.YAMLError as error:

@@ -29,7 +29,7 @@ from swarmlet.cli.options import CONTEXT
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import SwarmletError
 from swarmlet.features.mcp.commands.responses import format_response
-from swarmlet.features.projects.commands.compose_files import load_variables
+from swarmlet.features.projects.commands.dot_env import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.ids import NAME_PATTERN

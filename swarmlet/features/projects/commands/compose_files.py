@@ -11,15 +11,16 @@ import re
 import stat
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from swarmlet._util import strict_paths
+from swarmlet._util.text_files import UnreadableFile, read_exact_text
 from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
 from swarmlet.cli.completion import complete_names
@@ -29,11 +30,17 @@ from swarmlet.compose import (
     CachingLookup,
     ComposeInputs,
     ComposeSource,
+    ParsedStack,
     check_stack,
     declared_name,
-    parse_env_file,
 )
-from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.errors import ActionFailed
+from swarmlet.features.projects.commands.dot_env import (
+    ProjectVariables,
+    list_compose_files,
+    load_project_variables,
+    load_variables,
+)
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.ids import NAME_CHARACTERS_MAX
 from swarmlet.model.service.container import FileOwnership
@@ -42,9 +49,6 @@ if TYPE_CHECKING:
     from swarmlet.client import ApiClient
 
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
-STANDARD_INPUT = Path("-")
-FILES_VARIABLE = "COMPOSE_FILE"
-ENV_FILES_VARIABLE = "COMPOSE_ENV_FILES"
 DEFAULT_FILES = "compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"
 OVERRIDE_FILES = (
     "compose.override.yml",
@@ -94,13 +98,6 @@ class ComposeProject(NamedTuple):
     given: ComposeInputs
 
 
-class UnreadableFile(SwarmletError):
-    """A Compose file, or a file it refers to, cannot be read."""
-
-    def __init__(self, path: Path, problem: str) -> None:
-        super().__init__(f"{path}: {problem}: specify a readable file")
-
-
 def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> list[Path]:
     """Return the files of `COMPOSE_FILE`, or else the current directory's Compose file and its override file.
 
@@ -109,18 +106,13 @@ def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> l
     Raises:
         BadParameter: If there is no Compose file.
     """
-    if listed := _listed_files(load_variables(Path(), environment)):
+    if listed := list_compose_files(load_variables(Path(), environment)):
         return listed
     base = [Path(name) for name in DEFAULT_FILES if strict_paths.exists(Path(name))]
     override = [Path(name) for name in OVERRIDE_FILES if strict_paths.exists(Path(name))]
     if not base:
         raise typer.BadParameter("there is no compose.yaml in this directory: specify a Compose file with -f")
     return [base[0], *override[:1]]  # the preferred file of each kind; the override file is optional
-
-
-def _listed_files(variables: Mapping[str, str]) -> list[Path]:
-    separator = variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep
-    return [Path(name) for name in variables.get(FILES_VARIABLE, "").split(separator) if name]
 
 
 def read_compose_files(
@@ -142,15 +134,15 @@ def read_compose_files(
 
     Raises:
         UnreadableFile: If a required file cannot be read.
-        ComposeError: If `.env` is malformed.
+        ComposeError: If `.env` is malformed, or contradicts a stored variable.
     """
     first, *others = paths
     folder = first.parent
-    sources = [ComposeSource(first.name, read_text(first))]
+    sources = [ComposeSource(first.name, read_exact_text(first))]
     for path in others:
-        sources.append(ComposeSource(os.path.relpath(path, folder), read_text(path)))
+        sources.append(ComposeSource(os.path.relpath(path, folder), read_exact_text(path)))
 
-    variables = _load_project_variables(paths, environment)
+    variables = load_project_variables(paths, environment)
     default_profiles = {name.strip() for name in variables.get(PROFILES_VARIABLE, "").split(",")} - {""}
 
     def locate(name: str) -> Path:
@@ -166,7 +158,9 @@ def read_compose_files(
         tuple(sources),
         variables=CachingLookup(variables.get),
         # /dev/null is not a regular file, but is accepted as an empty one.
-        files=CachingLookup(lambda name: read_text(locate(name)) if name == os.devnull or is_file(name) else None),
+        files=CachingLookup(
+            lambda name: read_exact_text(locate(name)) if name == os.devnull or is_file(name) else None
+        ),
         contents=CachingLookup(lambda name: _read_base64(locate(name)) if is_file(name) else None),
         executables=CachingLookup(lambda name: os.access(locate(name), os.X_OK)),
         owners=CachingLookup(lambda name: _read_ownership(locate(name), folder)),
@@ -178,54 +172,35 @@ def read_compose_files(
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(inputs)
 
     # Now that the stack's name is known, extend the lookups with the variables that the cluster stores for it.
-    load_stored = cache(lambda: fetch_stored(stack))
-
+    all_variables = ProjectVariables(paths, environment, partial(fetch_stored, stack), is_commit=is_commit)
     files_on_disk = inputs.files
 
     def read_file(name: str) -> str | None:
         text = files_on_disk.get(name)
         if text is None and os.path.normpath(name) == ".env":
             # Make up a `.env` that lists only names. The parser then looks up each value among the variables.
-            return "".join(f"{variable}\n" for variable in sorted(load_stored())) or None
+            return "".join(f"{variable}\n" for variable in sorted(all_variables.stored)) or None
         return text
 
-    @cache
-    def load_all() -> dict[str, str]:
-        """Return all variables. The environment overrides the stored variables, which override `.env`."""
-        stored = load_stored()
-        for name in sorted((stored.keys() & variables.keys()) - environment.keys()):
-            if stored[name] != variables[name]:
-                print(f"warning: the stored variable {name} overrides another value in .env", file=sys.stderr)
-        return _load_project_variables(paths, {**stored, **environment})
+    inputs = replace(inputs, variables=CachingLookup(all_variables.find), files=CachingLookup(read_file))
+    if is_name_enough:
+        return ComposeProject(stack, inputs)
 
-    all_variables = CachingLookup(lambda name: environment.get(name) or load_all().get(name))
-    inputs = replace(inputs, variables=all_variables, files=CachingLookup(read_file))
-    if not is_name_enough:  # the caller needs more than the stack's name
-        check_stack(stack, inputs)  # parsing makes the lookups load the variables and files that the stack needs
-    return ComposeProject(stack, inputs)
+    parsed = check_stack(stack, inputs)  # parsing makes the lookups load the variables and files that the stack needs
+    if any(use.service and os.path.normpath(use.path) == ".env" for use in parsed.variable_use.env_files):
+        all_variables.note_env_file()
+    own_variables = {name: bool(all_variables.find(name)) for name in _list_client_variables(parsed)}
+    all_variables.require_sound_lines(stack)
+    return ComposeProject(stack, replace(inputs, indirect_variables=all_variables.list_references() | own_variables))
 
 
-def _load_project_variables(paths: Sequence[Path], environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of the `.env` next to the first Compose file, overridden by the environment."""
-    # If the current directory's `.env` has selected these files with `COMPOSE_FILE`, its variables override them too.
-    with suppress(SwarmletError):
-        local_variables = load_variables(Path(), environment)
-        if _listed_files(local_variables) == list(paths):
-            environment = local_variables
-    return load_variables(paths[0].parent, environment)
-
-
-def load_variables(folder: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of the folder's `.env` or of `COMPOSE_ENV_FILES`, overridden by the environment."""
-    paths = [Path(name) for name in environment.get(ENV_FILES_VARIABLE, "").split(",") if name]
-    if not paths and environment.get("COMPOSE_DISABLE_ENV_FILE", "").lower() not in ("1", "t", "true"):
-        dot_env = folder / ".env"
-        with _wrap_read_errors(dot_env):
-            paths = [dot_env] if strict_paths.exists(dot_env) and not strict_paths.is_dir(dot_env) else []
-    values: dict[str, str] = {}
-    for path in paths:
-        values |= parse_env_file(read_text(path), str(path), environment, earlier=values)
-    return {**values, **environment}
+def _list_client_variables(parsed: ParsedStack) -> list[str]:
+    """Return the variables that the agent does not get: those of builds, and of secrets, which are sent encrypted."""
+    names = [source.variable for source in parsed.content_sources.values()]
+    for build in parsed.builds.values():
+        names += [name for name, value in build.args.items() if value is None]
+        names += [source.variable for source in build.secrets.values()]
+    return sorted(set(names) - {"", STACK_VARIABLE})
 
 
 def _project_name(given: ComposeInputs) -> str:
@@ -264,19 +239,11 @@ def build_encrypted_deploy_request(client: "ApiClient", stack: str, given: Compo
 
 @contextmanager
 def _wrap_read_errors(path: Path) -> Iterator[None]:
-    """Convert read and decode errors into `UnreadableFile`, which names the path."""
+    """Convert read errors into `UnreadableFile`, which names the path."""
     try:
         yield
     except OSError as error:
         raise UnreadableFile(path, error.strerror or str(error)) from error
-    except UnicodeDecodeError as error:
-        raise UnreadableFile(path, f"is not UTF-8 text ({error.reason} at byte {error.start})") from error
-
-
-def read_text(path: Path) -> str:
-    """Return the text of a file, or of standard input for `-`. Raises `UnreadableFile`."""
-    with _wrap_read_errors(path):
-        return sys.stdin.read() if path == STANDARD_INPUT else path.read_bytes().decode()
 
 
 def _read_ownership(path: Path, folder: Path) -> FileOwnership | None:

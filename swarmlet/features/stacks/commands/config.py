@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 import yaml
 
+from swarmlet._util.text_files import UnreadableFile
 from swarmlet.api.schema import ApiModel
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.output import (
@@ -18,6 +19,7 @@ from swarmlet.cli.output import (
     print_document,
     print_if_machine_readable,
 )
+from swarmlet.cli.terminal import print_exact
 from swarmlet.compose import (
     CachingLookup,
     ComposeError,
@@ -27,11 +29,11 @@ from swarmlet.compose import (
     ParsedStack,
     check_stack,
 )
+from swarmlet.errors import escape_unprintable
 from swarmlet.features.projects.commands.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
-    UnreadableFile,
     find_default_compose_files,
     read_compose_files,
 )
@@ -122,7 +124,7 @@ def _print_resolved_file(stack: str | None, paths: Sequence[Path], profiles: Seq
     if is_machine_readable():
         print_document(yaml.safe_load(text))
     else:
-        print(text, end="")
+        print_exact(text)
 
 
 def _check_files(
@@ -174,7 +176,7 @@ def _print_findings(view: ComposeCheckView) -> None:
     for finding in view.findings:
         place = f"{finding.file}:{finding.line}:{finding.column}"
         key = f"{finding.key}: " if finding.key else ""
-        print(f"{place}: {finding.severity}: {key}{finding.message}")
+        print(escape_unprintable(f"{place}: {finding.severity}: {key}{finding.message}"))
 
     warnings = sum(finding.severity is Severity.WARNING for finding in view.findings)
     errors = len(view.findings) - warnings

@@ -66,9 +66,13 @@ def complete_edit(
         if variable not in supplied_names and id_ not in request.encrypted:
             kept_origins[id_] = ("", variable)
 
+    # The edit does not use these variables again, unless it supplies them.
+    unchanged_indirect_names = set(project.indirect_variables) - request.variables.keys()
+
     # Where both have an input, the request wins over the deployed source.
     update = {
         "variables": source_variables | request.variables,
+        "indirect_variables": dict.fromkeys(unchanged_indirect_names, True) | request.indirect_variables,
         "files": texts,  # a Compose file may extend another
         "executables": project.executables | request.executables,
         "owners": project.owners | request.owners,

@@ -15,6 +15,7 @@ from swarmlet.model.deployments import Deployment, find_undone
 from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
@@ -56,7 +57,7 @@ def describe_release(
         specs = list(parsed.services.values())
         specs += [overrides.apply(parsed.services[name]) for name, overrides in parsed.rehearsal_overrides.items()]
         source = describe_source(request.collect_texts(), request.variables, request.profiles, specs)
-        source = source.model_copy(update={"project": _describe_project(request, parsed)})
+        source = source.model_copy(update={"project": _describe_project(state, request, parsed)})
         encrypted_source = encrypt_source(state, vault, key, stack, source)
         # An unchanged source must keep its ciphertext, even after the key has been rotated.
         if current and current.value.source:
@@ -74,17 +75,23 @@ def describe_release(
     )
 
 
-def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
+def _describe_project(state: ClusterState, request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
     """Return what a later edit needs in place of the project's directory. See `edits.complete_edit`."""
     sources = parsed.content_sources.items()
     image_places = {}
     for name, place in parsed.image_places.items():
         image_places[name] = TextPlace(file=place.filename, line=place.line, column=place.column)
+    indirect_names = {name for name, has_value in request.indirect_variables.items() if has_value}
+    # A source omits a variable that only a secret uses.
+    indirect_names.update(source.variable for _, source in sources if request.variables.get(source.variable))
+    if state.active_feature_level == FIRST_LEVEL:  # an older node could not decode the source
+        indirect_names.clear()
     return ProjectInputs(
         compose_files=(request.filename, *(override.filename for override in request.overrides)),
         secret_files={id_: source.file for id_, source in sources if source.file},
         secret_variables={id_: source.variable for id_, source in sources if source.variable},
         image_places=image_places,
+        indirect_variables=tuple(sorted(indirect_names)),
         folder=request.folder,
         executables=request.executables,
         owners=request.owners,
@@ -92,32 +99,6 @@ def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectI
         bundles={key: bundle.strip_for_storage() for key, bundle in request.bundles.items()},
         built=request.built,
     )
-
-
-def require_no_lost_variables(state: ClusterState, vault: Vault, parsed: "ParsedStack") -> None:
-    """Raise `AdmissionError` if the files use an unset variable that has a value in the current deployment's source.
-
-    This happens when a stack that was deployed with a `.env` is deployed from a place that lacks the file.
-    """
-    stack = StackName(parsed.name)
-    current = state.current_deployment(stack)
-    if not parsed.unset_variables or current is None or not current.value.source:
-        return
-    if stack in state.clones:
-        return  # a clone is disposable, and a preview is rehearsed without the variable for its host
-    try:
-        source = decrypt_source(state, vault, stack, current.value.source)
-    except SecretUndecryptable:
-        return  # the key was lost in a restore, and only a deploy can repair the stack
-
-    lost_names = sorted(name for name in parsed.unset_variables if source.variables.get(name))
-    if lost_names:
-        store = f"swarmlet env set --stack {stack}"
-        message = (
-            f"stack {stack} would lose the values of {format_name_list(lost_names)}, which its files use but which are "
-            f"no longer set. Run '{store} --file .env', or set one to an empty value with '{store} NAME='."
-        )
-        raise AdmissionError(AdmissionRefusal("unset-variables", STACKS + stack, message))
 
 
 def keep_scale(state: ClusterState, spec: StackSpec) -> StackSpec:

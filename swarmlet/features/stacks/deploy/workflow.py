@@ -38,13 +38,13 @@ from swarmlet.features.stacks.deploy.compose_files import add_source_locations, 
 from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
+from swarmlet.features.stacks.deploy.lost_values import require_variables
 from swarmlet.features.stacks.deploy.only_images import require_no_later_change
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
     isolate_if_clone,
     keep_scale,
     require_credential,
-    require_no_lost_variables,
     warn_about_replaced_edit,
     warn_about_undone_release,
 )
@@ -303,7 +303,7 @@ class StackUpdate:
         """Build the transaction from a spec with pinned images, and record its `effects`."""
         state = snapshot.state
         vault = self._agent.vault
-        require_no_lost_variables(state, vault, self.parsed)
+        require_variables(state, vault, self._request, self.parsed)
         if deployment is not None and deployment.updates:
             spec = keep_scale(state, spec)
         spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, spec)

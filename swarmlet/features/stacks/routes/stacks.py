@@ -32,6 +32,7 @@ from swarmlet.features.stacks.pasted_variables import parse_pasted_variables
 from swarmlet.features.stacks.removal import StackRemoval
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.stack_variables import GENERATED_BYTES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -113,7 +114,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
         raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet ls'")
 
     pasted = await asyncio.to_thread(parse_pasted_variables, request.env_file)
-    for name in (*request.values, *request.generate, *pasted.values):
+    for name in (*request.values, *request.generate, *request.use_default, *pasted.values):
         # COMPOSE_FILE and its relatives would choose the files that other users' machines read.
         if not re.fullmatch(r"(?!COMPOSE_)[A-Za-z_][A-Za-z0-9_]{0,127}", name):
             place = f"line {pasted.lines[name]}: " if name in pasted.values else ""
@@ -132,8 +133,18 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
         generated = {name: token_hex(GENERATED_BYTES) for name in request.generate if name not in existing}
         supplied = pasted.values | request.values
         changes = generated | supplied
+        waived = list(request.use_default)
+        # Emptying a variable by its name is a decision, unlike an empty line in a file that was copied from an example.
+        if state.current_deployment(stack) and state.active_feature_level > FIRST_LEVEL:
+            waived += [name for name, value in request.values.items() if value == ""]
         transaction, changed_names = build_variables_change(
-            state, call.agent.vault, stack, changes, call.now(), generated=generated.keys() - supplied.keys()
+            state,
+            call.agent.vault,
+            stack,
+            changes,
+            call.now(),
+            generated=generated.keys() - supplied.keys(),
+            waived=waived,
         )
 
         # For the same reason, a file replaces a value only on request.

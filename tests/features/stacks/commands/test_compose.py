@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from swarmlet._util.text_files import UnreadableFile
 from swarmlet.compose import CONTENT_BYTES_MAX
-from swarmlet.features.projects.commands.compose_files import UnreadableFile, build_deploy_request, read_compose_files
+from swarmlet.features.projects.commands.compose_files import build_deploy_request, read_compose_files
 from swarmlet.main.cli import app
 
 RUN = CliRunner()
@@ -83,7 +84,7 @@ def test_a_content_that_is_too_large_is_not_read_to_its_end(shop: Path) -> None:
 def test_an_unreadable_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "latin.yaml").write_bytes(b"name: caf\xe9\n")
 
-    with pytest.raises(UnreadableFile, match=r"latin\.yaml: is not UTF-8 text"):
+    with pytest.raises(UnreadableFile, match=r"latin\.yaml:1: is not UTF-8 text"):
         read_compose_files([tmp_path / "latin.yaml"])
     with pytest.raises(UnreadableFile, match=r"nothing\.yaml: No such file"):
         read_compose_files([tmp_path / "nothing.yaml"])
@@ -92,7 +93,7 @@ def test_an_unreadable_file_is_named(tmp_path: Path) -> None:
 def test_non_utf8_standard_input_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"name: caf\xe9\n"), encoding="utf-8"))
 
-    with pytest.raises(UnreadableFile, match=r"^-: is not UTF-8 text"):
+    with pytest.raises(UnreadableFile, match=r"^-:1: is not UTF-8 text"):
         read_compose_files([Path("-")])
 
 

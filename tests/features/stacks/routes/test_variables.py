@@ -123,14 +123,14 @@ async def test_generating_again_changes_nothing(cluster: Cluster) -> None:
     assert len(values["A"]) == 64 and values["A"] != values["B"]
 
 
-async def test_shell_overrides_stored_variables_which_override_dot_env(cluster: Cluster) -> None:
-    await asyncio.to_thread(Path(".env").write_text, "A=file\nB=file\nC=file-${B}\n")
+async def test_shell_overrides_stored_variables_which_complete_dot_env(cluster: Cluster) -> None:
+    await asyncio.to_thread(Path(".env").write_text, "A=file\nB=\nC=file-${B}\n")
     await cluster.run("env set --stack shop A=stored B=stored")
 
     output = await cluster.run("deploy --detach", A="shell")
 
     assert cluster.environment == {"A": "shell", "B": "stored", "C": "file-stored"}
-    assert output.count("overrides") == 1 and "the stored variable B overrides another value in .env" in output
+    assert "warning" not in output
 
 
 @pytest.mark.parametrize("env_file", [".env", "./.env", "[{path: .env, required: false}]"])
@@ -148,7 +148,7 @@ async def test_stored_variables_stand_in_for_a_missing_dot_env(cluster: Cluster,
 
 async def deploy_with_dot_env(cluster: Cluster) -> str:
     """Deploy files whose variables come from a `.env` that is then deleted, and return the Compose file."""
-    environment = "{A: $A, B: '${B:-default}', C: null, EMPTY: $EMPTY, NEVER: $NEVER}"
+    environment = "{A: $A, B: '${B:-default}', C: null, EMPTY: $EMPTY, NEVER: '${NEVER:-}'}"
     compose = f"name: shop\nservices: {{web: {{image: 'web:1', environment: {environment}}}}}\n"
     await asyncio.to_thread(Path("compose.yaml").write_text, compose)
     await asyncio.to_thread(Path(".env").write_text, f"A={VALUE}\nB=b\nC=c\nEMPTY=\n")
@@ -164,7 +164,7 @@ async def test_deploy_that_loses_the_value_of_a_variable_is_refused(cluster: Clu
     outputs.append(await (await cluster.api.put("/v1/stacks/shop", json={"compose": compose})).text())
 
     for output in outputs:
-        assert "would lose the values of A, C," in output and "'swarmlet env set --stack shop --file .env'" in output
+        assert "would lose the values of A, B, C," in output and "'swarmlet env set --stack shop --file .env'" in output
         assert VALUE not in output
     assert cluster.environment["A"] == VALUE
 
@@ -172,6 +172,7 @@ async def test_deploy_that_loses_the_value_of_a_variable_is_refused(cluster: Clu
 async def test_variable_may_be_emptied_on_purpose_or_no_longer_be_used(cluster: Cluster) -> None:
     compose = await deploy_with_dot_env(cluster)
     await cluster.run("env set --stack shop A=")
+    await cluster.run("env unset --stack shop --use-default B")
 
     await cluster.run("deploy shop -f - --detach", compose.replace("C: null, ", ""))
 

@@ -8,6 +8,7 @@ import typer
 from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.terminal import print_exact
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.endpoints import GET_RELEASES
 from swarmlet.features.nodes.endpoints import CREATE_JOIN_TOKEN
@@ -45,4 +46,4 @@ def print_user_data(
         current = upload_release(client, archive, make_current=True)
     created = client.call(CREATE_JOIN_TOKEN, body=request)  # a dry run exits the command here
     assert current is not None
-    print(render_user_data(created.token, created.addresses, current), end="")
+    print_exact(render_user_data(created.token, created.addresses, current))

@@ -9,6 +9,7 @@ from contextvars import copy_context
 from pathlib import Path
 from typing import TypeVar
 
+from swarmlet._util.text_files import STANDARD_INPUT, read_input_line, read_text
 from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.cli.options import is_interactive
 from swarmlet.cli.output import heartbeat
@@ -49,7 +50,7 @@ class Logins(ExitStack):
     def _read_password(self, destinations: str) -> str:
         """Read the sudo password from the password file or standard input, or else prompt for it."""
         if self._password_file is not None:
-            text = sys.stdin.readline() if str(self._password_file) == "-" else self._password_file.read_text()
+            text = read_input_line() if self._password_file == STANDARD_INPUT else read_text(self._password_file)
             return text.partition("\n")[0]
         if not is_interactive():
             remedy = "pass --sudo-password-file, or log in as root"

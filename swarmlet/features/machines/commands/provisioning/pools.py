@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from pydantic import BaseModel, Field, JsonValue
 
+from swarmlet._util.text_files import UnreadableFile, read_text
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.schema.pools import DeclaredProvider, NodePoolSpec
@@ -28,9 +29,13 @@ class ProviderFile(ApiModel):
         for index, entry in enumerate(self.credentials):
             name, _, path = entry.partition("=")
             try:
-                values[name] = (file.parent / Path(path).expanduser()).read_text() if path else os.environ[name]
-            except (KeyError, OSError, ValueError, RuntimeError):
+                values[name] = (
+                    read_text((file.parent / Path(path).expanduser()).absolute()) if path else os.environ[name]
+                )
+            except (KeyError, UnreadableFile, ValueError, RuntimeError) as error:
                 problem = "its file cannot be read" if path else "its environment variable is not set"
+                if isinstance(error, UnreadableFile) and error.line:
+                    problem = f"line {error.line} of its file {error.problem}"
                 raise ActionFailed(
                     "NoCredential", f"{file}: credentials[{index}]: {problem}: export the variable, or write NAME=FILE"
                 ) from None
@@ -52,4 +57,4 @@ class PoolFile(ProviderFile, NodePoolSpec, RequestModel):
 
 def read_file(kind: type[ModelT], file: Path) -> ModelT:
     """Parse and validate a YAML file. Raises `SwarmletError`."""
-    return parse_document(kind, file.read_text(errors="replace"), str(file))
+    return parse_document(kind, read_text(file), str(file))

@@ -45,7 +45,7 @@ from swarmlet.features.images.endpoints import GET_IMAGE, GET_IMAGE_AVAILABILITY
 from swarmlet.features.images.schema.images import ImageView
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.nodes.schema.cluster import StatusView
-from swarmlet.features.projects.commands.compose_files import load_variables
+from swarmlet.features.projects.commands.dot_env import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import UNBUILT_DIGEST

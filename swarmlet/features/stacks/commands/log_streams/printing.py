@@ -12,6 +12,7 @@ from typing import TextIO
 
 from swarmlet.api.schema.services import GAP, LogLineView
 from swarmlet.cli.output import is_machine_readable, print_record
+from swarmlet.cli.terminal import unwrap
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.logs.endpoints import LogChunk, LogSource
 from swarmlet.model.evidence import strip_terminal_escapes
@@ -89,12 +90,12 @@ def print_output_line(line: LogLineView) -> None:
     else:
         file = sys.stderr if line.stream == "stderr" else sys.stdout
         clean = _choose_cleaner(file, _wants_colour(file))
-        print(clean(line.text), file=file, flush=True)
+        print(clean(line.text), file=unwrap(file), flush=True)
 
 
 def _write(output: list[str]) -> None:
     """Write lines to standard output, and empty the list."""
-    sys.stdout.write("".join(output))
+    unwrap(sys.stdout).write("".join(output))
     sys.stdout.flush()
     output.clear()
 
