@@ -16,7 +16,16 @@ from swarmlet.features.images.bundles import InvalidBundle
 from swarmlet.features.images.catalog.health import is_bundle_lost
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.volumes.core.removals import Removal, SentHistory
-from swarmlet.model.bundles import DIRECTORY, EMPTY_FILE, BundleIndex, Entry, Listing, Outline, hash_content
+from swarmlet.model.bundles import (
+    DIRECTORY,
+    EMPTY_FILE,
+    BundleIndex,
+    BundleOrigin,
+    Entry,
+    Listing,
+    Outline,
+    hash_content,
+)
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import SecretValue
 from swarmlet.model.state import ClusterState
@@ -188,10 +197,14 @@ def _find_overwritten(listings: list[Listing], bases: list[int], outline: Outlin
         newest_entries.update((entry.path, entry) for entry in listing.entries)
         if position not in bases:
             continue
+        # Nobody edits a database by hand. If one has changed, a program has run on this copy, as under Docker.
+        databases = [entry for entry in listing.entries if entry.is_database and entry.short_hash in present_hashes]
+        has_program_run = any(entry.content_hash not in content_hashes for entry in databases)
+        author = BundleOrigin() if has_program_run else outline.origin
         for entry in newest_entries.values():
             if entry.short_hash not in present_hashes or entry.content_hash in content_hashes:
                 continue
             is_emptied = hash_content(entry.path, EMPTY_FILE) in content_hashes
-            if history.is_overwrite_a_loss(entry, outline.origin, is_emptied=is_emptied):
+            if history.is_overwrite_a_loss(entry, author, is_emptied=is_emptied):
                 overwritten.add(entry.path)
     return overwritten

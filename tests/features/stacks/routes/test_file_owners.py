@@ -190,6 +190,16 @@ async def test_another_copy_replaces_a_file_of_the_first_fill_only_after_an_appr
     assert await project.merge() == LIVE
 
 
+async def test_changes_of_a_program_that_has_run_on_the_directory_are_held(project: Project) -> None:
+    project.write("data/app.db", SQLITE_MAGIC)
+    await deploy_plainly(project)
+    write_tree(project.folder / "data", {"app.db": SQLITE_MAGIC + b"rows", ".ocdata": b"rewritten"})
+
+    status, output = await project.run("deploy", "--detach")
+
+    assert status == HELD_STATUS and "OVERWRITES 1 file that Git cannot bring back: .ocdata" in output
+
+
 async def test_file_that_its_author_edits_is_replaced_from_any_copy(project: Project) -> None:
     await deploy_plainly(project)
     project.write("data/.ocdata", b"edited")
