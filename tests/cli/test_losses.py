@@ -27,6 +27,7 @@ from swarmlet.cli.output import format_losses
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import SnapshotCost, VolumeCalls
 from swarmlet.main.cli import app
+from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.losses import Loss, fingerprint_losses
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.transaction import Delete, Put, Transaction
@@ -53,7 +54,7 @@ SCENARIOS = [
     Scenario("rm bank --detach", "DELETE stacks/bank", "inherits its volumes .*ledger, and its stored variables VAULT"),
     Scenario("rm keyed --detach", "DELETE stacks/keyed", "ONLY COPY.*value of KEY in keyed is deleted", True),
     Scenario("rm idle --volumes", "DELETE stacks/idle?volumes=1", "ONLY COPY.*idle_data .* is deleted", True),
-    Scenario("rm bank-copy --detach", "DELETE stacks/bank-copy", "Stack bank-copy is removed"),
+    Scenario("rm bank-copy --detach", "DELETE stacks/bank-copy", "ONLY COPY.*bank-copy_data", True),
     Scenario(
         "env unset --stack bank VAULT_CODE", "PATCH stacks/bank/env", "VAULT", body={"values": {"VAULT_CODE": None}}
     ),
@@ -63,7 +64,14 @@ SCENARIOS = [
     Scenario(
         "env set --stack keyed KEY=1", "PATCH stacks/keyed/env", "KEY .* replaced", True, {"values": {"KEY": "1"}}
     ),
-    Scenario("git disconnect bank", "DELETE stacks/bank/git", "no longer deployed"),
+    Scenario("git disconnect bank", "DELETE stacks/bank/git", "preview bank-pr-1 is deleted"),
+    Scenario(
+        "git connect bank --no-previews --force",
+        "PUT stacks/bank/git",
+        "preview bank-pr-1 is deleted",
+        body={"options": {"previews": False}, "checks_access": False},
+    ),
+    Scenario("rm bank-pr-1 --detach", "DELETE stacks/bank-pr-1", "loss: Volume bank-pr-1_data .* is deleted"),
     Scenario("git disconnect unborn", "DELETE stacks/unborn/git", "ONLY COPY.*age key", True),
     Scenario("job cancel bank.interest", f"POST runs/{RUN}/cancel", "is cancelled"),
     Scenario("kubernetes unlock closed", "PUT stacks/closed/volume-lock", "written elsewhere", body={"lock": ""}),
@@ -152,13 +160,17 @@ async def add_things_to_lose(cluster: PopulatedCluster) -> None:
         "PUT stacks/unborn/git": {"options": {"url": "https://git.invalid/unborn.git"}, "checks_access": False},
         "POST secrets/random": generated,
         "POST configs/random": generated,
+        "POST stacks/updated/clones": {"name": "bank-pr-1"},
         "PUT recipients": {"recipients": [RECIPIENT]},
     }
     for line, body in requests.items():
         await cluster.send(line, body)
     state = cluster.state
+    for stack in ("idle", "bank-copy", "bank-pr-1"):
+        fields = {"name": f"{stack}_data", "id": stack, "stack": stack}
+        await cluster.store(state.volumes["bank_unused"].value.model_copy(update=fields))
     await cluster.store(
-        state.volumes["bank_unused"].value.model_copy(update={"name": "idle_data", "id": "idle", "stack": "idle"}),
+        state.clones["bank-pr-1"].value.model_copy(update={"preview_of": "bank"}),
         state.nodes["node4"].value.model_copy(update={"id": "dead", "name": "dead", "drain": None}),
         state.identities["node4"].value.model_copy(update={"node": "dead", "name": "dead"}),
     )
@@ -417,6 +429,39 @@ async def test_the_cluster_is_not_saved_without_a_recipient(cluster: PopulatedCl
 
     assert refused.has_failed and "age-keygen" in refused.output
     assert not list(cluster.files.glob("*state.backup*"))
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_only_the_last_usable_backup_is_an_only_copy(cluster: PopulatedCluster) -> None:
+    record = cluster.state.tables[VOLUME_BACKUPS].objects["ledger"].value
+    later = record.backups[0].model_copy(update={"id": "0000000f", "set_id": "0000000f"})
+    doubtful = later.model_copy(update={"warning": "the database did not save"})
+
+    outcomes = []
+    for successor, missing in ((later, ()), (doubtful, ()), (later, (later.id,))):
+        await cluster.store(record.model_copy(update={"backups": (*record.backups, successor), "missing": missing}))
+        outcomes.append(await run(f"backup rm bank {BACKUP} --dry-run"))
+
+    assert [outcome.has_failed for outcome in outcomes] == [False, True, True]
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize(
+    ("command", "cause"),
+    [
+        ("volume import bank_new absent.tar", "absent.tar"),
+        ("volume export ledger ledger.tar --snapshot sunday", "snapshot.*sunday"),
+        ("cluster join-token rm 000000", "not found"),
+        ("machine rm node1", "only through node1"),
+        ("cluster restore old.backup --config value/node.toml --set name=a", "value is not a writable directory"),
+    ],
+)
+async def test_a_dry_run_is_refused_like_the_real_command(cluster: PopulatedCluster, command: str, cause: str) -> None:
+    dry_run = await run(f"{command} --dry-run")
+    real = await run(command)
+
+    assert dry_run.has_failed and re.search(cause, dry_run.output), dry_run.output
+    assert real.has_failed and re.search(cause, real.output), real.output
 
 
 def test_a_context_is_removed_only_with_consent() -> None:

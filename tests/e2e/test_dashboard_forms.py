@@ -64,6 +64,33 @@ def issue_token(lab: Cluster, role: str, *stacks: str) -> str:
     return str(issued["credential"])
 
 
+def test_a_dialog_gives_up_an_only_copy_only_on_request(page: Page, lab: Cluster) -> None:
+    agent = lab.agents[0]
+    lab.deploy("keyed", COMPOSE)
+    agent.request("PATCH", "/v1/stacks/keyed/env", {"generate": ["FIRST", "SECOND"]})
+    dialog = page.get_by_role("dialog")
+    consent = dialog.get_by_label("Give up the only copy")
+
+    visit(page, "stacks/keyed/variables")
+    button(row(page, "FIRST"), "Edit").click()
+    dialog.get_by_label("Value").fill("typed")
+    button(dialog, "Save").click()
+    expect(dialog).to_contain_text("Only copy: The stored value of FIRST in keyed is replaced")
+    consent.check()
+    button(dialog, "Save").click()
+    expect(dialog).to_have_text([])
+
+    button(page.locator("main > header"), "Remove").click()
+    dialog.get_by_label(re.compile("^Type keyed")).fill("keyed")
+    losses = agent.request("DELETE", "/v1/dry-run/stacks/keyed?force=1")["lost"]
+    expect(dialog.locator(".loss")).to_contain_text([loss["text"] for loss in losses])
+    assert [loss["subject"] for loss in losses if loss["is_only_copy"]] == ["SECOND"]
+    expect(button(dialog, "Remove")).to_be_disabled()
+    consent.check()
+    button(dialog, "Remove").click()
+    eventually("it is removed", lambda: not agent.get("/v1/stacks/keyed/env")["items"])
+
+
 def test_pasted_env_file_is_stored_whole_or_not_at_all(page: Page, lab: Cluster) -> None:
     def read_variables() -> dict[str, str]:
         return {item["name"]: item["value"] for item in lab.agents[0].get("/v1/stacks/shop/env/values")["items"]}

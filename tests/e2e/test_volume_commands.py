@@ -112,6 +112,22 @@ def test_data_is_imported_moved_restored_drained_exported_and_removed(shell: She
     assert "import into shop_data is complete" in audit and "export of shop_data begins" in audit
 
 
+def test_a_volume_is_called_empty_only_if_its_node_finds_it_so_now(shell: Shell) -> None:
+    for name in ("shop_empty", "shop_late"):
+        shell.run(f"volume create {name} --node node3")
+    eventually(
+        "both are measured", lambda: all(view["used_bytes"] is not None for view in shell.volumes().values()), 60
+    )
+    (shell.data("shop_late") / "marker").touch()  # takes no space, and comes after the node's last report
+
+    refused = shell.text("volume rm shop_empty shop_late --yes", status=1)
+
+    assert "loss: Volume shop_empty on node3 is deleted. It is empty." in refused
+    assert "loss (ONLY COPY): Volume shop_late" in refused and len(shell.volumes()) == 2
+    shell.run("volume rm shop_empty --yes")
+    assert list(shell.volumes()) == ["shop_late"]
+
+
 @pytest.mark.full
 def test_cut_transfers_fail_visibly_and_change_nothing(shell: Shell, tmp_path: Path) -> None:
     # The client dies after a complete archive, but before its source has ended.

@@ -131,6 +131,14 @@ class Restic:
         self._guard = guard
         self._host_key_alias = host_key_alias
 
+    async def exists(self) -> bool:
+        """Check the credentials and the password without writing, and return whether there is a repository."""
+        try:
+            await self._list_locks()
+        except RepositoryNotFound:
+            return False
+        return True
+
     async def ensure_exists(self) -> list[str]:
         """Check the credentials and the password, or create the repository if it is new. Return its locks."""
         try:

@@ -292,9 +292,9 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         )
         outbound = call.agent.outbound
         is_single_node = len(state.nodes) == 1
-        # The check raises if the credentials fail. A dry run skips it, because it may create the repository.
-        holds_saved_states = not call.is_dry_run and await _check_access(
-            outbound, access, is_single_node=is_single_node
+        # The check raises if the credentials fail.
+        holds_saved_states = await _check_access(
+            outbound, access, is_single_node=is_single_node, may_create=not call.is_dry_run
         )
 
         # The location is the repository's own if its URL is unchanged, or if its backups were moved there.
@@ -310,7 +310,9 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
     return await call.commit(build)
 
 
-async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is_single_node: bool) -> bool:
+async def _check_access(
+    outbound: OutboundRules, access: RepositoryAccess, *, is_single_node: bool, may_create: bool
+) -> bool:
     """Open or create a repository, and return whether a cluster has saved its state there."""
     from swarmlet.features.backups.restic import locate, open_restic
 
@@ -322,7 +324,10 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
         return False  # the directory must exist only on the nodes whose volumes are backed up
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S), open_restic(outbound, locate(access, STATE_PATH)) as restic:
-            await restic.ensure_exists()
+            if may_create:
+                await restic.ensure_exists()
+            elif not await restic.exists():
+                return False
             return bool(await restic.list_snapshots())
     except TimeoutError:
         raise BackupFailed(f"{access.url} did not respond within {CHECK_TIMEOUT_S:g} s") from None

@@ -125,6 +125,7 @@ FOLLOW = Endpoint(
     body=FollowRequest,
     reply=FollowReply,
     dry_run=DryRun.PLAN,
+    destroys=True,
     timeout_s=120.0,
 )
 UNFOLLOW = Endpoint("DELETE /v1/stacks/{stack}/git", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN, destroys=True)

@@ -153,6 +153,7 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
             approved=approved,
             paused=before.value.paused if before else "",
         )
+        call.declare_losses(_list_preview_losses(state, stack) if options.previews is None else [])
         steps = [build_write(source, before), data_key]
         if has_new_options:
             steps += build_cancellations(state, stack, source.changed_at, "the options for Git have changed")

@@ -105,6 +105,7 @@ def follow(
     preview_sanitize: Annotated[
         str | None, typer.Option(metavar=COMMAND, help="Remove personal data from that copy before routes open.")
     ] = None,
+    yes: YesOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Deploy a Git branch now, and after each push.
@@ -140,7 +141,10 @@ def follow(
     request = build_validated_request(
         FollowRequest, options=changes, token=token, forge_url=forge_url, checks_access=not force
     )
-    reply = connect().call(endpoints.FOLLOW, stack, body=request)
+    change = Destruction(endpoints.FOLLOW, stack, body=request)
+    # Only switching the previews off loses something. Any other change needs no second contact with the repository.
+    is_confirmed = yes or previews is not False
+    reply = destroy(connect(), change, "Switch the previews off?", yes=is_confirmed, asks_if_lossless=False)
 
     if reply.options.previews is not None:
         data_from = reply.options.previews.data_from

@@ -39,6 +39,7 @@ from swarmlet.features.volumes.endpoints import (
 )
 from swarmlet.features.volumes.schema import VolumeImportRequest, VolumeOperationView, VolumeView
 from swarmlet.model.quantities import format_size
+from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX
 
 NewVolumeArgument = Annotated[
     str, typer.Argument(metavar="VOLUME", help="The name. Compose calls the volume 'data' of stack 'shop' shop_data.")
@@ -99,10 +100,12 @@ def import_volume(
     # Wait for the first data before starting the import. The node gives up on an upload that sends nothing, and a
     # source such as 'volume export' may take long to begin.
     first_chunk = b""
-    if not DRY_RUN.get():
+    if not (DRY_RUN.get() and source == "-"):  # a dry run leaves standard input to the next command
         first_chunk = next(chunks, b"")
         if not first_chunk:
             raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
+    if DRY_RUN.get():
+        chunks.close()  # ends the program that reads the source
 
     started = client.call(START_VOLUME_IMPORT, body=request)
     sent = ByteCounter(progress, f"{volume}: sent")
@@ -120,6 +123,11 @@ def _find_volume(client: ApiClient, name: str) -> VolumeView | None:
         if error.problem.status != HTTPStatus.NOT_FOUND:
             raise
         return None
+
+
+def _has_snapshot(volume: VolumeView, name: str) -> bool:
+    points = [f"{POINT_SNAPSHOT_PREFIX}{time}" for time in volume.points_in_time]
+    return name in points or any(snapshot.name == name and snapshot.is_available for snapshot in volume.snapshots)
 
 
 def _upload(client: ApiClient, operation: VolumeOperationView, chunks: Iterable[bytes]) -> None:
@@ -165,8 +173,9 @@ def export_volume(
         # In a dry run the client changes nothing, so these calls only check that the export would be accepted.
         if snapshot is None:
             client.call(START_VOLUME_EXPORT, volume)
-        else:
-            client.call(GET_VOLUME, volume)
+        elif not _has_snapshot(client.call(GET_VOLUME, volume), snapshot):
+            cause = f"no available node has a snapshot {snapshot} of {volume}"
+            raise ActionFailed("NoSnapshot", f"{cause}: see 'swarmlet volume ls --snapshots'")
         print("dry run: exporting a snapshot changes nothing")
         return
 
