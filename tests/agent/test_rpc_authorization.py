@@ -112,6 +112,7 @@ REVIEWED = {
     "voters.cluster-time": (Rpc, MEMBER),
     "volume.capture-set": (DuplexRpc, MEMBER),
     "volume.delete-snapshot": (Rpc, VOTER),
+    "volume.check-empty": (Rpc, VOTER),
     "volume.estimate-snapshot": (Rpc, VOTER),
     "volume.read-database-version": (Rpc, VOTER),
     "volume.export": (StreamRpc, VOTER),

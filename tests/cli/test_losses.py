@@ -231,6 +231,9 @@ def run_command(command: str, typed: str | None = None) -> Outcome:
         except SwarmletError as error:
             print_error(error)
             has_failed = True
+        except OSError as error:
+            screen.write(str(error))
+            has_failed = True
         except SystemExit as ending:
             has_failed = bool(ending.code)
     output = screen.getvalue()
