@@ -190,14 +190,25 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
   target: name,
   description:
     "Store a new value, and replace the tasks of all services that mount it." +
-    (name.includes(":") ? " Change its variable or file too, or a deploy that has it restores the old value." : ""),
+    (name.includes(":") ? " Change its variable or file too, since a deploy with the old value is held." : ""),
   ...(name.startsWith(`${stack}:`) ? { permission: "deploy", stack } : { permission: "operate" }),
   isDestructive: true,
-  fields: [{ label: "Value", kind: "textarea" }],
-  build: (value) => ({
-    method: "POST",
-    path: `/v1/${kind}s/${encodeURIComponent(name)}/rotate`,
-    body: { value: encodeBase64(value) } satisfies Partial<api.SecretRotation>,
-    command: `swarmlet secret rotate ${quote(name)}${formatFlag("--config", kind === "config")}`,
-  }),
+  fields: [
+    { label: "Value", kind: "textarea" },
+    {
+      label: "Accept a risk (optional)",
+      hint: "The password of a database is refused until you have changed it there. Then enter the id of that risk.",
+      isOptional: true,
+    },
+  ],
+  build(value, risks) {
+    const riskIds = risks.match(/\S+/g) ?? [];
+    const options = formatFlag("--config", kind === "config") + riskIds.map((id) => ` --accept-risk ${quote(id)}`).join("");
+    return {
+      method: "POST",
+      path: `/v1/${kind}s/${encodeURIComponent(name)}/rotate`,
+      body: { value: encodeBase64(value), accepted_risks: riskIds } satisfies Partial<api.SecretRotation>,
+      command: `swarmlet secret rotate ${quote(name)}${options}`,
+    };
+  },
 });

@@ -8,23 +8,43 @@ import { isSamePlan } from "../logic/plans";
 import { formatRestore } from "../logic/timeline";
 import { pageUrl } from "../logic/urls";
 import type { Action, Call, Preview } from "./action";
-import { Plan } from "./Plan";
+import { Plan, Risks } from "./Plan";
 import { checkMayDeploy, onStack, pathOf, STACK_NAME } from "./stacks";
 
 const dryRun = <T,>({ path, body }: Call) => request<T>("POST", path.replace("/v1/", "/v1/dry-run/"), body);
 const showDeployment = (reply: { stack: string; number: number }) => void (location.hash = deploymentUrl(reply));
 
-const ROLLBACK: Preview<api.StackRollbackReply> = {
-  fetch: dryRun,
-  isSame: (a, b) => a.to === b.to && (a.plan && b.plan ? isSamePlan(a.plan, b.plan) : a.plan === b.plan),
-  show: ({ summary, notes, plan }) => (
-    <>
-      <p>{summary}</p>
-      <Notice text={notes} />
-      {plan && <Plan plan={plan} />}
-    </>
-  ),
-};
+/** Preview a rollback, and send it with the risks that the preview has shown. Confirming the dialog accepts them. */
+function requestRollback(stack: string, body: Partial<api.StackRollbackRequest>, command: string) {
+  let riskIds: string[] = [];
+  const preview: Preview<api.StackRollbackReply> = {
+    async fetch(call) {
+      const reply = await dryRun<api.StackRollbackReply>({ ...call, body });
+      riskIds = reply.risks.map((risk) => risk.id);
+      return reply;
+    },
+    isSame: (a, b) =>
+      a.to === b.to &&
+      JSON.stringify(a.risks) === JSON.stringify(b.risks) &&
+      (a.plan && b.plan ? isSamePlan(a.plan, b.plan) : a.plan === b.plan),
+    show: ({ summary, risks, notes, plan }) => (
+      <>
+        <p>{summary}</p>
+        <Risks risks={risks} />
+        {risks.length > 0 && <p>Rolling back accepts these risks.</p>}
+        <Notice text={notes} />
+        {plan && <Plan plan={plan} />}
+      </>
+    ),
+  };
+  const build = (): Call => ({
+    method: "POST",
+    path: pathOf(stack, "/rollback"),
+    body: { ...body, accepted_risks: riskIds } satisfies Partial<api.StackRollbackRequest>,
+    command: command + riskIds.map((id) => ` --accept-risk ${quote(id)}`).join(""),
+  });
+  return { preview, build };
+}
 
 const RESTORE: Preview<api.RestoreReply> = {
   fetch: dryRun,
@@ -54,13 +74,7 @@ export const rollBackStack = (stack: string, to: number): Action => ({
   title: `Roll ${stack} back to deployment ${to}`,
   description: "Return all services to this deployment's code. The data stays as it is.",
   isDestructive: true,
-  preview: ROLLBACK,
-  build: () => ({
-    method: "POST",
-    path: pathOf(stack, "/rollback"),
-    body: { to } satisfies Partial<api.StackRollbackRequest>,
-    command: `swarmlet rollback ${stack} --to ${to}`,
-  }),
+  ...requestRollback(stack, { to }, `swarmlet rollback ${stack} --to ${to}`),
   onDone: showDeployment,
 });
 
@@ -71,13 +85,7 @@ export const rollBackService = ({ id, stack, name, rollout }: api.ServiceView): 
   description: "Return this service to its last healthy code, and abandon any rollout. The data stays as it is.",
   obstacle: rollout?.number === 1 && "This is the service's first revision.",
   isDestructive: true,
-  preview: ROLLBACK,
-  build: () => ({
-    method: "POST",
-    path: pathOf(stack, "/rollback"),
-    body: { service: name } satisfies Partial<api.StackRollbackRequest>,
-    command: `swarmlet rollback ${id}`,
-  }),
+  ...requestRollback(stack, { service: name }, `swarmlet rollback ${id}`),
 });
 
 /** What decides the choices that a restore in place offers. */

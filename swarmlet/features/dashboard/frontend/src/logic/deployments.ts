@@ -12,6 +12,12 @@ export const isWaiting = (status: DeploymentStatus) => ["building", "queued", "r
 /** Return whether a rehearsal has failed or has found a risk. One that could not be completed is a risk too. */
 export const advisesAgainst = ({ status, risks }: DeploymentView) => status === "failed" || risks.length > 0;
 
+/** Return the word for a deployment's badge. `rehearsed` alone would not tell a pass from lost data. */
+export function describeStatus({ status, risks }: DeploymentView): string {
+  if (status !== "rehearsed" || !risks.length) return status;
+  return risks.some(({ kind }) => kind === "loses-data") ? "loses data" : "has risks";
+}
+
 /** Return whether a risk is no longer as it was shown. A risk keeps its id when it grows, such as by more files. */
 export const hasChangedRisk = (shown: RiskView[], current: RiskView[]) =>
   shown.some(({ id, text }) => current.find((risk) => risk.id === id)?.text !== text);

@@ -8,7 +8,7 @@ import { rollBackStack } from "../actions/undo";
 import type { DeploymentView, LogLine } from "../api/schema";
 import { Card, Facts, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, now, Time } from "../components/values";
-import { countDropped, deploymentUrl, describeDeployment, describeRequester, listStages } from "../logic/deployments";
+import { countDropped, deploymentUrl, describeDeployment, describeRequester, describeStatus, listStages } from "../logic/deployments";
 import { formatClock, formatCount, formatDuration } from "../logic/format";
 import { toneOf } from "../logic/health";
 import { stripEscapes } from "../logic/text";
@@ -40,13 +40,15 @@ export function Deployment({ stack, number, repository }: { stack: string; numbe
   );
 }
 
-export function DeploymentActions({ deployment }: { deployment: DeploymentView }) {
-  const { stack, number, status, ended_at, activated_at, is_current } = deployment;
+/** Only a deployment's own page, which shows what became of it, offers the way back to one that has not worked. */
+export function DeploymentActions({ deployment, isOwnPage }: { deployment: DeploymentView; isOwnPage?: boolean }) {
+  const { stack, number, status, ended_at, activated_at, is_current, is_rollback_target } = deployment;
+  const offersRollback = is_rollback_target || (!!isOwnPage && activated_at > 0 && !is_current);
   return (
     <>
       {status === "held" && <ActionButton action={approveDeployment(deployment)} primary />}
       {!ended_at && status !== "rolling back" && <ActionButton action={cancelDeployment(deployment)} />}
-      {activated_at > 0 && !is_current && <ActionButton action={rollBackStack(stack, number)} />}
+      {offersRollback && <ActionButton action={rollBackStack(stack, number)} />}
     </>
   );
 }
@@ -58,11 +60,11 @@ function Summary({ deployment, repository }: { deployment: DeploymentView; repos
     <section class="card" aria-label={`Deployment ${number}`}>
       <header class="row">
         <h2>Deployment {number}</h2>
-        <Badge state={status} />
+        <Badge state={describeStatus(deployment)} />
         {deployment.is_current && <span class="chip">current</span>}
         <span>{describeDeployment(deployment)}</span>
         <div class="row end">
-          <DeploymentActions deployment={deployment} />
+          <DeploymentActions deployment={deployment} isOwnPage />
         </div>
       </header>
       <Facts

@@ -5,7 +5,7 @@ import { redeploy, redeployBranch } from "../actions/deployments";
 import type { DeploymentView, FollowView, StackView } from "../api/schema";
 import { Card, Empty, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, Time } from "../components/values";
-import { deploymentUrl, describeDeployment, describeRequester } from "../logic/deployments";
+import { deploymentUrl, describeDeployment, describeRequester, describeStatus } from "../logic/deployments";
 import { toneOf } from "../logic/health";
 import { buildTimeline, listSilentNodes } from "../logic/timeline";
 import { can } from "../state/cluster";
@@ -97,9 +97,9 @@ function Row({ deployment, repository }: { deployment: DeploymentView; repositor
   const unapproved = status === "held" ? risks.filter((risk) => !risk.approved_by) : [];
   const headline = describeDeployment(deployment);
   return (
-    <article class={`entry deployment ${toneOf(status)}`} aria-label={`Deployment ${number}`}>
+    <article class={`entry deployment ${toneOf(describeStatus(deployment))}`} aria-label={`Deployment ${number}`}>
       <div class="status">
-        <Badge state={status} />
+        <Badge state={describeStatus(deployment)} />
       </div>
       <div class="subject">
         <div class="row tight">
@@ -118,6 +118,9 @@ function Row({ deployment, repository }: { deployment: DeploymentView; repositor
           <Elapsed from={created_at} to={ended_at} />
         </small>
         {(reason || progress) && <p class="reason">{reason || progress}</p>}
+        {deployment.is_only_rehearsal && risks.length > 0 && (
+          <p class="reason">Found {risks.map(({ id }) => id).join(", ")}</p>
+        )}
         {unapproved.length > 0 && (
           <p class="reason">Needs an approval of {unapproved.map(({ id }) => id).join(", ")}</p>
         )}

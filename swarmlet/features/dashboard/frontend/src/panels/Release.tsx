@@ -1,5 +1,5 @@
 /** Plans a draft, and creates its deployment. Only the exact input whose plan is shown can be rehearsed or deployed. */
-import { useState } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 import { ActionButton, toast } from "../actions/ActionDialog";
 import { cancelDeployment, MISSING_FILES, showDeployment } from "../actions/deployments";
 import { Plan, PLAN_CHANGED, Risks } from "../actions/Plan";
@@ -9,7 +9,7 @@ import type { DeploymentView, DeployReply, DeployRequest, PlanView } from "../ap
 import { Input } from "../components/Input";
 import { Card, Notice } from "../components/layout";
 import { Badge } from "../components/values";
-import { advisesAgainst, deploymentUrl, isWaiting } from "../logic/deployments";
+import { advisesAgainst, deploymentUrl, describeStatus, isWaiting } from "../logic/deployments";
 import { formatCount } from "../logic/format";
 import { isSamePlan } from "../logic/plans";
 import { listErrors, listWarnings, type Remark } from "../logic/remarks";
@@ -67,6 +67,15 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
   const [number, setNumber] = useState(0);
   const rehearsed = useApi(number > 0 && "/v1/stacks/{stack}/deployments/{number}", { stack, number }).data;
 
+  // The cluster remembers the verdict, so the plan has other risks once the rehearsal has ended.
+  const [replannedNumber, setReplannedNumber] = useState(0);
+  useEffect(() => {
+    if (!rehearsed?.ended_at) return;
+    fetchPlan(stack, buildRequest(draft))
+      .then(setPlan, () => {}) // a deploy plans again, and reports the error
+      .finally(() => setReplannedNumber(rehearsed.number));
+  }, [rehearsed?.number, rehearsed?.ended_at]);
+
   async function createDeployment(rehearsal: DeployRequest["rehearsal"]): Promise<DeployReply> {
     const current = await fetchPlan(stack, buildRequest(draft));
     setPlan(current);
@@ -107,7 +116,7 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
 
   const removed = plan.services.filter((service) => service.action === "remove").length;
   const isRisky = !!rehearsed && advisesAgainst(rehearsed);
-  const isRehearsing = rehearseOnly.isBusy || (number > 0 && !rehearsed?.ended_at);
+  const isRehearsing = rehearseOnly.isBusy || (number > 0 && replannedNumber !== number);
   const isBlocked = deploy.isBusy || rehearseFirst.isBusy || isRehearsing || !!readOnlyReason.value;
   const label = removed ? `Deploy and remove ${formatCount(removed, "service")}` : isRisky ? "Deploy anyway" : "Deploy";
   return (
@@ -159,7 +168,7 @@ function Confirmation({ stack, exists, draft, firstPlan }: Props & { firstPlan: 
 const Rehearsal = ({ deployment }: { deployment: DeploymentView }) => (
   <div class="entry column tight" role="status">
     <div class="row">
-      <Badge state={deployment.status} />
+      <Badge state={describeStatus(deployment)} />
       <a href={deploymentUrl(deployment)}>Log of deployment {deployment.number}</a>
       <div class="row end">{!deployment.ended_at && <ActionButton action={cancelDeployment(deployment)} />}</div>
     </div>
