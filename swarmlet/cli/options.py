@@ -25,6 +25,14 @@ DryRunOption = Annotated[
     typer.Option("--dry-run", callback=_set_dry_run, help="Show what would happen without changing anything."),
 ]
 """Makes the command print the plan of its first write and exit; see `connection`."""
+AcceptRiskOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--accept-risk",
+        metavar="RISK",
+        help="Approve the risk with this id, as a dry run shows it. Repeatable.",
+    ),
+]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 
 

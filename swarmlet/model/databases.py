@@ -78,6 +78,16 @@ def looks_like_database(spec: ServiceSpec) -> bool:
     return any(_DATA_DIRECTORIES.match(mount.target) for mount in template.mounts)
 
 
+def is_evident_server(template: TaskTemplate) -> bool:
+    """Return whether a decrypted template runs a known database server, whatever its image is named."""
+    arguments = list_command_arguments(template)
+    if identify_server(template) or "PGDATA" in template.environment:
+        return True
+    if arguments and identify_program(arguments[0].rpartition("/")[2]):
+        return True
+    return any(_DATA_DIRECTORIES.match(mount.target) and not mount.read_only for mount in template.mounts)
+
+
 def identify_image(image: str) -> DatabaseKind | None:
     """Return the database that an image is named after."""
     return next((kind for kind, names in _IMAGES.items() if _short_image_name(image) in names), None)

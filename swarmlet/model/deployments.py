@@ -19,7 +19,7 @@ from swarmlet.model.databases import DatabaseConversion
 from swarmlet.model.frozen import FieldOf, FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId, RevisionHash, StackName, VolumeId
 from swarmlet.model.maintenance_window import parse_window
-from swarmlet.model.rehearsals import RehearsalReport, RollbackVerdict
+from swarmlet.model.rehearsals import FindingKind, RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicLocation, PublicName
@@ -431,6 +431,19 @@ class DeploymentInput(StoredModel, key=DEPLOYMENT_INPUTS + "{stack}/{number}/{pa
     number: int
     part: int
     content: Ciphertext
+
+
+def list_found_risks(stack: str, report: RehearsalReport) -> list[Risk]:
+    """Return one risk for each kind of harm that a rehearsal has found."""
+    texts = {}
+    for kind in FindingKind:
+        findings = [finding for finding in report.findings if finding.kind is kind]
+        if findings and kind is not FindingKind.NOTE:
+            remainder = ", and more in the rehearsal's report" if len(findings) > 1 else ""
+            texts[RiskKind(kind)] = f"{findings[0].subject} {findings[0].change}{remainder}."
+    if report.rollback is RollbackVerdict.UNSAFE:
+        texts[RiskKind.UNSAFE_ROLLBACK] = report.rollback_reason
+    return [Risk(kind=kind, subject=stack, text=text) for kind, text in texts.items()]
 
 
 def find_undone(activated: Sequence[Deployment]) -> set[int]:

@@ -1,7 +1,7 @@
 """What the cluster has learned about a stack, and must not forget when the stack's history is pruned.
 
 It holds digests and no values, and each list keeps its newest `ENTRIES_MAX` entries. The record outlives its stack for
-as long as the stack's volumes do, since it is about their data. `features.deployments.memory` writes and reads it.
+as long as the stack's volumes do, since it is about their data. `workloads.memory` writes and reads it.
 """
 
 from swarmlet.model.deployments import Risk

@@ -15,7 +15,7 @@ from swarmlet.model import objects
 from swarmlet.model.clones import CLONES, Clone
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus, find_undone
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
-from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, is_test_copy
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, is_test_copy, service_id
 from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageBlob, ImageManifest, ImageTag
 from swarmlet.model.kinds import KINDS, ObjectKind
 from swarmlet.model.machines import MACHINES, NODE_POOLS, SERVER_TAGS, Machine, NodePool
@@ -365,9 +365,31 @@ class ClusterState:
         undone = find_undone(activated)
         for deployment in reversed(activated):
             is_earlier = deployment.position < successor.position
-            if is_earlier and deployment.status is DeploymentStatus.HEALTHY and deployment.number not in undone:
+            if is_earlier and deployment.number not in undone and self.has_proven_health(deployment):
                 return deployment
         return None
+
+    def has_proven_health(self, deployment: Deployment) -> bool:
+        """Return whether a deployment became healthy, and the services that a return to it would start have worked.
+
+        Its status alone does not show that. A rollout completes at once without replicas, and a crash loop can begin
+        after the observation window.
+        """
+        if deployment.status is not DeploymentStatus.HEALTHY:
+            return False
+        return not any(self._is_unproven(deployment, name) for name in deployment.changed)
+
+    def _is_unproven(self, deployment: Deployment, name: str) -> bool:
+        spec = deployment.services.get(name)
+        stored = self.services.get(service_id(deployment.stack, name))
+        if spec is None or stored is None or spec.job is not None or name in deployment.completed:
+            return False
+        # A restart or a rotated secret gives the same release another revision.
+        revisions = {deployment.changed[name], spec.template.revision()}
+        would_start = stored.value.revision not in revisions and bool(spec.replicas or stored.value.spec.replicas)
+        entries = (entry.value for entry in self.history.get(stored.value.id, {}).values())
+        outcomes = {entry.outcome for entry in entries if entry.revision in revisions}
+        return would_start and bool(outcomes) and RevisionOutcome.HEALTHY not in outcomes
 
     def operation_of(self, volume: Volume) -> VolumeOperation | None:
         """Return the unfinished operation that a volume takes part in, if any."""

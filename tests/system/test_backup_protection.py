@@ -213,7 +213,7 @@ def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: S
     wait_for_first_backup(shop)
     assert "kept" not in output(shop.cli("rm", "shop", "--volumes", "--dry-run"))
     shop.remove("--volumes")
-    assert "starts EMPTY, but a removed one has backups" in output(shop.deploy(services, verb="plan", **volumes))
+    assert "risk starts-empty:shop_data (needs approval)" in output(shop.deploy(services, verb="plan", **volumes))
 
     restored = output(shop.cli("restore", "shop", "--at", "now", "--yes"))
 

@@ -43,7 +43,7 @@ class SecretEnvelope:
     def encrypt(cls, value: bytes) -> Self:
         """Encrypt a value with a new random key."""
         key = secrets.token_bytes(KEY_BYTES)
-        return cls(aes_gcm_encrypt(key, value), key + hmac.digest(b"swarmlet fingerprint", value, "sha256"))
+        return cls(aes_gcm_encrypt(key, value), key + compute_fingerprint(value))
 
     @classmethod
     def from_wrapped_key(cls, text: str, wrapped: str, private_key: X25519PrivateKey, secret: str) -> Self:
@@ -61,6 +61,11 @@ class SecretEnvelope:
     def size_bytes(self) -> int:
         """The size of the plaintext."""
         return count_plaintext_bytes(self.text)
+
+    @property
+    def fingerprint(self) -> str:
+        """The fingerprint of the plaintext, in hexadecimal. It lets a guess be checked, so it is a secret too."""
+        return self.value_key[KEY_BYTES:].hex()
 
     def has_same_plaintext(self, other: "SecretEnvelope") -> bool:
         """Return whether two envelopes contain the same plaintext, by comparing fingerprints."""
@@ -81,6 +86,11 @@ class SecretEnvelope:
             return aes_gcm_decrypt(self.value_key[:KEY_BYTES], self.text)
         except (InvalidTag, ValueError):
             raise BadEnvelope("its key does not decrypt its value") from None
+
+
+def compute_fingerprint(value: bytes) -> bytes:
+    """Return the fingerprint that the envelope of a value has."""
+    return hmac.digest(b"swarmlet fingerprint", value, "sha256")
 
 
 def encode_public_key(private: X25519PrivateKey) -> str:

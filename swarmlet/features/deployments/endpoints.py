@@ -63,6 +63,8 @@ class DeploymentView(ApiModel):
     """By service, with their digests."""
     snapshots: list[str] = Field(default_factory=list)
     """The volumes that were saved just before it."""
+    is_rollback_target: bool = False
+    """Whether it is an earlier deployment that has worked, and that nobody has undone."""
     rolled_back_by: int = 0
     """The deployment by which the cluster has undone it."""
     rollback_to: int = 0
@@ -187,6 +189,8 @@ class StackRollbackRequest(RequestModel):
     """The number of a deployment. Default: the previous healthy one that was not undone."""
     service: str = Field(default="", pattern=f"^$|{SERVICE_NAME_PATTERN}")
     """Roll back only this service, which is named without its stack."""
+    accepted_risks: list[RiskId] = Field(default_factory=list, max_length=1_000)
+    """A rollback with any other risk is refused. Its dry run lists them."""
 
 
 class UndoReply(WriteReply):
@@ -213,6 +217,8 @@ class StackRollbackReply(UndoReply):
 
     kept_services: list[str] = Field(default_factory=list)
     """The databases that keep their new image."""
+    risks: list[RiskView] = Field(default_factory=list)
+    """Those of going back to a release that has failed, was undone or has lost data in a rehearsal."""
 
 
 class RestorePointView(ApiModel):

@@ -156,7 +156,11 @@ class Planner:
 
         planned = after.current_deployment(deployment.stack)
         assert planned is not None
-        fields = {"reserved_images": tuple(sorted(reserved)), "source": planned.value.source}
+        fields = {
+            "reserved_images": tuple(sorted(reserved)),
+            "source": planned.value.source,
+            "is_edit": planned.value.is_edit,
+        }
         waiting = deployment.model_copy(update=fields)
         record = build_write(waiting, stored) if stored else gate.build_opening(state, waiting)
         stack_spec = StackSpec(name=deployment.stack, services=specs)

@@ -42,13 +42,17 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus, RiskKind
 from swarmlet.model.git import PREVIEW_HOST_VARIABLE
 from swarmlet.model.ids import service_id
 from swarmlet.model.quantities import format_duration
-from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RollbackVerdict
+from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RehearsalReport, RollbackVerdict
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.workloads.controllers.stacks.deployments import build_end
 from swarmlet.workloads.encryption.templates import ensure_state_key
+from swarmlet.workloads.memory.changes import ReleaseChanges
+from swarmlet.workloads.memory.recall import list_changes
+from swarmlet.workloads.memory.record import build_memory_write, get_memory
+from swarmlet.workloads.memory.verdicts import remember_rehearsal
 
 TIMEOUT_S = 6 * 3600.0
 REPORT_DELAY_S = 3.0
@@ -99,20 +103,35 @@ async def rehearse(background: Background, network: PeerNetwork) -> None:
         rehearsal.evidence.obstacles.insert(0, "A step on the clone has failed. Remove the cause, and try again.")
         rehearsal.evidence.diagnosis += background.redact(str(error)).splitlines()
     report = verdicts.build_report(rehearsal.evidence)
+    await background.commit(
+        lambda state, stored: build_report_record(state, stored, report, rehearsal.changes, agent.clocks.now())
+    )
 
-    # Unless it has failed, the deployment is queued again, so that the leader plans it and decides on its next step.
-    def record_report(state: ClusterState, stored: Versioned[Deployment]) -> Transaction:
-        assert stored.value.rehearsal is not None
-        now = agent.clocks.now()
-        finished = stored.value.rehearsal.model_copy(update={"report": report})
-        deployment = stored.value.model_copy(update={"rehearsal": finished})
-        if report.outcome is RehearsalOutcome.FAILED and not finished.is_for_preview:
-            reason = f"its rehearsal has failed. {report.summary.rstrip('.')}"
-            return build_end(state, replace(stored, value=deployment), DeploymentStatus.FAILED, now, reason)
+
+def build_report_record(
+    state: ClusterState,
+    stored: Versioned[Deployment],
+    report: RehearsalReport,
+    changes: ReleaseChanges | None,
+    now: float,
+) -> Transaction:
+    """Return the transaction that ends a rehearsal, and remembers its verdict if a release was tried.
+
+    Unless it has failed, the deployment is queued again, so that the leader plans it and decides on its next step.
+    """
+    assert stored.value.rehearsal is not None
+    finished = stored.value.rehearsal.model_copy(update={"report": report})
+    deployment = stored.value.model_copy(update={"rehearsal": finished})
+    if report.outcome is RehearsalOutcome.FAILED and not finished.is_for_preview:
+        reason = f"its rehearsal has failed. {report.summary.rstrip('.')}"
+        record = build_end(state, replace(stored, value=deployment), DeploymentStatus.FAILED, now, reason)
+    else:
         queued = deployment.with_status(DeploymentStatus.QUEUED, now)
-        return build_write(queued, stored, f"rehearsal of {deployment.stack}: {report.outcome}")
-
-    await background.commit(record_report)
+        record = build_write(queued, stored, f"rehearsal of {deployment.stack}: {report.outcome}")
+    if changes is None or finished.is_for_preview:
+        return record
+    memory = remember_rehearsal(get_memory(state, deployment.stack), deployment, changes)
+    return record.merge(build_memory_write(state, memory))
 
 
 async def _expire() -> None:
@@ -131,6 +150,9 @@ class _Rehearsal:
         self._network = network
         self._new_clone = partial(RehearsalClone, background, planner, key)
         self._clone = self._new_clone()
+        self._update = planner.update
+        self.changes: ReleaseChanges | None = None
+        """What the release changes. None until it is deployed on the clone."""
         self._profiler = background.agent.get(Profiler)
         self._new_specs = planner.update.parsed.services
         self._check = planner.inputs.request.check
@@ -181,6 +203,7 @@ class _Rehearsal:
             evidence.not_checked.append("locks in database servers (the release converts their data)")
         async with self._profiler.watch_locks(self._clone.name, watched_profiles) as watch:
             failure, downtime = await self._clone.deploy_new_release()
+            self.changes = await self._list_changes()
             if not failure:
                 # The requests wait until the services listen, and some programs migrate only at their first request.
                 responses = await self._replay(self._new_specs, baseline.requests)
@@ -217,6 +240,12 @@ class _Rehearsal:
         if evidence.rollback.verdict is RollbackVerdict.UNSAFE:
             evidence.downtime_s = max(downtime.downtime_s, downtime.replacement_s)
         return baseline, after
+
+    async def _list_changes(self) -> ReleaseChanges:
+        """Return what the plan that the clone has just received would change in production."""
+        effects = self._update.effects
+        deployment = self._background.deployment
+        return await asyncio.to_thread(list_changes, effects.before.state, effects.after, self._agent.vault, deployment)
 
     async def _watch_control(self, baseline: _Baseline, after: Measurement) -> None:
         """Run the current release until it has explained every change, or for as long as the first clone has run.

@@ -7,7 +7,7 @@ from swarmlet.features.deployments.core.observation import list_observed_service
 from swarmlet.features.deployments.core.progress import describe_volume_work
 from swarmlet.features.deployments.endpoints import DeploymentView
 from swarmlet.model.access import Permission, Principal
-from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
@@ -27,9 +27,12 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
     elif deployment.awaits_window(snapshot.now):
         progress = f"waiting for the maintenance window {deployment.window}"
 
+    is_current = current is not None and current.value.number == deployment.number
+    is_undone = deployment.number in find_undone(state.list_activated_deployments(deployment.stack))
     return DeploymentView.from_sources(
         deployment,
-        is_current=current is not None and current.value.number == deployment.number,
+        is_current=is_current,
+        is_rollback_target=not is_current and not is_undone and state.has_proven_health(deployment),
         progress=progress,
         awaits_resume=bool(pause),
         warnings=list(deployment.warnings) if may_inspect else [],

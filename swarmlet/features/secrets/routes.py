@@ -20,6 +20,7 @@ from swarmlet.cluster.pki.vault import get_backup_recipients
 from swarmlet.features.secrets import changes, endpoints
 from swarmlet.features.secrets.changes import SecretWrites, parse_secret_value
 from swarmlet.features.secrets.endpoints import RecipientQuery
+from swarmlet.features.secrets.rotation_gate import gate_rotation
 from swarmlet.features.secrets.schema import (
     BackupRecipientsRequest,
     BackupRecipientsView,
@@ -146,6 +147,7 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
     def build(state: ClusterState) -> transaction.Transaction:
         writes = SecretWrites(state, vault, call.now())
         rotation = changes.build_secret_rotation(state, writes, id_, envelope, request.signal)
+        rotation = gate_rotation(state, vault, rotation, id_, call.principal.name, request.accepted_risks, call.now())
         secret = changes.require_secret(state, id_).value
         current = state.tables[SECRET_VALUES].objects.get(secret.current)
         losses = []

@@ -5,6 +5,7 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, EncryptedSecretValue, LossReport, RequestModel
+from swarmlet.api.schema.stacks import RiskId
 from swarmlet.model.access import STACK_PATTERNS_MAX, StackPattern
 
 RECIPIENTS_MAX = 16
@@ -35,6 +36,8 @@ class SecretRotation(RequestModel):
     value: EncryptedSecretValue | str = Field(repr=False)
     signal: int = Field(default=0, ge=0, le=64)
     """The signal that running tasks receive after the file is updated. With 0, a rollout replaces them."""
+    accepted_risks: list[RiskId] = Field(default_factory=list, max_length=1_000)
+    """The password of an initialized database is refused without `changes-password:SERVICE`."""
 
 
 class SecretGrant(RequestModel):

@@ -12,12 +12,11 @@ from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import show_table
-from swarmlet.cli.options import is_interactive
+from swarmlet.cli.options import AcceptRiskOption, is_interactive
 from swarmlet.cli.output import ProgressPrinter, format_age, is_machine_readable, print_result
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient, ApiError
-from swarmlet.features.deployments.commands.arguments import AcceptRiskOption
 from swarmlet.features.deployments.commands.deploy import watch_deployment
 from swarmlet.features.projects.commands.default_stack import AllStacksOption, choose_listed_target
 from swarmlet.features.projects.commands.names import require_project, resolve_target

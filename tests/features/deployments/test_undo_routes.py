@@ -13,7 +13,7 @@ from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manif
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import NO_NODE, StackName, VolumeId
 from swarmlet.model.objects import Node, NodeStatus
-from swarmlet.model.revisions import Revision
+from swarmlet.model.revisions import Revision, RevisionOutcome
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import build_write, merge_all
 from swarmlet.model.volumes import Volume
@@ -62,7 +62,14 @@ async def deploy(api: GuardedApi, version: int) -> None:
     stored = api.agent.consensus.replica.state.deployments[STACK][version]
     healthy = stored.value.with_status(DeploymentStatus.HEALTHY, api.agent.clocks.now())
     web = api.agent.consensus.replica.state.services["shop.web"].value
-    revision = Revision(service=web.id, number=version, revision=web.revision, spec=web.spec, started_at=0)
+    revision = Revision(
+        service=web.id,
+        number=version,
+        revision=web.revision,
+        spec=web.spec,
+        started_at=0,
+        outcome=RevisionOutcome.HEALTHY,
+    )
     assert (await api.agent.consensus.submit(build_write(healthy, stored).merge(build_write(revision, None)))).succeeded
 
 

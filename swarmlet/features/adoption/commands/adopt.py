@@ -14,7 +14,7 @@ from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.stacks import RiskView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS, RISK_STATUS, print_error
-from swarmlet.cli.options import CONTEXT, DRY_RUN, DryRunOption, YesOption, is_interactive
+from swarmlet.cli.options import CONTEXT, DRY_RUN, AcceptRiskOption, DryRunOption, YesOption, is_interactive
 from swarmlet.cli.output import heartbeat, is_machine_readable, print_result, print_text
 from swarmlet.cli.plan_output import format_risks
 from swarmlet.client import ApiClient, ApiError
@@ -27,7 +27,6 @@ from swarmlet.features.adoption.commands.recovery import describe_success, find_
 from swarmlet.features.adoption.commands.takeover import Takeover, begin_journal, plan_deploy
 from swarmlet.features.adoption.core.planning import list_placement_problems
 from swarmlet.features.adoption.endpoints import GET_HOST, HostView
-from swarmlet.features.deployments.commands.arguments import AcceptRiskOption
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.projects.commands.names import find_project
 from swarmlet.features.volumes.commands.operations import confirm_data_loss

@@ -7,12 +7,12 @@ import typer
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
-from swarmlet.cli.options import DRY_RUN, DryRunOption, is_interactive
+from swarmlet.cli.options import DRY_RUN, AcceptRiskOption, DryRunOption, is_interactive
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result, print_text
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.deployments.commands.arguments import AcceptRiskOption, resolve_deployment
+from swarmlet.features.deployments.commands.arguments import resolve_deployment
 from swarmlet.features.deployments.commands.deploy_output import format_rehearsal
 from swarmlet.features.deployments.commands.watching import Watcher, ask_for_approval, require_success
 from swarmlet.features.deployments.endpoints import (

@@ -1,19 +1,9 @@
 """The arguments by which commands name a deployment and its risks."""
 
-from typing import Annotated
-
-import typer
-
 from swarmlet.features.projects.commands.names import find_project, require_project
 
 MCP_VARIABLE = "SWARMLET_IN_MCP"
 """Set by `swarmlet mcp` for the commands that it runs, so that their deployments have that origin."""
-AcceptRiskOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--accept-risk", metavar="RISK", help="Approve the risk with this id, as 'plan' shows it. Repeatable."
-    ),
-]
 
 
 def resolve_deployment(stack: str | None, number: int | None) -> tuple[str, int | None]:

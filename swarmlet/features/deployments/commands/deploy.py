@@ -17,7 +17,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
 from swarmlet.cli.failures import RISK_STATUS
 from swarmlet.cli.heartbeat import HEARTBEAT
-from swarmlet.cli.options import DRY_RUN, DryRunOption, is_interactive
+from swarmlet.cli.options import DRY_RUN, AcceptRiskOption, DryRunOption, is_interactive
 from swarmlet.cli.output import (
     ProgressPrinter,
     is_machine_readable,
@@ -33,7 +33,7 @@ from swarmlet.client.blocking import limit_slow_responses
 from swarmlet.compose import ComposeInputs
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.clones.commands.clone import split_service_command
-from swarmlet.features.deployments.commands.arguments import MCP_VARIABLE, AcceptRiskOption
+from swarmlet.features.deployments.commands.arguments import MCP_VARIABLE
 from swarmlet.features.deployments.commands.build_log import BuildLog, summarize_error
 from swarmlet.features.deployments.commands.deploy_output import format_rehearsal, summarize_changes
 from swarmlet.features.deployments.commands.docker_volumes import check_docker_volumes

@@ -192,6 +192,8 @@ def _list_remarks(view: DeploymentView) -> list[str]:
     if view.status is DeploymentStatus.HELD:
         risk_ids = ", ".join(risk.id for risk in view.risks if not risk.approved_by)
         remarks.append(f"{risk_ids}: see 'swarmlet approve {view.stack} {view.number}'")
+    elif view.is_only_rehearsal and view.risks:
+        remarks.append(f"found {', '.join(risk.id for risk in view.risks)}")
     return [remark for remark in remarks if remark]
 
 

@@ -9,8 +9,9 @@ from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
-from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.options import AcceptRiskOption, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, print_result
+from swarmlet.cli.plan_output import format_risks
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.features.deployments.commands.undo import (
@@ -44,6 +45,7 @@ def rollback(
         int | None,
         typer.Option("--to", metavar="N", min=1, help="A deployment from 'history'. Default: the last healthy one."),
     ] = None,
+    accept_risk: AcceptRiskOption = None,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     dry_run: DryRunOption = False,
@@ -55,11 +57,11 @@ def rollback(
     """
     target = target or require_project()
     stack, _, service = target.partition(".")
-    request = build_validated_request(StackRollbackRequest, to=to, service=service)
+    request = build_validated_request(StackRollbackRequest, to=to, service=service, accepted_risks=accept_risk or [])
     client = connect()
     progress = ProgressPrinter()
     reply = retry_after_remedies(client, stack, lambda: client.call(ROLL_BACK_STACK, stack, body=request))
-    remarks = [reply.summary, *format_notes(reply)]
+    remarks = [reply.summary, *format_risks(reply.risks), *format_notes(reply)]
     if dry_run:
         print_dry_run(reply, remarks)
         return

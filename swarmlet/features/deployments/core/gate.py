@@ -14,9 +14,10 @@ from swarmlet.model.deployments import (
     DeploymentStatus,
     Risk,
     RiskKind,
+    list_found_risks,
 )
 from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
-from swarmlet.model.rehearsals import FindingKind, RehearsalOutcome, RollbackVerdict
+from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
@@ -43,7 +44,8 @@ def with_risks(
     Args:
         accepted_ids: The risks that its author has accepted in the request. They count once they are found.
     """
-    risks = [*planned_risks, *_list_rehearsal_risks(deployment)]
+    # The plan also has the findings of other rehearsals of this release. Its own report is the closer description.
+    risks = list({risk.id: risk for risk in (*planned_risks, *_list_rehearsal_risks(deployment))}.values())
     # An approval counts for the risk as it was described. One that has grown meanwhile needs a new approval.
     earlier_texts = {risk.id: risk.text for risk in deployment.risks}
     unchanged_ids = {risk.id for risk in risks if earlier_texts.get(risk.id) == risk.text}
@@ -151,14 +153,7 @@ def _list_rehearsal_risks(deployment: Deployment) -> list[Risk]:
     report = deployment.binding_report
     if report is None:
         return []
-    texts = {}
+    risks = list_found_risks(deployment.stack, report)
     if report.outcome is RehearsalOutcome.NOT_REHEARSED:
-        texts[RiskKind.NOT_REHEARSED] = report.summary
-    for kind in FindingKind:
-        findings = [finding for finding in report.findings if finding.kind is kind]
-        if findings and kind is not FindingKind.NOTE:
-            remainder = ", and more in the rehearsal's report" if len(findings) > 1 else ""
-            texts[RiskKind(kind)] = f"{findings[0].subject} {findings[0].change}{remainder}."
-    if report.rollback is RollbackVerdict.UNSAFE:
-        texts[RiskKind.UNSAFE_ROLLBACK] = report.rollback_reason
-    return [Risk(kind=kind, subject=deployment.stack, text=text) for kind, text in texts.items()]
+        risks.insert(0, Risk(kind=RiskKind.NOT_REHEARSED, subject=deployment.stack, text=report.summary))
+    return risks

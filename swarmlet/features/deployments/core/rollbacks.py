@@ -1,6 +1,6 @@
 """Plan a user's rollback of a stack's code, or of one service's. Raises `AdmissionError`."""
 
-from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
+from swarmlet.model.deployments import Deployment, find_undone
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.state import ClusterState
@@ -56,7 +56,7 @@ def choose_service_target(inputs: ReconcileInput, stack: StackName, name: str, t
     for earlier in reversed(activated[:-1]):
         spec = earlier.services.get(name)
         differs = spec is not None and spec.template.revision() != service.revision
-        if differs and earlier.status is DeploymentStatus.HEALTHY and earlier.number not in undone:
+        if differs and earlier.number not in undone and state.has_proven_health(earlier):
             return earlier
     raise rollback.refuse(stack, f"has no healthy deployment with another {name}: see 'swarmlet history {stack}'")
 

@@ -177,6 +177,7 @@ async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -
     """End a dry run by raising `DryRunEnded` with the simulated effects and the risks of a deploy."""
     update = planner.update
     deployment = create_deployment(call.state, StackName(call.path["stack"]), call.principal.name, call.now())
+    deployment = deployment.model_copy(update={"commit": request.commit})
     transaction = await preview_change(call.agent, lambda _: update.build_transaction(deployment, is_dry_run=True))
     deployment = gate.with_risks(deployment, update.effects.risks, request.accepted_risks, call.now())
     warnings = [*update.effects.warnings, *update.bundles.warnings, *update.images.warnings]

@@ -44,6 +44,7 @@ from swarmlet.workloads.controllers.stacks.deployments import create_deployment
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.encryption.variables import build_variables_restore
+from swarmlet.workloads.memory.recall import build_restore_memory
 
 EARLIER_STATES_MAX = 3
 """How many further saved states a request reads, if the newest one no longer has a backup's deployment."""
@@ -256,6 +257,7 @@ class _Restore:
         start = restores.build_restore_start(inputs, plan, force=self._call.body.force).merge(variables)
         if saved_services is not None:
             start = saved_services.merge_into(state, start)
+        start = start.merge(build_restore_memory(state.after(start), call.agent.vault, plan.deployment))
         return Decision(reply, start, start.merge(activation))
 
     def _decide_copy(self, snapshot: ClusterSnapshot, point: RestorePoint) -> Decision[RestoreReply]:

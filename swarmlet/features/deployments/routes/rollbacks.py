@@ -8,15 +8,19 @@ from swarmlet.api.routes import Routes
 from swarmlet.features.deployments import endpoints
 from swarmlet.features.deployments.core import rollbacks
 from swarmlet.features.deployments.endpoints import StackRollbackReply, StackRollbackRequest
+from swarmlet.features.deployments.rollback_gate import gate_rollback
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
+from swarmlet.features.deployments.views import build_risk_views
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services, next_deployment_number
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback, refuse, require_activated
+from swarmlet.workloads.memory.recall import require_accepted
 
 routes = Routes()
 
@@ -77,7 +81,7 @@ def _decide_for_stack(
         notes=list(planned.notes),
         kept_services=kept_services,
     )
-    return Decision(reply, transaction, transaction)
+    return _decide_with_risks(call, inputs, reply, transaction)
 
 
 def _decide_for_service(
@@ -100,7 +104,21 @@ def _decide_for_service(
         summary=f"{stack}.{name} goes back to deployment {target.number}. The rest of {stack} stays as it is.",
         notes=rollbacks.describe_git_pause(state, stack),
     )
-    return Decision(reply, transaction, transaction)
+    return _decide_with_risks(call, inputs, reply, transaction)
+
+
+def _decide_with_risks(
+    call: Call[StackRollbackRequest], inputs: ReconcileInput, reply: StackRollbackReply, transaction: Transaction
+) -> Decision[StackRollbackReply]:
+    """Refuse a rollback whose risks are not accepted. A dry run lists them instead, as the plan of a deploy does."""
+    stack = StackName(reply.stack)
+    accepted_ids = call.body.accepted_risks
+    target = require_activated(inputs.state, stack, reply.to, inputs.now)
+    gated = gate_rollback(inputs.state, call.agent.vault, transaction, target, accepted_ids, inputs.now)
+    if not call.is_dry_run:
+        require_accepted(stack, gated.deployment.risks, accepted_ids)
+    findings = {"risks": build_risk_views(gated.deployment), "notes": [*reply.notes, *gated.notes]}
+    return Decision(reply.model_copy(update=findings), gated.transaction, gated.transaction)
 
 
 def _decide_repeat(deployment: Deployment, to: int, cause: str) -> Decision[StackRollbackReply]:

@@ -22,7 +22,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import wait_converged
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, ForceOption, destroy
-from swarmlet.cli.options import DryRunOption, YesOption
+from swarmlet.cli.options import AcceptRiskOption, DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, format_age, print_document, print_result
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
@@ -159,6 +159,7 @@ def rotate(
     signal: Annotated[
         str | None, typer.Option("--signal", help="Update the files in place and send this signal, such as HUP.")
     ] = None,
+    accept_risk: AcceptRiskOption = None,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     yes: YesOption = False,
@@ -177,7 +178,7 @@ def rotate(
     progress = ProgressPrinter()
     value = _encrypt_value(client, kind, name, _read_value(file, command))
     # Skip client-side validation, whose error messages could quote the value. The agent validates the request.
-    request = SecretRotation.model_construct(value=value, signal=signal_code)
+    request = SecretRotation.model_construct(value=value, signal=signal_code, accepted_risks=accept_risk or [])
     rotation = Destruction(_select_endpoints(is_config).rotate, name, body=request)
     reply = destroy(client, rotation, f"Replace the {kind} {name}?", yes=yes, force=force, asks_if_lossless=False)
 

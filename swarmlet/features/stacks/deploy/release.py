@@ -1,6 +1,6 @@
 """What a deploy records of its files, and how a deploy to a clone stays isolated."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -11,7 +11,6 @@ from swarmlet.features.stacks.deploy.edits import require_edited_deployment
 from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.databases import identify_server
-from swarmlet.model.deployments import Deployment, find_undone
 from swarmlet.model.ids import StackName, is_rehearsal, is_test_copy
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
@@ -118,27 +117,6 @@ def require_credential(state: ClusterState, principal: Principal, stack: str) ->
     if (stored := state.tables[CREDENTIALS].objects.get(principal.credential)) is None:
         raise _refuse(stack, f"was not deployed, because the credential of {principal.name} has been revoked")
     return Transaction((stored.unchanged_precondition,), ())
-
-
-def warn_about_undone_release(before: ClusterState, deployment: Deployment) -> Iterator[str]:
-    """Yield a warning if a deployment repeats one that a restore has undone, as from files that nobody has changed."""
-    activated = before.list_activated_deployments(deployment.stack)
-    if not activated or not activated[-1].data_at:
-        return
-    undone_numbers = find_undone(activated)
-    for earlier in reversed(activated):
-        is_same_release = bool(earlier.changed) and earlier.changed.items() <= deployment.changed.items()
-        if earlier.number in undone_numbers and not earlier.is_rollback and is_same_release:
-            yield f"this repeats deployment {earlier.number}, which a restore has undone, and may damage the data again"
-            return
-
-
-def warn_about_replaced_edit(before: ClusterState, deployment: Deployment) -> Iterator[str]:
-    """Yield a warning if a deployment from the project's directory succeeds one that was edited in the cluster."""
-    current = before.current_deployment(deployment.stack)
-    if current is not None and current.value.is_edit and current.value.number != deployment.number:
-        cause = f"deployment {current.value.number} was edited in the cluster, and your files replace that edit"
-        yield f"{cause}: see 'swarmlet history --source {deployment.stack} {current.value.number}'"
 
 
 class IsolatedStack(NamedTuple):

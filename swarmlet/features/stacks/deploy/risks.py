@@ -11,11 +11,18 @@ from swarmlet.api.schema.stacks import SentPathView
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.volumes.core.cluster import is_data_lost, node_name
 from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
-from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments, looks_like_database
+from swarmlet.model.databases import (
+    DatabaseKind,
+    identify_server,
+    is_evident_server,
+    list_command_arguments,
+    looks_like_database,
+)
 from swarmlet.model.deployments import Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.image_versions import is_older
+from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_name_list, format_size
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.spec import TaskTemplate
@@ -26,6 +33,7 @@ from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.templates import decrypt_spec
+from swarmlet.workloads.memory.passwords import list_logins
 
 TEXT_CHARACTERS_MAX = 2_000
 SNAPSHOT_S_MAX = 120.0
@@ -142,27 +150,47 @@ def _build_snapshot_risk(stack: StackName, cause: str, remedy: str) -> Risk:
     return Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=stack, text=text, measurement=cause)
 
 
-def find_unsaved_upgrades(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:
+def find_unsaved_upgrades(before: ClusterState, after: ClusterState, vault: Vault, stack: StackName) -> Iterator[Risk]:
     """Yield a risk for each host path or share that a new image of a database may convert.
 
     These can never have a snapshot, which every plan says. Holding each deploy for them would teach users to approve
-    without reading, so only the best-known way to lose such data is held.
+    without reading, so only the best-known way to lose such data is held. Any sign of a database is enough, before or
+    after the deploy, and the path identifies it, since its service may be renamed.
     """
-    for old in list_services(before, stack):
-        stored = after.services.get(old.id)
-        if stored is None or stored.value.spec.template.image == old.spec.template.image:
-            continue
-        # An init service is not a database even if it has a database's image, which migrations often use as a client.
-        if not looks_like_database(stored.value.spec) or is_init_service(stored.value.spec):
-            continue
-        for name in sorted(list_written_volumes(before, old) & before.volumes.keys()):
-            volume = before.volumes[name].value
-            if volume.volume_class not in MANAGED_CLASSES:
+    old_writers = _index_unsaved_writers(before, stack)
+    for name, services in sorted(_index_unsaved_writers(after, stack).items()):
+        for service in services:
+            previous = [
+                old for old in old_writers.get(name, ()) if old.id == service.id or old.id not in after.services
+            ]
+            if all(old.spec.template.image == service.spec.template.image for old in previous):
+                continue
+            if _is_database(after, vault, service) or any(_is_database(before, vault, old) for old in previous):
                 text = (
-                    f"the new image of {old.spec.name} may convert its data in {volume.path or name}, which "
-                    "cannot have a snapshot. Copy that data first"
+                    f"the new image of {service.spec.name} may convert its data in "
+                    f"{before.volumes[name].value.path or name}, which cannot have a snapshot. Copy that data first"
                 )
                 yield Risk(kind=RiskKind.CANNOT_BE_UNDONE, subject=name, text=text)
+
+
+def _index_unsaved_writers(state: ClusterState, stack: StackName) -> dict[str, list[Service]]:
+    """Return the services that write to each existing host path or share."""
+    writers: dict[str, list[Service]] = {}
+    for service in list_services(state, stack):
+        # An init service is not a database even if it has a database's image, which migrations often use as a client.
+        if is_init_service(service.spec):
+            continue
+        for name in list_written_volumes(state, service) & state.volumes.keys():
+            if state.volumes[name].value.volume_class not in MANAGED_CLASSES:
+                writers.setdefault(name, []).append(service)
+    return writers
+
+
+def _is_database(state: ClusterState, vault: Vault, service: Service) -> bool:
+    template = decrypt_spec(state, vault, service.id, service.spec).template
+    if looks_like_database(service.spec) or is_evident_server(template) or find_declared_directory(template, None):
+        return True
+    return any(login.service == service.spec.name for login in list_logins(state, vault, service.stack))
 
 
 def find_moved_databases(before: ClusterState, after: ClusterState, vault: Vault, stack: StackName) -> Iterator[Risk]:

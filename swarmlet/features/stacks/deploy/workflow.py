@@ -45,9 +45,8 @@ from swarmlet.features.stacks.deploy.release import (
     isolate_if_clone,
     keep_scale,
     require_credential,
-    warn_about_replaced_edit,
-    warn_about_undone_release,
 )
+from swarmlet.features.stacks.deploy.remembered import find_precedents
 from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
 from swarmlet.features.stacks.deploy.risks import (
     find_downgrades,
@@ -106,7 +105,7 @@ class UpdateEffects(Struct, frozen=True):
     """Whether the transaction must not be committed, because a snapshot or a restore of the stack is in progress."""
     risks: list[Risk]
     warnings: list[str]
-    """Those about unprotected data, clones and replaced edits, which a plan shows too."""
+    """Those about unprotected data, clones and replaced deployments, which a plan shows too."""
 
 
 class StackUpdate:
@@ -140,6 +139,8 @@ class StackUpdate:
         """Why the volumes cannot have a snapshot, according to the last measurement."""
         self._conversions = ConversionPlan()
         """The databases that get another major version, according to the last measurement."""
+        self._breaks_old_code = False
+        """Whether an earlier rehearsal calls for stopping the old tasks first, according to the last transaction."""
         self.bundles: BundleWrites
         """The relative paths according to the transaction that was built last."""
         self.effects: UpdateEffects
@@ -244,6 +245,7 @@ class StackUpdate:
             build = partial(self._build_deploy, deployment, spec, context)
             self._snapshot_risk = None
             self._conversions = ConversionPlan()
+            self._breaks_old_code = False
             transaction = await self._run_in_thread(partial(build, key))
             # Only the built transaction shows which volumes get a snapshot. If they cannot, it is built without one.
             self._snapshot_risk = await self._judge_snapshot()
@@ -253,7 +255,7 @@ class StackUpdate:
             lacks_key = key is None and not is_dry_run
             if lacks_key:
                 key = await ensure_state_key(agent.consensus, agent.vault)
-            if lacks_key or self._snapshot_risk or self._conversions.risks:
+            if lacks_key or self._snapshot_risk or self._conversions.risks or self._breaks_old_code:
                 transaction = await self._run_in_thread(partial(build, key))
         except AdmissionError as refused:
             raise await add_source_locations(refused, self._files) from refused
@@ -316,12 +318,13 @@ class StackUpdate:
         release = replace(release, takes_snapshot=self._takes_snapshot(state, deployment))
         release = replace(release, conversions=tuple(self._conversions.by_volume.values()))
         if deployment is not None and deployment.updates and (updated := state.current_deployment(self._stack)):
-            # Files that lack an update are held by the risk `downgrades`, and those that have it need no warning.
+            # Files that lack an update are held by the risk `downgrades`, and those that have it replace no edit.
             release = replace(release, is_edit=updated.value.is_edit)
         # While a snapshot or a restore is in progress, the transaction is built only as a plan.
         is_blocked = find_blocking_deployment(state, self._stack) is not None
         if deployment is not None:
             unhealthy = self._list_services_to_retry(snapshot, deployment)
+            deployment = deployment.model_copy(update={"is_known_to_break_old_code": self._breaks_old_code})
             release = replace(release, deployment=deployment, unhealthy=unhealthy, is_plan=is_blocked)
         transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
         transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
@@ -337,11 +340,12 @@ class StackUpdate:
         is_unchanged = previous is not None and previous.value.number == current.value.number
         activated = None if is_unchanged else current.value
         warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
-        if not self._request.edits:
-            warnings += warn_about_replaced_edit(state, current.value)
+        precedents = find_precedents(state, after, vault, deployment, self._request, self.parsed)
+        self._breaks_old_code = precedents.breaks_old_code
+        warnings += precedents.notices
         if activated is not None:
-            warnings += warn_about_undone_release(state, activated)
-        risks = list(self._find_risks(state, after))
+            transaction = transaction.merge(precedents.memory_write)
+        risks = [*self._find_risks(state, after), *precedents.risks]
         self.effects = UpdateEffects(snapshot, after, activated, is_blocked, merge_risks(risks), warnings)
         return transaction
 
@@ -377,7 +381,7 @@ class StackUpdate:
             yield self._snapshot_risk
         # With --no-snapshot, the user has already chosen to go without one.
         if self._request.snapshot is not False:
-            yield from find_unsaved_upgrades(before, after, self._stack)
+            yield from find_unsaved_upgrades(before, after, self._agent.vault, self._stack)
 
     def _find_protection_warnings(self, snapshot: ClusterSnapshot, after: ClusterState) -> list[str]:
         services = self.parsed.services

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 
-from swarmlet.features.volumes.protection.records import find_storage_nodes, records_of, repositories_of
+from swarmlet.features.volumes.protection.records import find_storage_nodes, repositories_of
 from swarmlet.features.volumes.protection.schedules import merge_policies
 from swarmlet.model.backups import DEFAULT_REPOSITORY, NODES_URL
 from swarmlet.model.databases import DatabaseKind, identify_server, list_command_arguments
@@ -34,7 +34,6 @@ def find_protection_warnings(after: ReconcileInput, stack: StackName, services: 
         warnings += group.check_failover()
         if has_backup_policy:
             warnings += group.check_backups(stack, repository)
-        warnings += group.check_earlier_backups()
 
         database_kind = identify_server(spec.template) if spec.job is None and spec.pin_to_data else None
         if database_kind is DatabaseKind.REDIS and group.replicated and not _has_append_only_file(spec):
@@ -113,19 +112,6 @@ class _GroupProtection:
                 f"the backups of {stack} do NOT include {format_name_list(omitted)}, which its services also write to: "
                 "host paths and network shares are never backed up"
             )
-
-    def check_earlier_backups(self) -> Iterator[str]:
-        """Yield a warning for each new volume that has the name of a removed volume with backups."""
-        state = self._inputs.state
-        for name in self.options:
-            if name in state.volumes or name not in records_of(state):
-                continue
-            record = records_of(state)[name].value
-            if record.backups and any(state.services[id_].value.stack == record.stack for id_ in self._group.services):
-                yield (
-                    f"the volume {name} starts EMPTY, but a removed one has backups: 'swarmlet restore --volume {name} "
-                    "--from latest' restores them until its first scheduled backup"
-                )
 
     def _check_repository(self, volume: str, repository: str) -> str:
         """Return the end of a warning about a volume's backup repository, or "" if the repository is fine."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, Origin
+from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, Origin, RiskKind
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
@@ -210,14 +210,27 @@ def _close_predecessor(state: ClusterState, predecessor: Deployment, successor: 
     return closed.with_status(DeploymentStatus.SUPERSEDED, now, reason=f"deployment {successor.number} has replaced it")
 
 
-def build_supersession(state: ClusterState, newer: Deployment, now: float, by: str = "") -> Transaction:
-    """Return the transaction that ends a stack's older waiting deployments. `by` names a `newer` that is not stored."""
+def list_superseded(state: ClusterState, newer: Deployment) -> list[Versioned[Deployment]]:
+    """Return the older waiting deployments that a deployment replaces."""
     if newer.is_only_rehearsal:
-        return Transaction((), ())
-    reason = f"{by or f'deployment {newer.number}'} has replaced it"
-    steps = []
+        return []
+    superseded = []
     for number, stored in state.deployments.get(newer.stack, {}).items():
         if number < newer.number and stored.value.status.is_waiting and not stored.value.is_only_rehearsal:
+            superseded.append(stored)
+    return superseded
+
+
+def build_supersession(state: ClusterState, newer: Deployment, now: float, by: str = "") -> Transaction:
+    """Return the transaction that ends a stack's older waiting deployments. `by` names a `newer` that is not stored.
+
+    One that `newer` needs an approval to replace stays until then.
+    """
+    reason = f"{by or f'deployment {newer.number}'} has replaced it"
+    spared = {risk.subject for risk in newer.unapproved_risks if risk.kind is RiskKind.SUPERSEDES}
+    steps = []
+    for stored in list_superseded(state, newer):
+        if str(stored.value.number) not in spared:
             steps.append(build_end(state, stored, DeploymentStatus.SUPERSEDED, now, reason))
     return merge_all(steps)
 

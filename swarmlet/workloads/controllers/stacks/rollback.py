@@ -21,8 +21,10 @@ from swarmlet.model.observed import ObservedState
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
-from swarmlet.model.secrets import SECRETS
+from swarmlet.model.secrets import SECRET_VALUES, SECRETS
+from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, StackSpec
+from swarmlet.model.stack_memory import STACK_MEMORIES, Rotation
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import list_written_volumes
@@ -139,9 +141,9 @@ def plan_rollback(
     services = {}
     notes: list[str] = []
     for name, old_spec in target.services.items():
-        spec = _with_current_secrets(state, old_spec)
+        spec = _with_current_secrets(state, target.stack, old_spec, is_restore=bool(restored_volumes))
         if spec != old_spec:
-            notes.append(f"{name} keeps the present values of its external secrets and configs")
+            notes.append(f"{name} keeps the present values of its rotated secrets and configs")
         upgraded_spec = _find_upgraded_database(state, observed, target, old_spec, later_deployments, restored_volumes)
         if is_automatic and upgraded_spec is None:
             upgraded_spec = _find_converting_service(state, observed, target.stack, old_spec, restored_volumes)
@@ -358,17 +360,32 @@ def _find_original_deploy(state: ClusterState, deployment: Deployment) -> Deploy
     return deployment
 
 
-def _with_current_secrets(state: ClusterState, spec: ServiceSpec) -> ServiceSpec:
-    """Return a spec with the present values of its external secrets. The former ones may have been revoked."""
+def _with_current_secrets(state: ClusterState, stack: StackName, spec: ServiceSpec, *, is_restore: bool) -> ServiceSpec:
+    """Return a spec with the present values of its rotated secrets. The former ones may have been revoked."""
     secrets = state.tables[SECRETS].objects
     files = []
     for file in spec.template.files:
-        if file.is_external and file.secret_id in secrets:
+        rotation = _find_later_rotation(state, stack, file)
+        is_needed_by_data = is_restore and rotation is not None and rotation.is_database_password
+        is_rotated = file.is_external or (rotation is not None and not is_needed_by_data)
+        if is_rotated and file.secret_id in secrets:
             current_value = secrets[file.secret_id].value.current
             files.append(file.with_secret_reference(file.source, current_value))
         else:
             files.append(file)
     return spec.with_files(files)
+
+
+def _find_later_rotation(state: ClusterState, stack: StackName, file: FileMount) -> Rotation | None:
+    """Return the last rotation of a stack's own secret, if the mounted value is from before it."""
+    memory = state.tables[STACK_MEMORIES].objects.get(stack)
+    value = state.tables[SECRET_VALUES].objects.get(file.value)
+    if memory is None or value is None:
+        return None
+    rotations: list[Rotation] = [rotation for rotation in memory.value.rotations if rotation.secret == file.secret_id]
+    if rotations and rotations[-1].new_value != file.value and value.value.created_at <= rotations[-1].at:
+        return rotations[-1]
+    return None
 
 
 def _find_upgraded_database(

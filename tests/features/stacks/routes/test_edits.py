@@ -211,17 +211,19 @@ async def test_plan_shows_stored_values_only_on_request_and_never_those_that_sou
     assert "stored-" not in hidden and "stored-greeting" in revealed and "stored-password" not in revealed
 
 
-async def test_deploy_from_a_project_warns_that_it_replaces_an_edit(cluster: Cluster) -> None:
+async def test_deploy_from_a_project_is_held_if_it_replaces_an_edit(cluster: Cluster) -> None:
     await deploy_files(cluster, {"compose.yaml": "services: {web: {image: 'web:1'}}"})
     await edit(cluster, "web:1", "web:1")
     unedited = await cluster.run("plan shop")
     await edit(cluster, "web:1", "web:2")
 
     second_edit = await edit(cluster, "web:2", "web:3")
-    outputs = [await cluster.run(command) for command in ("plan shop", "deploy shop --detach", "plan shop")]
+    held = await cluster.run("deploy shop --detach")
+    accepted = await cluster.run("deploy shop --detach --accept-risk replaces-edit:shop")
 
     assert "edited" not in unedited and second_edit["warnings"] == []
-    assert ["deployment 3 was edited in the cluster" in output for output in outputs] == [True, True, False]
+    assert held.startswith("FAILED 3") and "replace that edit of web (image)" in held
+    assert "FAILED" not in accepted and "edited" not in await cluster.run("plan shop")
 
 
 async def test_edit_that_was_copied_to_the_project_is_not_warned_about_again(cluster: Cluster) -> None:

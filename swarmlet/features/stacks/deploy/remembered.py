@@ -1,0 +1,82 @@
+"""Judge a deploy by its stack's past: the verdicts on its release, and the decisions and data that it passes over."""
+
+from collections.abc import Iterator
+from math import inf
+from typing import TYPE_CHECKING, NamedTuple
+
+from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.stacks.deploy.decisions import find_replaced_edit, judge_supersession
+from swarmlet.features.volumes.protection.records import records_of
+from swarmlet.model.deployments import Deployment, Risk, RiskKind
+from swarmlet.model.ids import StackName
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.model.volume_claims import claims_of, list_replicas
+from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins
+from swarmlet.workloads.memory.recall import recall
+from swarmlet.workloads.memory.record import build_memory_write, get_memory
+
+if TYPE_CHECKING:
+    from swarmlet.compose import ParsedStack
+
+
+class Precedents(NamedTuple):
+    """What a stack's past means for a deploy."""
+
+    risks: list[Risk]
+    notices: list[str]
+    breaks_old_code: bool = False
+    memory_write: Transaction = Transaction((), ())
+    """To be committed with the deployment's activation."""
+
+
+def find_precedents(
+    before: ClusterState,
+    after: ClusterState,
+    vault: Vault,
+    deployment: Deployment | None,
+    request: DeployRequest,
+    parsed: "ParsedStack",
+) -> Precedents:
+    """Return what a deploy goes against, given the states without and with its services."""
+    if deployment is None or deployment.stack in before.clones:
+        return Precedents([], [])  # a clone's data is a disposable copy
+    stack = deployment.stack
+    unsent_files = {name: path.bundle.fingerprint or "" for name, path in parsed.relative_paths.items()}
+    # Its own rehearsal is about to replace what earlier ones have found.
+    awaits_rehearsal = deployment.rehearsal is not None and deployment.rehearsal.report is None
+    recollection = recall(before, after, vault, deployment, unsent_files, verdicts_since=inf if awaits_rehearsal else 0)
+    supersession = judge_supersession(before, vault, deployment, request)
+
+    risks = [*recollection.risks, *supersession.risks, *_find_empty_namesakes(before, after, stack)]
+    risks += find_changed_passwords(before, after, vault, get_memory(before, stack))
+    if not request.edits:
+        risks += find_replaced_edit(before, after, vault, stack, unsent_files)
+    memory = remember_logins(before, after, vault, recollection.memory)
+    return Precedents(risks, supersession.notices, recollection.breaks_old_code, build_memory_write(before, memory))
+
+
+def _find_empty_namesakes(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:
+    """Yield a risk for each new volume that has the name of a removed one with backups."""
+    records = records_of(before)
+    if not any(stored.value.stack == stack and name not in before.volumes for name, stored in records.items()):
+        return
+    new_names = _list_claimed_volumes(after, stack) - _list_claimed_volumes(before, stack) - before.volumes.keys()
+    for name in sorted(new_names & records.keys()):
+        record = records[name].value
+        if record.backups and record.stack == stack:
+            text = (
+                f"The volume {name} starts EMPTY, but a removed one of that name has backups, which the new one's "
+                f"will replace in time. To get its data back, see 'swarmlet restore {stack}'"
+            )
+            yield Risk(kind=RiskKind.STARTS_EMPTY, subject=name, text=text)
+
+
+def _list_claimed_volumes(state: ClusterState, stack: StackName) -> set[str]:
+    names = set()
+    for service in list_services(state, stack):
+        for replica in list_replicas(state, service):
+            names.update(claim.name for claim in claims_of(state, service, replica.slot, replica.node))
+    return names

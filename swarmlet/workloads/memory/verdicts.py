@@ -1,0 +1,134 @@
+"""Remember what rehearsals and restores have shown of releases, and find it again when one is deployed.
+
+Invariants:
+- A verdict gives way only to a later, complete rehearsal of exactly the same change of a service. A release that passes
+  with a migration switched off says nothing about one that has it switched on.
+- An approval counts for one deployment, so a verdict outlasts it. That a release was undone is forgotten once someone
+  has chosen to deploy it again.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.deployments import Deployment, Risk, RiskKind, list_found_risks
+from swarmlet.model.quantities import format_name_list
+from swarmlet.model.rehearsals import RehearsalOutcome
+from swarmlet.model.stack_memory import RememberedRehearsal, ServiceChange, StackMemory, UndoneRelease
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.memory.changes import (
+    ReleaseChanges,
+    compare_services,
+    describe_services,
+    is_same_change,
+    keep_code,
+    list_repeated_services,
+)
+
+
+def remember_rehearsal(memory: StackMemory, deployment: Deployment, changes: ReleaseChanges) -> StackMemory:
+    """Return a memory with the verdict of a deployment's rehearsal, in place of earlier ones of that release."""
+    report = deployment.binding_report
+    assert report is not None
+    risks = list_found_risks(deployment.stack, report)
+    if report.outcome is RehearsalOutcome.FAILED:
+        risks.insert(0, Risk(kind=RiskKind.FAILED_REHEARSAL, subject=deployment.stack, text=report.summary))
+    verdict = RememberedRehearsal(
+        deployment=deployment.number,
+        at=deployment.created_at,
+        changes=changes.telling,
+        risks=tuple(risks),
+        is_complete=report.outcome is not RehearsalOutcome.NOT_REHEARSED,
+    )
+    earlier_verdicts = [earlier for earlier in memory.rehearsals if _list_unsettled(earlier.changes, verdict)]
+
+    # A pass is kept only while it has an earlier verdict to overrule. Passes would otherwise push out the findings.
+    verdicts: list[RememberedRehearsal] = []
+    for candidate in (*earlier_verdicts, verdict):
+        harmful_verdicts = [earlier for earlier in verdicts if earlier.risks]
+        overrules = any(list_repeated_services(earlier.changes, candidate.changes) for earlier in harmful_verdicts)
+        if candidate.changes and (candidate.risks or (candidate.is_complete and overrules)):
+            verdicts.append(candidate)
+    return memory.model_copy(update={"rehearsals": tuple(verdicts)})
+
+
+def recall_rehearsals(
+    verdicts: Sequence[RememberedRehearsal], deployment: Deployment, changes: ReleaseChanges
+) -> list[Risk]:
+    """Return the risks that the rehearsals of other deployments have found in a release, the newest of each kind."""
+    risks: dict[RiskKind, Risk] = {}
+    planned = list(changes.complete)
+    for verdict in reversed(verdicts):
+        is_own = (verdict.deployment, verdict.at) == (deployment.number, deployment.created_at)
+        names = list_repeated_services(verdict.changes, planned)
+        if names and not is_own:
+            origin = f"The rehearsal of deployment {verdict.deployment} has tried this {format_name_list(names)}."
+            for risk in verdict.risks:
+                text = f"{origin} {risk.text} A new 'swarmlet deploy --rehearse' replaces that verdict"
+                risks.setdefault(risk.kind, risk.model_copy(update={"text": text}))
+        settled = set(changes.telling).difference(_list_unsettled(changes.telling, verdict))
+        settled_names = {change.service for change in settled}
+        planned = [change for change in planned if change.service not in settled_names]
+    return list(risks.values())
+
+
+def list_undone_releases(state: ClusterState, vault: Vault, restore: Deployment) -> list[UndoneRelease]:
+    """Return the releases in the history that a restore undoes. It need not be activated yet."""
+    stack = restore.stack
+    target = state.deployments.get(stack, {}).get(restore.rollback_to)
+    restored = describe_services(state, vault, stack, restore.services)
+    releases = []
+    for deployment in state.list_activated_deployments(stack):
+        # The deployment that ran on the restored data may have left the history.
+        is_later = deployment.position > target.value.position if target else deployment.applied_at > restore.data_at
+        if not is_later or not deployment.applied_at or deployment.is_rollback:
+            continue
+        services = describe_services(state, vault, stack, deployment.services)
+        if changes := compare_services(restored, services, deployment.commit).telling:
+            releases.append(
+                UndoneRelease(
+                    deployment=deployment.number, restore=restore.number, author=restore.author, changes=changes
+                )
+            )
+    return releases
+
+
+def remember_restore(state: ClusterState, vault: Vault, memory: StackMemory, restore: Deployment) -> StackMemory:
+    """Return a memory with the releases that someone's restore undoes."""
+    # A restore can also return to a release that an earlier one has undone.
+    earlier = [release for release in memory.undone if release.deployment != restore.rollback_to]
+    releases = {release.changes: release for release in (*earlier, *list_undone_releases(state, vault, restore))}
+    return memory.model_copy(update={"undone": tuple(releases.values())})
+
+
+def recall_undone(memory: StackMemory, changes: ReleaseChanges) -> Iterator[Risk]:
+    """Yield a risk if a release repeats one that a restore has undone."""
+    for release in reversed(memory.undone):
+        if names := list_repeated_services(release.changes, changes.complete):
+            text = (
+                f"This brings back the {format_name_list(names)} of deployment {release.deployment}, which "
+                f"{release.author} has undone with a restore (deployment {release.restore}). It may damage the data "
+                "again. Deploy a fix instead, or try it first with 'swarmlet deploy --rehearse'"
+            )
+            yield Risk(kind=RiskKind.REPEATS_UNDONE, subject=memory.stack, text=text)
+            return
+
+
+def remember_activation(memory: StackMemory, changes: ReleaseChanges) -> StackMemory:
+    """Return a memory after someone has accepted the risks of a release."""
+    undone = [release for release in memory.undone if not _is_repeated_wholly(release.changes, changes)]
+    verdicts = []
+    for verdict in memory.rehearsals:
+        # The variables that came with a release stay and change again, long after its migration has run.
+        is_deployed = _is_repeated_wholly(verdict.changes, changes)
+        verdicts.append(verdict.model_copy(update={"changes": keep_code(verdict.changes)}) if is_deployed else verdict)
+    return memory.model_copy(update={"undone": tuple(undone), "rehearsals": tuple(verdicts)})
+
+
+def _is_repeated_wholly(remembered: Sequence[ServiceChange], changes: ReleaseChanges) -> bool:
+    return all(list_repeated_services([change], changes.complete) for change in remembered)
+
+
+def _list_unsettled(changes: Sequence[ServiceChange], verdict: RememberedRehearsal) -> list[ServiceChange]:
+    """Return the changes on which a verdict is not the last word."""
+    tried_changes = verdict.changes if verdict.is_complete else ()
+    return [change for change in changes if not any(is_same_change(change, tried) for tried in tried_changes)]
