@@ -201,7 +201,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
             warnings: Messages to add to the plan.
             sent_paths: The relative paths that the deploy sends, to list in the plan.
             risks: The risks of the deploy.
-            reveals: Show changed values even if they may come from the stack's stored variables.
+            reveals: Also show the changed values that came from variables or env files.
         """
         if self.endpoint.dry_run is not DryRun.PLAN:
             raise EndpointMisuse(f"the dry run of {self.endpoint.route} tried to commit")

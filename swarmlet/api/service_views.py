@@ -21,7 +21,7 @@ from swarmlet.api.schema.services import (
 from swarmlet.api.service_progress import ServiceProgress, describe_progress
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.access import Permission, Principal
-from swarmlet.model.ids import ServiceId, service_id
+from swarmlet.model.ids import ServiceId, service_id, stack_of
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
 from swarmlet.model.redaction import HIDDEN
@@ -36,6 +36,7 @@ from swarmlet.workloads.controllers.services import outage, revision_history
 from swarmlet.workloads.controllers.services.rollout import is_stuck
 from swarmlet.workloads.controllers.stacks.diff import FieldChange, diff_service_specs
 from swarmlet.workloads.controllers.view.task import occupies_node, slot_key
+from swarmlet.workloads.encryption.sources import load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.seeds import find_desired_seed
 
@@ -441,8 +442,9 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId, princi
     history = revision_history.revisions_of(state, service)
     specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
     # Compare each revision with its predecessor. Without a retained predecessor, a revision shows no changes.
-    changes = {number: diff_service_specs(specs.get(number - 1, spec), spec) for number, spec in specs.items()}
-    stack, _, _ = service.partition(".")
+    stack = stack_of(service)
+    written = load_written_values(state, vault, state.list_activated_deployments(stack))
+    changes = {number: diff_service_specs(specs.get(number - 1, spec), spec, written) for number, spec in specs.items()}
     may_inspect = principal.has_permission(Permission.INSPECT, stack)
 
     views = []

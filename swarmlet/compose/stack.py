@@ -60,6 +60,7 @@ from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, default_network_name
 from swarmlet.model.spec_size import SERVICE_BYTES_MAX, STACK_BYTES_MAX, measure_spec
+from swarmlet.model.written_values import select_compose_files
 
 _NAME_REMEDY = "write up to 63 lower-case letters, digits, - and _ (a letter or digit first and last)"
 STACK_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -94,6 +95,8 @@ class ParsedStack:
     """The file or variable on the client that holds each config and secret, by secret id."""
     rehearsal_overrides: Mapping[str, RehearsalOverrides] = field(default_factory=dict)
     """By service, for those that declare some."""
+    compose_texts: tuple[str, ...] = field(default=(), repr=False)
+    """The texts of the Compose files, including those that others include or extend."""
     image_places: Mapping[str, SourceLocation] = field(default_factory=dict)
     """Where each service's `image` is written."""
     services_with_unread_rules: Collection[str] = ()
@@ -212,6 +215,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
             rehearsal_overrides[service_name] = rehearsal
         if image_node := fields.node_for_key("image"):
             image_places[service_name] = image_node.place
+    included_files = select_compose_files(inputs.files, top_level_names=())
     return ParsedStack(
         name,
         specs,
@@ -226,6 +230,7 @@ def _parse(name: str, inputs: ComposeInputs, deploying: bool) -> ParsedStack:
         assembler.substituted,
         content_sources=context.content_sources,
         rehearsal_overrides=rehearsal_overrides,
+        compose_texts=(*(source.text for source in inputs.sources), *included_files.values()),
         image_places=image_places,
         services_with_unread_rules=tuple(services_with_unread_rules),
         variable_use=describe_variable_use(tree, parsed_services, context),

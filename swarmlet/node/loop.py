@@ -23,6 +23,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister, SharedImagePuller
+from swarmlet.node.container_files import ContainerFiles, measure_layer
 from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
 from swarmlet.node.engine_damage import EngineDamageMonitor
 from swarmlet.node.engine_monitor import EngineMonitor
@@ -253,6 +254,20 @@ class NodeReconciler:
             status = self._statuses.get(task)
             raise NoContainerYet(task, status.message if status else "")
         return self._runtime.logs(runner.task_state.container, tail, follow)
+
+    async def measure_files(self, task: TaskId) -> ContainerFiles:
+        """Return the files that a task's container has outside its mounts."""
+        runner = self._runners.get(task)
+        container = runner.task_state.container if runner else None
+        if container is None:
+            # Until the engine has listed its containers, the task may have one nonetheless.
+            return ContainerFiles(is_complete=self._table.is_listed)
+        try:
+            async with asyncio.timeout(self._settings.query_timeout_s):
+                layer = await self._runtime.find_writable_layer(container)
+        except (ContainerRuntimeError, TimeoutError):
+            return ContainerFiles(is_complete=False)
+        return ContainerFiles() if layer is None else await asyncio.to_thread(measure_layer, layer)
 
     def redact(self, text: str, task: Task) -> str:
         """Remove a task's secrets and environment values from text that the task or the engine has written."""

@@ -1,4 +1,4 @@
-"""Agent-to-agent RPCs made for API users: task logs and task retries."""
+"""Agent-to-agent RPCs made for API users: task logs, task retries and the files in containers."""
 
 from collections.abc import AsyncGenerator
 
@@ -7,6 +7,7 @@ from msgspec import Struct
 from swarmlet.cluster.transport import EMPTY, PeerNetwork, Rpc, StreamRpc, TrustLevel
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
+from swarmlet.node.container_files import ContainerFiles
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import LogLine
 
@@ -21,18 +22,24 @@ class _RetryRequest(Struct, frozen=True):
     task: TaskId
 
 
+class _FilesRequest(Struct, frozen=True):
+    task: TaskId
+
+
 LOGS = StreamRpc("node.logs", _LogsRequest, LogLine, TrustLevel.VOTER, stall_timeout_s=None)
 RETRY = Rpc("node.retry", _RetryRequest, EMPTY, TrustLevel.VOTER, timeout_s=3.0)
+MEASURE_FILES = Rpc("node.measure_files", _FilesRequest, ContainerFiles, TrustLevel.VOTER, timeout_s=8.0)
 
 
 class TaskRpc:
-    """The RPC client and server for task logs and retries."""
+    """The RPC client and server for task logs, retries and files."""
 
     def __init__(self, node_loop: NodeReconciler, network: PeerNetwork) -> None:
         self._node_loop = node_loop
         self._network = network
         network.serve(LOGS, lambda _sender, request: node_loop.task_logs(request.task, request.tail, request.follow))
         network.serve(RETRY, self._on_retry)
+        network.serve(MEASURE_FILES, lambda _sender, request: node_loop.measure_files(request.task))
 
     def logs(self, task: Task, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
         """Stream the unredacted output of a task's container from the node that runs it."""
@@ -41,6 +48,10 @@ class TaskRpc:
     async def retry(self, task: Task) -> None:
         """Make a task's node retry it now."""
         await self._network.call(task.node, RETRY, _RetryRequest(task.id))
+
+    async def measure_files(self, task: Task) -> ContainerFiles:
+        """Return the files that a task's container has outside its mounts. Raises `CallFailed`."""
+        return await self._network.call(task.node, MEASURE_FILES, _FilesRequest(task.id))
 
     async def _on_retry(self, _sender: NodeId, request: _RetryRequest) -> None:
         self._node_loop.retry(request.task)

@@ -65,6 +65,7 @@ from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.node.config import ApiSettings
 from swarmlet.node.config.live import LiveConfig
+from swarmlet.node.container_files import ContainerFiles
 from swarmlet.node.runtime.interface import ImageUnavailable, LogLine
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.outbound.rules import OutboundRules
@@ -81,8 +82,15 @@ TOKEN = "a-token-that-is-long-enough"
 class _IdleNode:
     """Stands in for the task runner, the crash recorder, the log archive and the data plane, which do not run here."""
 
+    def __init__(self) -> None:
+        self.files: dict[str, ContainerFiles] = {}
+        """The files outside volumes that each service's containers report."""
+
     async def query_node(self, _node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
         return NodeEvidence(at=time.time())
+
+    async def measure_files(self, task: Task) -> ContainerFiles:
+        return self.files.get(task.service, ContainerFiles())
 
     async def logs(self, _task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
         return

@@ -28,10 +28,14 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.calls import SnapshotCost, VolumeCalls
 from swarmlet.main.cli import app
 from swarmlet.model.backups import VOLUME_BACKUPS
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.losses import Loss, fingerprint_losses
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, SnapshotInfo, VolumeOptions
+from swarmlet.node.container_files import ContainerFiles
+from swarmlet.node.task_calls import TaskRpc
+from swarmlet.workloads.controllers.services.kept_containers import can_run_in_container
 from tests.api.api_builders import TOKEN
 from tests.api.populated_cluster import BACKUP, OPERATION, RUN, PopulatedCluster, a_populated_cluster
 from tests.cli.test_tree import DESTROYING, having
@@ -47,8 +51,11 @@ class Scenario(NamedTuple):
     """A pattern for one of the lines."""
     needs_force: bool = False
     body: object = None
+    has_own_files: bool = False
+    """Whether every container has written a file outside its volumes."""
 
 
+OWN_FILES = r"ONLY COPY.*loses 1 file outside volumes \(32 B\): /app/secret.key"
 SCENARIOS = [
     Scenario("rm shop --detach", "DELETE stacks/shop", "Stack shop is removed"),
     Scenario("rm bank --detach", "DELETE stacks/bank", "inherits its volumes .*ledger, and its stored variables VAULT"),
@@ -109,6 +116,12 @@ SCENARIOS = [
     Scenario("machine rm dead", "DELETE nodes/dead", "dead leaves"),
     Scenario("machine rm node4", "POST nodes/node4/remove", "ONLY COPY.*loses volume bank_copied", True),
     Scenario("machine drain node3 --deadline 0 --detach", "PUT nodes/node3/drain", "stopped", body={"deadline_s": 0}),
+    Scenario("machine drain node1 --detach", "PUT nodes/node1/drain", OWN_FILES, True, has_own_files=True),
+    Scenario("volume move ledger node2 --detach", "POST volumes/ledger/move", OWN_FILES, True, {"node": "node2"}, True),
+    Scenario("cluster rebalance --detach", "POST rebalance", OWN_FILES, True, has_own_files=True),
+    Scenario(
+        "restart --rolling bank.rolling --detach", "POST services/bank.rolling/restart", OWN_FILES, True, None, True
+    ),
     Scenario("machine pool rm workers", "DELETE node-pools/workers", "server of .* is deleted"),
     Scenario("network cert rm shop.example", "DELETE certificates/shop.example", "with its key"),
     Scenario("alert receiver rm ops", "DELETE receivers/ops", "receiver ops"),
@@ -205,6 +218,7 @@ async def cluster(prepared: PopulatedCluster, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("SWARMLET_TOKEN", TOKEN)
     saved = read_store(prepared)
     yield prepared
+    prepared.api.agent.services[TaskRpc].files = {}  # type: ignore[attr-defined]
     await reset_store(prepared, saved)
 
 
@@ -272,6 +286,9 @@ async def send(cluster: PopulatedCluster, scenario: Scenario, prefix: str, *, fo
 async def test_every_interface_shows_the_same_losses(cluster: PopulatedCluster, scenario: Scenario) -> None:
     command = scenario.command.format_map(vars(cluster))
     force = scenario.needs_force
+    if scenario.has_own_files:
+        files = ContainerFiles(count=1, size_bytes=32, examples=["/app/secret.key"])
+        cluster.api.agent.services[TaskRpc].files = dict.fromkeys(cluster.state.services, files)  # type: ignore[attr-defined]
     before = read_store(cluster)
     status, losses = await send(cluster, scenario, "/v1/dry-run/", force=force)
     assert status == 200 and re.search(scenario.loses, "\n".join(losses)), losses
@@ -302,6 +319,22 @@ async def test_every_interface_shows_the_same_losses(cluster: PopulatedCluster, 
         assert read_store(cluster) != before or "--snapshot" in command  # a snapshot is only on its node
         await reset_store(cluster, before)
     assert await send(cluster, scenario, "/v1/", force=force) == (200, losses)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("service", ["bank.teller", "bank.crowded"], ids=["stop-first", "three replicas"])
+@pytest.mark.parametrize(("options", "is_kept"), [("", True), ("--force --yes", False)])
+async def test_a_rolling_restart_keeps_containers_with_files_if_that_adds_no_downtime(
+    cluster: PopulatedCluster, service: ServiceId, options: str, is_kept: bool
+) -> None:
+    cluster.api.agent.services[TaskRpc].files = {service: ContainerFiles(count=1, examples=["/key"])}  # type: ignore[attr-defined]
+    task = cluster.state.tasks_of(service)[0].value
+
+    done = await run(f"restart --rolling {service} --detach {options}")
+
+    restarted = cluster.state.services[service].value
+    assert not done.has_failed and restarted.revision != task.revision, done.output
+    assert (can_run_in_container(task, restarted), not done.losses) == (is_kept, is_kept)
 
 
 def test_every_destructive_command_has_a_scenario() -> None:

@@ -74,6 +74,7 @@ DESTROYING = {
     *(name for name in COMMANDS if re.search(r"\brm\b|revoke| cancel|unset|unmap|prune|disconnect", name)),
     "machine drain", "cluster backup recipients", "cluster ca rotate", "kubernetes unlock", "volume import",
     "volume promote", "backup repository take-over", "env set", "git connect", "secret rotate", "uninstall",
+    "volume move", "cluster rebalance", "restart",
 }  # fmt: skip
 """The commands that can lose something. Each has a scenario in `test_losses.py`."""
 

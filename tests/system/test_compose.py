@@ -105,7 +105,7 @@ def test_edits_reach_a_directory_that_services_write_and_follow_a_rollback(
 
     (volume,) = (volume for volume in agent.get("/v1/volumes")["items"] if volume["name"].startswith("files_app"))
     target = next(other.name for other in three_hosts.agents if other.name != volume["node"])
-    agent.cli("volume", "move", volume["name"], target)
+    agent.cli("volume", "move", "--force", "--yes", volume["name"], target)
     write_tree(tmp_path / "app", {"code": b"2", "old": None, "new": b"", "settings": b"2"})
     assert "not fully delivered: ./app" in agent.cli(*deploy).stdout
     listed = on(three_hosts, "files.worker", "ls", "-A", "/app").split()

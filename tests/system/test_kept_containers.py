@@ -10,7 +10,7 @@ import pytest
 from lab.cluster import Cluster, NotYet, cluster, eventually, kill_container
 from lab.volumes import boot
 from lab.workspace import run
-from tests.system.databases import IDLE, WITHIN_S, Stack, host_of
+from tests.system.databases import IDLE, WITHIN_S, Stack, host_of, output
 
 pytestmark = pytest.mark.full
 
@@ -52,7 +52,7 @@ def test_containers_survive_restarts_stops_and_reboots_until_their_service_chang
     agent = shop.cluster.agents[0]
     services: dict[str, Any] = {
         "db": COUNTING | {"volumes": ["data:/data"], "x-swarmlet": {"exclusive": True}},
-        "web": COUNTING | {"depends_on": ["db"]},
+        "web": COUNTING | {"depends_on": ["db"], "user": "0", "init": True},
         "sidecar": COUNTING | {"network_mode": "service:web"},
     }
     shop.deploy(services, data={})
@@ -73,6 +73,16 @@ def test_containers_survive_restarts_stops_and_reboots_until_their_service_chang
     shop.cli("stop", "shop")
     shop.deploy(services | {"db": services["db"] | {"environment": {"CHANGED": "1"}}}, data={})
     wait_for_starts(shop, {"db": 1, "web": 4, "sidecar": 4})
+
+    # The drain's plan has the files that the programs have written, and none of the engine's own.
+    refused = shop.cli("machine", "drain", agent.name, "--yes", check=False)
+    losses = [line for line in (refused.stdout + refused.stderr).splitlines() if line.startswith("loss")]
+    assert refused.returncode and len(losses) == len(services), output(refused)
+    assert all("loses 1 file outside volumes" in line and line.endswith(": /starts.") for line in losses), losses
+    shop.cli("restart", "--rolling", "shop.db")
+    wait_for_starts(shop, {"db": 2})
+    shop.cli("restart", "--rolling", "shop.db", "--force", "--yes")
+    wait_for_starts(shop, {"db": 1})
 
     shop.cli("stop", "shop")
     shop.remove()

@@ -115,7 +115,7 @@ def test_a_restart(shop: Shop) -> None:
 def test_a_drain(shop: Shop, service: str) -> None:
     host = shop.host_of(service)
     with shop.with_waiting_orders(f"drain-{service}"):
-        shop.cli("machine", "drain", host.name)
+        shop.cli("machine", "drain", "--force", "--yes", host.name)
         shop.cli("machine", "uncordon", host.name)
 
     assert shop.host_of(service) is not host
@@ -125,7 +125,7 @@ def test_a_drain_while_the_stack_is_stopped(shop: Shop) -> None:
     host = shop.host_of("queue")
     with shop.with_waiting_orders("stopped"):
         shop.cli("stop", "orders")
-        shop.cli("machine", "drain", host.name)
+        shop.cli("machine", "drain", "--force", "--yes", host.name)
         shop.cli("machine", "uncordon", host.name)
         shop.cli("start", "orders")
 

@@ -115,7 +115,7 @@ def test_volume_moves_from_one_home_to_the_other_and_on_to_a_server(sites: Clust
     containers(sites, "store.writer")[0].file("/data/file").write_bytes(content)
     for target in (sites.agents[2], sites.agents[3], sites.agents[1]):
         if volume.primary() is not target:
-            sites.agents[0].cli("volume", "move", volume.name, target.name)
+            sites.agents[0].cli("volume", "move", "--force", "--yes", volume.name, target.name)
         (writer,) = eventually("the writer runs", lambda: containers(sites, "store.writer"), 60)
         assert writer.agent is target
         assert writer.file("/data/file").read_bytes() == content

@@ -108,14 +108,14 @@ def test_a_move_and_a_drain_under_load_lose_no_commit(shop: Stack, replicas: int
     ledger, volume = shop.start_database(replicas)
     with ledger.writing():
         source, target = volume.primary(), volume.others()[0]
-        shop.cli("volume", "move", volume.name, target.name)
+        shop.cli("volume", "move", "--force", "--yes", volume.name, target.name)
         assert volume.wait_until_settled(replicas - 1) is target
         ledger.verify()
         old_data = volumes_directory(source) / volume.inspect()["id"] / "data"
         eventually("the source has no live data", lambda: not old_data.exists(), WITHIN_S)
 
-        assert volume.name in output(shop.cli("machine", "drain", target.name, "--dry-run"))
-        shop.cli("machine", "drain", target.name, "--yes")
+        assert volume.name in output(shop.cli("machine", "drain", "--force", "--yes", target.name, "--dry-run"))
+        shop.cli("machine", "drain", "--force", "--yes", target.name)
         assert volume.wait_until_settled(replicas - 1) is not target
         ledger.verify()
     assert volume.loss_windows() == []
@@ -126,7 +126,7 @@ def test_mariadb_moves_with_its_rows(shop: Stack) -> None:
     shop.shell("db", f"{MARIADB_CLIENT} 'CREATE OR REPLACE TABLE days AS SELECT \"monday\" AS day'")
     (before,) = shop.tasks()
 
-    shop.cli("machine", "drain", before["node"], "--yes")
+    shop.cli("machine", "drain", "--force", "--yes", before["node"])
 
     assert shop.shell("db", f"{MARIADB_CLIENT} 'SELECT day FROM days'") == "monday"
     assert [task["node"] for task in shop.tasks()] != [before["node"]]
@@ -168,7 +168,7 @@ def test_a_move_to_a_full_disk_fails_clearly_and_a_cut_stream_is_resumed(shop: S
         disk.leave_free(target, 20, directory)
         filled_mib = used_mib()
         try:
-            failed = shop.cli("volume", "move", volume.name, target.name, check=False)
+            failed = shop.cli("volume", "move", "--force", "--yes", volume.name, target.name, check=False)
             assert failed.returncode != 0 and target.name in output(failed) and "space" in output(failed)
             assert volume.wait_until_settled() is source
             eventually("the partial copy is deleted", lambda: used_mib() <= filled_mib + 1, WITHIN_S, 0.1)
@@ -280,7 +280,7 @@ def test_a_restore_is_all_or_nothing_when_its_source_its_target_or_the_leader_is
     shop.cli("volume", "snapshot", volume.name, "monday")
     rows = "SELECT number FROM ledger ORDER BY number"
     monday = ledger.query(rows)
-    shop.cli("volume", "move", volume.name, target.name)  # the snapshot stays where it was taken
+    shop.cli("volume", "move", "--force", "--yes", volume.name, target.name)  # the snapshot stays where it was taken
 
     for role, step in product(("source", "target", "leader"), ("preparing", "stopping")):
         log.warning("the %s loses power while the restore is %s", role, step)

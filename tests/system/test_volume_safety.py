@@ -183,7 +183,7 @@ def test_services_and_jobs_that_share_a_volume_are_placed_and_moved_together(sho
     volume = shop.volume("uploads")
     verify_on(volume.primary().name)
     target = volume.others()[0]
-    shop.cli("volume", "move", volume.name, target.name)
+    shop.cli("volume", "move", "--force", "--yes", volume.name, target.name)
     verify_on(target.name)
 
 

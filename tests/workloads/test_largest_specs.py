@@ -24,6 +24,7 @@ from swarmlet.model.policy import TASKS_MAX
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec
 from swarmlet.model.spec_size import BYTES_PER_TASK, SERVICE_BYTES_MAX, SERVICE_BYTES_MIN, STACK_BYTES_MAX, measure_spec
+from swarmlet.model.written_values import WrittenValues
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.relay_sources import AllowedRelaySources
 from swarmlet.network.routing.routes import RouteTable
@@ -126,7 +127,7 @@ class Trial:
             "egress": lambda: EgressPolicyBuilder(NODE).update(state, observed, table, (80,)),
             "relays": lambda: AllowedRelaySources().derive_relay_restrictions(state),
             "view": lambda: service_view(ClusterSnapshot(state, observed, {}, NODE, inputs.now), service),
-            "config": lambda: declared_fields(service.spec),
+            "config": lambda: declared_fields(service.spec, WrittenValues()),
             "volumes": lambda: maintain_volumes(inputs, Decisions()),
             "failovers": lambda: start_failovers(inputs, Decisions()),
             "backups": lambda: plan_backups(inputs),

@@ -166,7 +166,7 @@ def measure_many_files(lab: Cluster, file_count: int, rounds: int) -> Row:
     with ledger.writing():
         for _ in range(rounds):
             target, began_at = volume.others()[0], ledger.wait_for_commit()
-            lab.agents[0].cli("volume", "move", volume.name, target.name, timeout_s=COPY_TIMEOUT_S)
+            lab.agents[0].cli("volume", "move", "--force", "--yes", volume.name, target.name, timeout_s=COPY_TIMEOUT_S)
             ledger.wait_for_commit()
             outages_s.append(ledger.longest_outage_s(began_at))
             volume.wait_until_settled()

@@ -84,7 +84,7 @@ class Volume:
 
     def start_move(self, target: Agent, agent: Agent | None = None) -> str:
         """Start a move, and return the id of its operation."""
-        return self._start("move", {"node": target.name}, agent)
+        return self._start("move?force=1", {"node": target.name}, agent)
 
     def start_restore(self, snapshot: str) -> str:
         """Start restoring a snapshot, even if it was restored last, and return the id of the operation."""

@@ -120,7 +120,7 @@ class VolumeSoak:
                 ("clones", lambda: requested.request("POST", f"/v1/stacks/{STACK}/clones", clone)),
                 ("rolls back", lambda: requested.request("POST", f"/v1/stacks/{STACK}/rollback", {})),
                 ("restores", lambda: self._restore(requested)),
-                (f"drains {node.name}", lambda: requested.request("PUT", f"/v1/nodes/{node.name}/drain", {})),
+                (f"drains {node.name}", lambda: requested.request("PUT", f"/v1/nodes/{node.name}/drain?force=1", {})),
                 (f"moves {volume.name} to {node.name}", lambda: volume.start_move(node, requested)),
             )
         )

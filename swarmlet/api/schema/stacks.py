@@ -118,7 +118,7 @@ class DeployRequest(DeploymentIntent):
     based_on: int | None = None
     """Deploy only if this is the number of the stack's current deployment. 0 means that there is no such stack."""
     reveals: bool = False
-    """A dry run shows changed values even if the stack stores variables. By default they stay out of CI logs."""
+    """A dry run also shows the changed values that came from variables or env files. By default they are hidden."""
     edits: str = Field(default="", max_length=64)
     """The `version` of the source that these files were edited from. The deploy is refused if that is no longer
     current. Otherwise it keeps the variables, secrets, configs, mounted files and built images that it lacks."""

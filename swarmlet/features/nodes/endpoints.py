@@ -123,6 +123,7 @@ REBALANCE_CLUSTER = Endpoint(
     reply=RebalanceReply,
     dry_run=DryRun.REPLY,
     shown_by="swarmlet cluster rebalance --dry-run",
+    destroys=True,
 )
 
 GET_VOTERS = Endpoint("GET /v1/voters", in_cluster(Permission.READ), query=ReadQuery, reply=VotersView)

@@ -41,6 +41,13 @@ class LogsQuery(Query):
     gaps: Flag = False
 
 
+class ConfigQuery(Query):
+    """The query parameter that decides which of a service's values are shown."""
+
+    mask: Flag = False
+    """Also hide every value that came from a variable or an env file, as the CLI and the dashboard do."""
+
+
 class OutputQuery(Query):
     """The query parameters that select and follow a container's output."""
 
@@ -101,13 +108,16 @@ RESTART_STACK = Endpoint(
     shown_by="swarmlet service ls",
 )
 
-GET_SERVICE_CONFIG = Endpoint("GET /v1/services/{service}/config", in_stack(Permission.READ), reply=ServiceConfigView)
+GET_SERVICE_CONFIG = Endpoint(
+    "GET /v1/services/{service}/config", in_stack(Permission.READ), query=ConfigQuery, reply=ServiceConfigView
+)
 SCALE_SERVICE = Endpoint(
     "PATCH /v1/services/{service}", in_stack(Permission.DEPLOY), body=ScaleRequest, dry_run=DryRun.PLAN
 )
 RESTART_SERVICE = Endpoint(
     "POST /v1/services/{service}/restart",
     in_stack(Permission.DEPLOY),
+    destroys=True,
     dry_run=DryRun.PLAN,
     shown_by="swarmlet explain {service}",
 )

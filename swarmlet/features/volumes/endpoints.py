@@ -53,6 +53,7 @@ MOVE_VOLUME = Endpoint(
     reply=VolumeOperationView,
     dry_run=DryRun.PLAN,
     shown_by="swarmlet volume ls",
+    destroys=True,
 )
 PROMOTE_VOLUME = Endpoint(
     "POST /v1/volumes/{volume}/promote",

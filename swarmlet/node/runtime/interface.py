@@ -30,6 +30,7 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, TaskTemplate
+from swarmlet.node.container_files import WritableLayer
 from swarmlet.node.runtime.image_source import ImageProvider
 
 log = structlog.get_logger()
@@ -462,6 +463,9 @@ class Runtime(Protocol):
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """Send a signal to a container's main process. Does nothing if it has exited."""
+
+    async def find_writable_layer(self, container_id: ContainerId) -> WritableLayer | None:
+        """Return where a container's files outside its mounts are, or None if it has no file system of its own."""
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container with its logs and the engine's anonymous volumes, unless it is missing."""

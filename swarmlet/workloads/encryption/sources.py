@@ -5,10 +5,11 @@ import re
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from pydantic import Field
 
-from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment
 from swarmlet.model.frozen import FrozenModel, decode, encode
@@ -18,6 +19,7 @@ from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.updates import TextPlace
+from swarmlet.model.written_values import WrittenValues, select_compose_files
 from swarmlet.workloads.encryption import state_keys
 
 SOURCE_BYTES_MAX = 256 << 10
@@ -40,6 +42,11 @@ _INLINE_CONTENT_PATTERN = re.compile(
 In block style the value includes the more deeply indented lines below it. In flow style (`{content: …}`) it is one
 scalar.
 """
+_ASSIGNMENT_PATTERN = re.compile(
+    r"""(?m)^[ \t]*(?:export[ \t]+)?(?P<name>[^\s#=:]+)[ \t]*[=:][ \t]*"""
+    r"""(?P<value>"(?:[^"\\]|\\[\s\S])*"|'(?:[^'\\]|\\[\s\S])*'|.*)"""
+)
+"""Matches a variable of an env file or label file. A quoted value may have several lines."""
 
 
 class ProjectInputs(FrozenModel):
@@ -77,8 +84,14 @@ class StackSource(FrozenModel):
     """The values to mask for display, such as those of environment variables with names like `PASSWORD`."""
     project: ProjectInputs = ProjectInputs()
 
+    @property
+    def compose_files(self) -> dict[str, str]:
+        """The Compose files among `files`, including those that others include or extend."""
+        first_name = list(self.files)[:1]
+        return select_compose_files(self.files, self.project.compose_files or first_name)
+
     def mask(self) -> "StackSource":
-        """Return a copy without the values that are, or look like, credentials."""
+        """Return a copy without the values of variables and env files, or anything that looks like a credential."""
         secrets = [text for text in self.secret_texts if len(text.strip()) >= MASKED_CHARACTERS_MIN]
         redactor = Redactor(secrets, reads_settings=True, values_max=MASKED_TEXTS_MAX)
 
@@ -89,17 +102,11 @@ class StackSource(FrozenModel):
             without_contents = _INLINE_CONTENT_PATTERN.sub(rf"\g<key>{HIDDEN}", text)
             return redactor.redact(without_contents)
 
-        # The inline contents of configs are hidden, so the variables that are substituted into them are hidden too.
-        config_variable_names = set[str]()
-        for text in self.files.values():
-            for match in _INLINE_CONTENT_PATTERN.finditer(text):
-                config_variable_names.update(re.findall(r"\$\{?(\w+)", match["content"]))
-
-        variables = {}
-        for name, value in self.variables.items():
-            is_hidden = SOUNDS_SECRET.search(name) or name in config_variable_names
-            variables[name] = HIDDEN if is_hidden else mask_text(value)
-        files = {name: mask_text(text) for name, text in self.files.items()}
+        compose_files = self.compose_files
+        files = {}
+        for name, text in self.files.items():
+            files[name] = mask_text(text) if name in compose_files else _mask_env_file(text)
+        variables = {name: value and HIDDEN for name, value in self.variables.items()}
         return StackSource(files=files, variables=variables, profiles=self.profiles)
 
 
@@ -145,6 +152,27 @@ def decrypt_source(state: ClusterState, vault: Vault, stack: str, text: str) -> 
     """Return the source for its stored form. Raises `NoDataKey` or `SecretUndecryptable`."""
     packed = state_keys.decrypt(state, vault, DEPLOYMENTS + stack, b64decode(text))
     return decode(StackSource, zlib.decompress(packed))
+
+
+def load_written_values(
+    state: ClusterState, vault: Vault, deployments: Iterable[Deployment], new_texts: Iterable[str] = ()
+) -> WrittenValues:
+    """Return the values that the deployments' Compose files, and any new ones, spell out.
+
+    A source that is missing or cannot be decrypted here adds nothing, so its values stay hidden.
+    """
+    texts = list(new_texts)
+    for stack, stored_source in {(deployment.stack, deployment.source) for deployment in deployments}:
+        if stored_source:
+            with suppress(NoDataKey, SecretUndecryptable):
+                texts += decrypt_source(state, vault, stack, stored_source).compose_files.values()
+    return WrittenValues(texts)
+
+
+def _mask_env_file(text: str) -> str:
+    """Return only the names in an env file or label file. Its comments go too, since they often hold earlier values."""
+    lines = [f"{match['name']}={match['value'].strip() and HIDDEN}\n" for match in _ASSIGNMENT_PATTERN.finditer(text)]
+    return "".join(lines)
 
 
 def _drop_secret_contents(variables: Mapping[str, str], specs: Iterable[ServiceSpec]) -> dict[str, str]:

@@ -111,7 +111,7 @@ async def test_environment_is_stored_encrypted_and_shown_decrypted(voter: Voter)
     assert (await voter.deploy())["changed"] == []
     assert {service["action"] for service in (await voter.deploy(root="/v1/dry-run"))["services"]} == {"unchanged"}
     _, planned = (await voter.deploy("new", "/v1/dry-run"))["services"]
-    assert planned["fields"] == [{"key": "environment.WORD", "before": VALUE, "after": "new"}]
+    assert planned["fields"] == [{"key": "environment.WORD", "before": "(hidden)", "after": "(hidden), another"}]
     with pytest.raises(SecretUndecryptable):
         decrypt_template_field(
             voter.state, voter.vault, ServiceId("blog.web"), voter.template(), SensitiveField.ENVIRONMENT

@@ -343,6 +343,9 @@ class FakeRuntime:
         self._called("image_cache", "")
         return ImageCache(tuple(sorted(self.images)))
 
+    async def find_writable_layer(self, container_id: ContainerId) -> None:
+        """Return None, since nothing runs that could write files."""
+
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """Ignore the signal."""
 

@@ -30,7 +30,7 @@ from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks.deployments import describe_trouble, find_troubled_deployment
 from swarmlet.workloads.controllers.stacks.diff import ChangeAction, diff_service_specs
 from swarmlet.workloads.controllers.stacks.rollback import require_activated, require_deployment
-from swarmlet.workloads.encryption.sources import decrypt_source, identify_source
+from swarmlet.workloads.encryption.sources import decrypt_source, identify_source, load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 routes = Routes()
@@ -119,6 +119,7 @@ def diff_deployments(snapshot: ClusterSnapshot, call: Call[None, DiffQuery]) -> 
         return decrypt_spec(state, call.agent.vault, service_id(stack, spec.name), spec)
 
     may_inspect = call.principal.has_permission(Permission.INSPECT, stack)
+    written = load_written_values(state, call.agent.vault, [old, new])
     services = []
     for name in sorted({*old.services, *new.services}):
         before = old.services.get(name)
@@ -126,7 +127,7 @@ def diff_deployments(snapshot: ClusterSnapshot, call: Call[None, DiffQuery]) -> 
         if before is None or after is None:
             action = ChangeAction.ADD if before is None else ChangeAction.REMOVE
             services.append(ServiceDiffView(name=name, action=action, fields=[]))
-        elif changes := diff_service_specs(decrypt(before), decrypt(after)):
+        elif changes := diff_service_specs(decrypt(before), decrypt(after), written):
             fields = [change_view(change, may_inspect) for change in changes]
             services.append(ServiceDiffView(name=name, action=ChangeAction.CHANGE, fields=fields))
     return StackDiffView(old=old.number, new=new.number, services=services)

@@ -9,7 +9,7 @@ from swarmlet.api.schema.nodes import TaintView
 from swarmlet.cli.arguments import InvalidArgument, declare_timeout, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.losses import Destruction, ForceOption, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, print_document, print_result
 from swarmlet.features.nodes.commands.draining import wait_until_drained
@@ -60,16 +60,19 @@ def drain(
     timeout: Annotated[float | None, declare_timeout("How long to wait. The drain continues afterwards.")] = None,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
+    force: ForceOption = False,
 ) -> None:
     """Cordon a node and move its tasks and volumes elsewhere.
 
     Respects each service's max_unavailable. Tasks whose data cannot move, such as a host path, keep running unless
-    --deadline stops them. 'swarmlet machine uncordon' ends the drain.
+    --deadline stops them. Files outside volumes do not move, so they need --force.
+    'swarmlet machine uncordon' ends the drain.
     """
     client = connect()
     deadline_s = None if deadline is None else parse_duration_s(deadline)
     request = Destruction(DRAIN_NODE, node, body=DrainRequest(deadline_s=deadline_s))
-    reply = destroy(client, request, f"Drain {node} within {deadline}?", yes=yes or deadline is None)
+    question = f"Drain {node}?" if deadline is None else f"Drain {node} within {deadline}?"
+    reply = destroy(client, request, question, yes=yes, force=force, asks_if_lossless=False)
     if not wait:
         print_result(reply, f"{node}: draining")
         return

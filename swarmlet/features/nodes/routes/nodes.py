@@ -7,6 +7,7 @@ from aiohttp import web
 from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import AGENT, ClusterSnapshot
 from swarmlet.api.call import Call
+from swarmlet.api.container_losses import measure_container_losses
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.nodes import NodeView
@@ -94,7 +95,11 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
     request = call.body
     now = call.now()
     text = f"The tasks that remain on {name} at the deadline are stopped, even without a replacement."
-    call.declare_losses([] if request.deadline_s is None else [Loss(kind=LossKind.WORK, subject=name, text=text)])
+    losses = [] if request.deadline_s is None else [Loss(kind=LossKind.WORK, subject=name, text=text)]
+    await call.catch_up()
+    node = nodes.find_stored_node(call.state, name).value
+    losses += await measure_container_losses(call.agent, call.state.tasks_on(node.id))
+    call.declare_losses(losses)
     return await call.commit(lambda state: nodes.build_node_drain(state, name, now, request.deadline_s))
 
 
@@ -242,6 +247,8 @@ async def rebalance_cluster(call: Call[RebalanceRequest]) -> RebalanceReply:
             lambda snapshot: plan_rebalance(snapshot.reconcile_input, request.moves_max)
         )
         attempts.append((planned_from, plan))
+        moved_tasks = [planned_from.state.tasks[move.task].value for move in plan.moves]
+        call.declare_losses(await measure_container_losses(call.agent, moved_tasks))
         return plan.transaction
 
     if call.is_dry_run:

@@ -143,7 +143,7 @@ class TaskMoveView(ApiModel):
     why: str
 
 
-class RebalanceReply(ApiModel):
+class RebalanceReply(LossReport):
     """The task moves of a rebalance."""
 
     revision: int

@@ -10,7 +10,7 @@ import typer
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.output import print_if_machine_readable
 from swarmlet.client import ApiClient
-from swarmlet.features.stacks.endpoints import GET_SERVICE_CONFIG
+from swarmlet.features.stacks.endpoints import GET_SERVICE_CONFIG, ConfigQuery
 
 DeployedSettingsOption = Annotated[
     bool, typer.Option("--settings", help="Print only the deployed settings, one per line.")
@@ -41,7 +41,7 @@ def fetch_deployed_settings(client: ApiClient, services: list[schema.ServiceView
     """Return each service's deployed settings by their Compose keys. Secrets are redacted."""
     settings = {}
     for service in services:
-        declared = client.call(GET_SERVICE_CONFIG, service.id)
+        declared = client.call(GET_SERVICE_CONFIG, service.id, query=ConfigQuery(mask=True))
         settings[declared.id] = {key: _decode_setting(key, text) for key, text in declared.fields.items()}
     return settings
 

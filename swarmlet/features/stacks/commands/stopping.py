@@ -6,11 +6,13 @@ from typing import Annotated, Literal
 import typer
 
 from swarmlet.api.common_endpoints import GET_SERVICE, LIST_SERVICES, LIST_STACKS
+from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.stacks import ServiceSelection, StackView
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health, wait_converged, wait_stopped
-from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.losses import Destruction, destroy
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.cli.targets import is_task_name, require_single_task
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
@@ -47,7 +49,7 @@ def stop(
 ) -> None:
     """Stop a stack or some of its services, dependents first.
 
-    Replica counts, volumes and published ports are kept. 'swarmlet start' or a deploy starts them again.
+    Containers, volumes and published ports are kept. 'swarmlet start' or a deploy starts them again.
     """
     _control("stop", _resolve_targets(targets), detach, timeout)
 
@@ -70,17 +72,23 @@ def start(
 def restart(
     targets: TargetsArgument = None,
     rolling: Annotated[
-        bool, typer.Option("--rolling", help="Replace the tasks of one service as a deploy does, by its update_config.")
+        bool, typer.Option("--rolling", help="Restart the tasks of one service as a deploy does, by its update_config.")
     ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --rolling: use new containers, and lose the files outside volumes.")
+    ] = False,
+    yes: YesOption = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Stop a stack or some of its services, and start them again.
+    """Stop the containers of a stack or some of its services, and start them again.
 
     They are down in between. --rolling avoids that for a service that a deploy updates without downtime. If you name a
     failing task, it skips its back-off.
     """
+    if force and not rolling:
+        raise typer.BadParameter("--force needs --rolling: a plain restart keeps every container")
     names = _resolve_targets(targets)
     client = connect()
     is_single_name = len(names) == 1
@@ -92,13 +100,17 @@ def restart(
     elif not rolling:
         _control("restart", names, detach, timeout)
     elif is_single_name and "." in names[0]:
-        _replace_tasks(client, names[0], detach, timeout)
+        request = Destruction(RESTART_SERVICE, names[0])
+        question = f"Replace the containers of {names[0]}?"
+        reply = destroy(client, request, question, yes=yes, force=force, asks_if_lossless=False)
+        _follow_rolling_restart(client, names[0], reply, detach, timeout)
     else:
         raise typer.BadParameter("--rolling restarts one service: name it as STACK.SERVICE")
 
 
-def _replace_tasks(client: ApiClient, service: str, detach: bool, timeout_s: float | None) -> None:
-    reply = client.call(RESTART_SERVICE, service)
+def _follow_rolling_restart(
+    client: ApiClient, service: str, reply: WriteReply, detach: bool, timeout_s: float | None
+) -> None:
     if detach:
         print_result(reply, f"{service}: its tasks are being replaced")
         return

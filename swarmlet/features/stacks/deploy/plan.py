@@ -5,25 +5,27 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.schema.services import FieldChangeView
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, RelativeMountView, ServicePlanView, TaskPlanView
-from swarmlet.api.service_views import change_view, format_service_mode, job_progress, port_views
+from swarmlet.api.service_views import format_service_mode, job_progress, port_views
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.stacks.deploy.distance_warnings import distance_warnings
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.core.forecast import forecast_operations
-from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, find_governing_stack
+from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import ServiceMode
-from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.model.written_values import ALL_VALUES
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.controllers.stacks.diff import ServiceChange, diff_services
 from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate_deploy
 from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
+from swarmlet.workloads.encryption.sources import load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 if TYPE_CHECKING:
@@ -45,7 +47,7 @@ def plan_change(
 
     Args:
         parsed: The parsed Compose file, if the change is a deploy.
-        reveals: Show changed values even if they may come from the stack's stored variables.
+        reveals: Also show the changed values that came from variables or env files.
     """
     state = snapshot.state
     keys = [operation.key for operation in transaction.operations]
@@ -72,6 +74,9 @@ def plan_change(
 
     before = _decrypt_services(state, vault, planned_services)
     after = _decrypt_services(simulation.after, vault, planned_services)
+    new_files = parsed.compose_texts if parsed else ()
+    written = load_written_values(state, vault, state.list_activated_deployments(stack), new_files)
+    changes = diff_services(before, after, ALL_VALUES if reveals else written)
     starting_tasks = [task for task in simulation.surviving_tasks.values() if task.service in planned_services]
     return PlanView(
         stack=stack,
@@ -80,7 +85,7 @@ def plan_change(
         summary=transaction.reason,
         settled=settled,
         truncated=simulation.truncated,
-        services=[_describe_service_change(simulation, change, reveals) for change in diff_services(before, after)],
+        services=[_describe_service_change(simulation, change) for change in changes],
         tasks=_describe_task_changes(snapshot, simulation, planned_services),
         other_stacks=_changes_in_other_stacks(snapshot, simulation, baseline, planned_services),
         volumes=describe_volume_changes(snapshot, simulation.after, transaction, planned_services),
@@ -134,26 +139,19 @@ def _affected_services(simulation: DryRun, baseline: DryRun | None) -> set[Servi
     return with_task_changes | (simulation.problems.keys() - existing_problems.keys())
 
 
-def _describe_service_change(simulation: DryRun, change: ServiceChange, reveals: bool) -> ServicePlanView:
+def _describe_service_change(simulation: DryRun, change: ServiceChange) -> ServicePlanView:
     """Describe how a service is created, updated or removed, with its task counts before and after."""
     service = change.after or change.before
     assert service is not None, "a change is about a service that was or will be"
     problem = simulation.problems.get(change.service)
     tasks_before, _ = _task_counts(simulation.before, change.before)
     tasks_after, desired = _task_counts(simulation.after, change.after)
-    # Any field may contain a stored variable, which must stay out of CI logs. A rehearsal (a temporary test copy) uses
-    # the variables of its parent stack. A new clone gets its variables with this change, so both states are checked.
-    variables_stack = find_governing_stack(service.stack)
-    has_variables = any(
-        variables_stack in state.tables[STACK_VARIABLES].objects for state in (simulation.before, simulation.after)
-    )
-    shows_values = reveals or not has_variables
     return ServicePlanView.from_sources(
         change,
         service.spec,
         problem,
         id=change.service,
-        fields=[change_view(field, shows_values) for field in change.fields],
+        fields=[FieldChangeView.from_sources(field) for field in change.fields],
         image=service.spec.template.image,
         mode=format_service_mode(service.spec),
         tasks_before=tasks_before,

@@ -4,7 +4,8 @@ from swarmlet.api import common_endpoints
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
-from swarmlet.api.queries import StackQuery
+from swarmlet.api.container_losses import measure_container_losses
+from swarmlet.api.queries import LossQuery, StackQuery
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
@@ -23,12 +24,14 @@ from swarmlet.model.objects import Service
 from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.written_values import ALL_VALUES, WrittenValues
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
-from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.services import kept_containers, revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks.diff import declared_fields
 from swarmlet.workloads.controllers.stacks.rollback import record_service_rollback
+from swarmlet.workloads.encryption.sources import load_written_values
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 routes = Routes()
@@ -61,11 +64,15 @@ def service_from_path(call: Call, state: ClusterState) -> Service:
     return require_service(state, ServiceId(call.path["service"])).value
 
 
-@routes.view(endpoints.GET_SERVICE_CONFIG)
-def get_declared(snapshot: ClusterSnapshot, call: Call) -> schema.ServiceConfigView:
+@routes.view(endpoints.GET_SERVICE_CONFIG, in_thread=True)
+def get_declared(snapshot: ClusterSnapshot, call: Call[None, endpoints.ConfigQuery]) -> schema.ServiceConfigView:
     """Return a service's deployed configuration. Sensitive values require the `inspect` permission."""
     service = service_from_path(call, snapshot.state)
-    fields = declared_fields(decrypt_spec(snapshot.state, call.agent.vault, service.id, service.spec))
+    vault = call.agent.vault
+    written: WrittenValues = ALL_VALUES
+    if call.query.mask:
+        written = load_written_values(snapshot.state, vault, snapshot.state.list_activated_deployments(service.stack))
+    fields = declared_fields(decrypt_spec(snapshot.state, vault, service.id, service.spec), written)
     if not call.principal.has_permission(Permission.INSPECT, service.stack):
         fields = {key: value if key.startswith(VIEWER_VISIBLE_KEYS) else HIDDEN for key, value in fields.items()}
     return schema.ServiceConfigView(id=service.id, fields=fields)
@@ -81,13 +88,24 @@ async def scale_service(call: Call[ScaleRequest]) -> WriteReply:
 
 @routes.handle(endpoints.RESTART_SERVICE)
 async def restart_service(call: Call) -> WriteReply:
-    """Restart a service's tasks."""
-    service = ServiceId(call.path["service"])
+    """Restart a service's tasks without more downtime than a deploy causes.
+
+    Containers with files outside volumes are restarted one by one. Others are replaced, as are all with `force`.
+    """
+    await call.catch_up()
+    current = service_from_path(call, call.state)
+    service = current.id
     salt = new_salt()
+    losses = await measure_container_losses(call.agent, [task.value for task in call.state.tasks_of(service)])
+    is_forced = LossQuery.parse(call.request.query).force
+    if losses and not is_forced and kept_containers.can_roll_in_place(call.state, current):
+        salt = kept_containers.extend_salt(current.spec.template, salt)
+        losses = []
+    call.declare_losses(losses)
     return await call.commit(lambda state: stacks.build_restart(state, service, salt))
 
 
-@routes.view(endpoints.LIST_SERVICE_REVISIONS)
+@routes.view(endpoints.LIST_SERVICE_REVISIONS, in_thread=True)
 def service_history(snapshot: ClusterSnapshot, call: Call) -> list[RevisionView]:
     """List a service's revisions."""
     service = service_from_path(call, snapshot.state)

@@ -107,14 +107,21 @@ app.command("export")(transfers.export_volume)
 
 @app.command()
 def move(
-    volume: VolumeArgument, node: TargetArgument = "", detach: DetachOption = False, _dry_run: DryRunOption = False
+    volume: VolumeArgument,
+    node: TargetArgument = "",
+    detach: DetachOption = False,
+    yes: YesOption = False,
+    force: ForceOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Move a volume to another node, with its services and their other volumes.
 
-    The data is copied while the services run. They stop only while the last changes are copied.
+    The data is copied while the services run. They stop only while the last changes are copied. Their files outside
+    volumes do not move, so those need --force.
     """
     client = connect()
-    started = client.call(MOVE_VOLUME, volume, body=VolumeNodeRequest(node=node))
+    request = Destruction(MOVE_VOLUME, volume, body=VolumeNodeRequest(node=node))
+    started = destroy(client, request, f"Move {volume}?", yes=yes, force=force, asks_if_lossless=False)
     finish_operation(client, started, f"moved from {started.source} to {started.target}", detach=detach)
 
 

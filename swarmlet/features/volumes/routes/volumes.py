@@ -15,6 +15,7 @@ from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
+from swarmlet.api.container_losses import measure_container_losses
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.routes import Routes
@@ -39,10 +40,11 @@ from swarmlet.features.volumes.views import operation_view, volume_views
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import NAME_PATTERN, NO_NODE, NodeId, StackName
 from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.objects import Task
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.model.volume_claims import users_of
+from swarmlet.model.volume_claims import tasks_using, users_of
 from swarmlet.model.volumes import (
     OperationKind,
     OperationStep,
@@ -55,6 +57,7 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.admission.tenancy import may_create_volume
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.view.pods import pod_key_of
 
 OPERATORS_KINDS = (OperationKind.MOVE, OperationKind.FAILOVER)
 """The operations that choose where data lives. They need the `operate` permission, and the others `deploy`."""
@@ -125,7 +128,25 @@ async def move_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
     """Move a volume to another node, with the volumes and services that must stay beside it."""
     name = call.path["volume"]
     node = call.body.node
-    return await start_operation(call, lambda inputs: builders.build_move(inputs, name, resolve_node(inputs, node)))
+
+    def build(inputs: ReconcileInput) -> NewOperation:
+        return builders.build_move(inputs, name, resolve_node(inputs, node))
+
+    await call.catch_up()
+    operation = build(call.agent.take_snapshot().reconcile_input).operation
+    _authorize_operation(call.principal, call.state, operation)
+    call.declare_losses(await measure_container_losses(call.agent, _list_moved_tasks(call.state, operation)))
+    return await start_operation(call, build)
+
+
+def _list_moved_tasks(state: ClusterState, operation: VolumeOperation) -> list[Task]:
+    """Return the tasks that mount an operation's volumes, with the other members of their pods."""
+    users = tasks_using(state, [ref.name for ref in operation.volumes])
+    tasks = {task.id: task for task in users}
+    for user in users:
+        if pod := pod_key_of(user):
+            tasks |= {task.id: task for task in state.tasks_on(user.node) if pod_key_of(task) == pod}
+    return list(tasks.values())
 
 
 @routes.handle(endpoints.PROMOTE_VOLUME)

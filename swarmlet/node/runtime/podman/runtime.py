@@ -21,6 +21,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import MountKind, TaskTemplate
+from swarmlet.node.container_files import WritableLayer
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import (
@@ -106,6 +107,8 @@ log = structlog.get_logger()
 
 IMAGE_ID_DIGITS = 12
 POD_LOST = "its pod's shared network was lost"
+ENGINE_FILES = ("/etc/hostname", "/etc/hosts", "/etc/resolv.conf", "/etc/localtime", "/dev")
+"""The paths that Podman mounts or writes in a container by itself."""
 NO_SUBORDINATE_IDS_MESSAGES = ("enough available IDs", "enough unused IDs")
 SUBORDINATE_IDS = "containers:2000000000:100000000"
 """The line that an error message suggests for /etc/subuid and /etc/subgid: user, first ID and number of IDs."""
@@ -458,6 +461,12 @@ class PodmanRuntime:
         await self.send_signal(container_id, signal.SIGKILL)
         if not await self._observer.wait_for_exit(container_id, KILL_TIMEOUT_S):
             raise ContainerFailed(f"container {container_id[:12]} did not exit within {KILL_TIMEOUT_S:g} s of SIGKILL")
+
+    async def find_writable_layer(self, container_id: ContainerId) -> WritableLayer:
+        """Return the directory in which the storage driver keeps a container's own files."""
+        inspected = await self._engine.inspect_container(container_id)
+        directory = Path(inspected.upper_dir) if inspected.upper_dir else None
+        return WritableLayer(directory, {*ENGINE_FILES, *(mount.destination for mount in inspected.mounts)})
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""

@@ -211,6 +211,9 @@ class ProcessRuntime:
         if not await _ended_within(container, KILL_TIMEOUT_S):
             raise ContainerFailed(f"the process of {container_id} did not exit within {KILL_TIMEOUT_S:g} s of SIGKILL")
 
+    async def find_writable_layer(self, container_id: ContainerId) -> None:
+        """Return None, since processes use the host's file system."""
+
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """Send a signal to the main process, if it is running."""
         container = self._find(container_id)

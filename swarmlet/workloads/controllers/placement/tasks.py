@@ -387,7 +387,7 @@ class TaskPlacer:
         replica_name = describe_vacancy(self.view, missing_task)
         plan.blocked_reason = f"{replica_name} waits for room on {node_name}, which has its container"
         plan.report.add_message(
-            f"{plan.blocked_reason} ('swarmlet restart --rolling {plan.service.id}' replaces it and loses its files)"
+            f"{plan.blocked_reason} ('swarmlet restart --rolling --force {plan.service.id}' gives it up)"
         )
         plan.report.per_node.setdefault(node_name, refusal.reasons[node])
 

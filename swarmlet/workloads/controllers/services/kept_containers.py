@@ -13,17 +13,22 @@ lost lease or preemption. The exceptions are listed in `_may_resume`.
 from collections import defaultdict
 from collections.abc import Iterable
 
+from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Service, StopCode, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.releases.versions import VERSIONED_FEATURES
 from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import volume_problem
-from swarmlet.workloads.controllers.nodes.eligibility import find_eviction_reason
+from swarmlet.workloads.controllers.nodes.eligibility import find_eviction_reason, is_stop_first
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import SlotKey, TaskRecord, slot_key
 
 DISCARDING_CODES = frozenset({StopCode.SERVICE_REMOVED, StopCode.SCALED_DOWN, StopCode.UNKNOWN_EXIT})
 """Compose removes the container in the first two cases. In the last, the stopped tasks count the attempts."""
+SALT_SEPARATOR = "."
+"""Only the part of a template's salt before this character identifies its containers."""
 
 
 def can_run_in_container(task: Task, service: Service) -> bool:
@@ -39,12 +44,46 @@ def _describe_container(template: TaskTemplate) -> TaskTemplate:
     Secrets and configs are written before each start. Only a relative path is mounted from a place of its own version.
     """
     files = tuple(file if file.path else file.model_copy(update={"value": ""}) for file in template.files)
-    return template.model_copy(update={"linked_revisions": {}, "files": files})
+    salt, _, _ = template.salt.partition(SALT_SEPARATOR)
+    return template.model_copy(update={"linked_revisions": {}, "files": files, "salt": salt})
 
 
-def can_resume_tasks(view: ClusterView) -> bool:
+def extend_salt(template: TaskTemplate, addition: str) -> str:
+    """Return a salt that makes a new revision of a template, which runs in the same containers."""
+    salt, _, _ = template.salt.partition(SALT_SEPARATOR)
+    return f"{salt}{SALT_SEPARATOR}{addition}"
+
+
+def can_roll_in_place(state: ClusterState, service: Service) -> bool:
+    """Return whether a rollout can restart the service's containers without more downtime than replacing them."""
+    spec = service.spec
+    if not can_resume_tasks(state) or spec.rollout.blue_green or not spec.max_unavailable.count_for(spec.replicas):
+        return False
+    running_count = sum(stored.value.may_start for stored in state.tasks_of(service.id))
+    return service.is_stopped or is_stop_first(spec) or running_count != 1
+
+
+def list_needed_containers(inputs: ReconcileInput, tasks: Iterable[Task]) -> list[Task]:
+    """Return those of some tasks whose containers run, or are kept to run again. Jobs and finished work have none."""
+    view = ClusterView.from_input(inputs)
+    kept_ids: dict[ServiceId, set[TaskId]] = {}
+    needed_tasks = []
+    for task in tasks:
+        stored = view.state.services.get(task.service)
+        if stored is None or task.run or task.final_exit_code is not None:
+            continue
+        if task.service not in kept_ids:
+            last_stopped = find_last_stopped(view, stored.value).values()
+            kept_records = (select_container(records, stored.value) for records in last_stopped)
+            kept_ids[task.service] = {record.id for record in kept_records if record}
+        if task.may_start or task.id in kept_ids[task.service]:
+            needed_tasks.append(task)
+    return needed_tasks
+
+
+def can_resume_tasks(state: ClusterState) -> bool:
     """Return whether every node's version can resume a task."""
-    return view.state.active_feature_level >= VERSIONED_FEATURES["Task.resumptions"].level
+    return state.active_feature_level >= VERSIONED_FEATURES["Task.resumptions"].level
 
 
 def find_last_stopped(view: ClusterView, service: Service) -> dict[SlotKey, list[TaskRecord]]:
@@ -52,7 +91,7 @@ def find_last_stopped(view: ClusterView, service: Service) -> dict[SlotKey, list
 
     Only the tasks that were stopped last qualify. There are several if a service was stopped during a rollout.
     """
-    if not can_resume_tasks(view):
+    if not can_resume_tasks(view.state):
         return {}
     running_slots: set[SlotKey] = set()
     stopped_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)

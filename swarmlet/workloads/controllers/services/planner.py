@@ -249,7 +249,7 @@ def _stop_lost_task(view: ClusterView, plan: ServicePlan, record: TaskRecord) ->
 
     # A global service has no replica on a lost node, so its task is deleted (`drop`) unless it can be resumed when the
     # node returns. A task with a lease (a time-limited permission to run) stays, as a successor awaits its expiry.
-    may_resume = record.node is not None and kept_containers.can_resume_tasks(view)
+    may_resume = record.node is not None and kept_containers.can_resume_tasks(view.state)
     plan.stops[record.id].drop = plan.is_global and not may_resume and not record.task.template.needs_lease
 
 

@@ -179,14 +179,14 @@ class RolloutProgress(Struct):
     def _restarts_containers(self, slots: Collection[ReplicaSlot]) -> bool:
         """Return whether the new revision can run in the old tasks' containers, which must stop for that.
 
-        That is so after a secret's rotation, or when only a linked service has changed. A service that allows no
-        unavailable replica gets new containers instead.
+        That is so after a secret's rotation, a linked service's change or a rolling restart that keeps containers. A
+        service that allows no unavailable replica gets new containers instead.
         """
         service = self.service.value
         old_tasks = []
         for slot in slots:
             old_tasks += [record.task for record in slot.outdated if record.task.revision != service.revision]
-        if not old_tasks or not kept_containers.can_resume_tasks(self.view):
+        if not old_tasks or not kept_containers.can_resume_tasks(self.view.state):
             return False
         if not service.spec.max_unavailable.count_for(self.desired_replicas):
             return False

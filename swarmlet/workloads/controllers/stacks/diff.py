@@ -1,14 +1,15 @@
 """A human-readable, field-by-field diff of a stack's services before and after a deploy.
 
 - The diff compares the stored objects before and after the transaction.
-- Contents of secrets and configs are never shown, not even as a digest, which could be brute-forced. Secret-looking
-  variables, credentials in URLs and ingress password hashes appear as `(hidden)`.
+- Contents of secrets and configs are never shown, not even as a digest, which could be brute-forced.
+- Free text, such as a variable's value or an argument, appears as `(hidden)` unless a Compose file spells it out
+  (`model.written_values`). So do secret-looking variables, credentials in URLs and ingress password hashes.
 - Fields carry their Compose names where they have one.
 """
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import StrEnum
 from typing import Any
 
@@ -28,6 +29,7 @@ from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, redact
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Versioned
+from swarmlet.model.written_values import NOTHING_WRITTEN, WrittenValues
 
 NO_IMAGE = "-"
 """The image of the all-defaults spec that `declared_fields` compares with, since a spec must have an image."""
@@ -37,6 +39,8 @@ _INGRESS_USER_PATH = re.compile(r"ingress\..*\.users\..*")
 """Matches the field path of an ingress user's password hash."""
 _USER_DEFINED_KEY_PREFIXES = ("template.environment.", "template.labels.")
 """The field paths under which users choose the keys: environment variables and labels."""
+_FREE_TEXT_MARK = "\ufdd0"
+"""Precedes each free text in the values that are compared. Unicode reserves this character for such internal use."""
 _COMPOSE_NAMES = (
     ("template.health_check", "healthcheck"),
     ("template.image_health_check", "healthcheck"),
@@ -110,27 +114,31 @@ class ServiceChange(Struct, frozen=True):
 
 
 def diff_services(
-    before: Mapping[ServiceId, Versioned[Service]], after: Mapping[ServiceId, Versioned[Service]]
+    before: Mapping[ServiceId, Versioned[Service]],
+    after: Mapping[ServiceId, Versioned[Service]],
+    written: WrittenValues,
 ) -> list[ServiceChange]:
     """Diff the services of one stack, ordered by name."""
-    return [_diff_service(id_, before.get(id_), after.get(id_)) for id_ in sorted({*before, *after})]
+    return [_diff_service(id_, before.get(id_), after.get(id_), written) for id_ in sorted({*before, *after})]
 
 
-def declared_fields(spec: ServiceSpec) -> dict[str, str]:
+def declared_fields(spec: ServiceSpec, written: WrittenValues) -> dict[str, str]:
     """Return the service's non-default fields by their Compose names, with secrets redacted."""
     defaults = ServiceSpec(name=spec.name, template=TaskTemplate(image=NO_IMAGE))
-    changes = _diff_values("", _to_dict(defaults), _to_dict(spec))
+    changes = _diff_values("", _to_dict(defaults), _to_dict(spec), written)
     return {change.key: change.after for change in changes if change.after is not None}
 
 
-def diff_service_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
+def diff_service_specs(
+    old: ServiceSpec, new: ServiceSpec, written: WrittenValues = NOTHING_WRITTEN
+) -> tuple[FieldChange, ...]:
     """Diff two service specs field by field, with secrets redacted and long values truncated."""
     changes = []
     # The template has the resolved image. Also report if only its spelling in the Compose file has changed.
     if old.template.image == new.template.image and old.written_image != new.written_image:
         changes.append(FieldChange("image", old.image_as_written, new.image_as_written))
 
-    changes += _diff_values("", _to_dict(old), _to_dict(new))
+    changes += _diff_values("", _to_dict(old), _to_dict(new), written)
 
     # An encrypted field's values cannot be shown, so report only that its ciphertext has changed.
     old_ciphertexts = get_field_ciphertexts(old.template)
@@ -156,7 +164,9 @@ def _truncate_text(text: str | None) -> str | None:
     return text[: TEXT_CHARS_MAX - 1] + "…"
 
 
-def _diff_service(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[Service] | None) -> ServiceChange:
+def _diff_service(
+    id_: ServiceId, before: Versioned[Service] | None, after: Versioned[Service] | None, written: WrittenValues
+) -> ServiceChange:
     old = before.value if before else None
     new = after.value if after else None
     if old is None:
@@ -164,7 +174,7 @@ def _diff_service(id_: ServiceId, before: Versioned[Service] | None, after: Vers
     if new is None:
         return ServiceChange(id_, ChangeAction.REMOVE, old, new, ())
 
-    fields = diff_service_specs(old.spec, new.spec)
+    fields = diff_service_specs(old.spec, new.spec, written)
     if old.is_stopped != new.is_stopped:
         old_state = "stopped" if old.is_stopped else "started"
         new_state = "stopped" if new.is_stopped else "started"
@@ -175,8 +185,8 @@ def _diff_service(id_: ServiceId, before: Versioned[Service] | None, after: Vers
 
 def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
     """Return a spec as JSON values to compare, without ciphertexts and internal fields."""
-    spec = convert_sensitive_texts(spec, _hide_ciphertext)
-    spec = spec.with_mounts(map(_hide_mount_ciphertexts, spec.template.mounts))
+    spec = convert_sensitive_texts(spec, _mark_free_text)
+    spec = spec.with_mounts(map(_mark_mount_options, spec.template.mounts))
     ciphertext_fields = {field.ciphertext_field for field in SensitiveField}
     values = spec.model_dump(
         mode="json",
@@ -187,17 +197,57 @@ def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
             "written_image": True,
         },
     )
+    # Mark the free texts of the template's other fields. They are encrypted as a whole, or not at all.
+    template_values = values["template"]
+    for name in (*SensitiveField, "user", "working_dir"):
+        template_values[name] = _convert_texts(template_values[name], _mark_free_text)
+    options = template_values["options"]
+    for name in ("hostname", "domainname", "extra_hosts", "dns", "dns_search", "dns_options", "group_add"):
+        options[name] = _convert_texts(options[name], _mark_free_text)
+
     # Ingress routes are added separately, so that they are compared by host and path instead of by position.
     values["ingress"] = dict(map(_describe_route, spec.ingress))
     return values
+
+
+def _mark_free_text(text: str) -> str:
+    """Return a text with the mark that makes `_display_value` check its origin. A ciphertext becomes a placeholder."""
+    if text == ENCRYPTED_PLACEHOLDER or is_encrypted_text(text):
+        return ENCRYPTED_PLACEHOLDER
+    return _FREE_TEXT_MARK + text.removeprefix(_FREE_TEXT_MARK) if text else text
 
 
 def _hide_ciphertext(text: str) -> str:
     return ENCRYPTED_PLACEHOLDER if is_encrypted_text(text) else text
 
 
-def _hide_mount_ciphertexts(mount: Mount) -> Mount:
-    return mount.model_copy(update={"driver_options": convert_option_values(mount.driver_options, _hide_ciphertext)})
+def _mark_mount_options(mount: Mount) -> Mount:
+    """Mark a mount's options as whole texts, since the values within one cannot be told apart later."""
+    options = convert_option_values(mount.driver_options, _hide_ciphertext)
+    return mount.model_copy(update={"driver_options": _convert_texts(options, _mark_free_text)})
+
+
+def _convert_texts(value: Any, convert: Callable[[str], str]) -> Any:
+    """Return a JSON value with `convert` applied to each string in it, except for the keys of mappings."""
+    if isinstance(value, list):
+        return [_convert_texts(item, convert) for item in value]
+    if isinstance(value, dict):
+        return {key: _convert_texts(item, convert) for key, item in value.items()}
+    return convert(value) if isinstance(value, str) else value
+
+
+def _hide_unwritten(path: str, value: Any, written: WrittenValues) -> Any:
+    """Return a value in which each free text is hidden unless a Compose file spells it out."""
+    prefix = next((prefix for prefix in _USER_DEFINED_KEY_PREFIXES if path.startswith(prefix)), "")
+
+    def reveal(marked_text: str) -> str:
+        if not marked_text.startswith(_FREE_TEXT_MARK):
+            return marked_text
+        text = marked_text.removeprefix(_FREE_TEXT_MARK)
+        is_written = written.has_setting(path.removeprefix(prefix), text) if prefix else written.has_text(text)
+        return text if is_written else HIDDEN
+
+    return _convert_texts(value, reveal)
 
 
 def _describe_route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
@@ -212,7 +262,7 @@ def _describe_route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
     return location, settings
 
 
-def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
+def _diff_values(path: str, before: Any, after: Any, written: WrittenValues) -> Iterator[FieldChange]:
     """Yield the differences between two JSON values at a dotted path, descending into lists and mappings."""
     if before == after:
         return
@@ -236,9 +286,9 @@ def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     # Compare mappings key by key. A config or secret file is reported as a whole, so that its contents stay hidden.
     if isinstance(before, dict) and isinstance(after, dict) and not _is_file(path):
         for key in before | after:
-            yield from _diff_values(f"{path}.{key}".lstrip("."), before.get(key), after.get(key))
+            yield from _diff_values(f"{path}.{key}".lstrip("."), before.get(key), after.get(key), written)
         return
-    yield FieldChange(_compose_name(path), _display_value(path, before), _display_value(path, after))
+    yield FieldChange(_compose_name(path), _display_value(path, before, written), _display_value(path, after, written))
 
 
 def _have_same_source(old_file: Any, new_file: Any) -> bool:
@@ -261,7 +311,9 @@ def _find_identity_key(before: list[Any], after: list[Any]) -> str:
 def _identifies_items(key: str, items: list[Any]) -> bool:
     """Return whether every item is a mapping with its own distinct value for `key`."""
     values = [item.get(key) if isinstance(item, dict) else None for item in items]
-    return None not in values and len(set(values)) == len(values)
+    # A free text must not become a part of a field's name, which is always shown.
+    has_free_text = any(isinstance(value, str) and value.startswith(_FREE_TEXT_MARK) for value in values)
+    return None not in values and not has_free_text and len(set(values)) == len(values)
 
 
 def _is_file(path: str) -> bool:
@@ -277,7 +329,7 @@ def _compose_name(path: str) -> str:
     return path
 
 
-def _display_value(path: str, value: Any) -> str | None:
+def _display_value(path: str, value: Any, written: WrittenValues) -> str | None:
     """Return a value as text without secrets, or None if it is unset."""
     # An empty value counts as unset, except for a network's list of aliases, a variable and a label.
     if value == [] and path.startswith("networks."):
@@ -297,6 +349,7 @@ def _display_value(path: str, value: Any) -> str | None:
     for prefix in _USER_DEFINED_KEY_PREFIXES:
         if path.startswith(prefix) and SOUNDS_SECRET.search(path.removeprefix(prefix)):
             return HIDDEN
+    value = _hide_unwritten(path, value, written)
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return redact(text)
 

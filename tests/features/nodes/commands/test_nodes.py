@@ -113,7 +113,7 @@ def test_a_drain_prints_what_is_left_until_nothing_is(agent: OneNode) -> None:
 def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(agent: OneNode) -> None:
     agent.lefts = [{"shop.web": 2}]
 
-    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--timeout", "0.1"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--timeout", "0.1", "--yes"])
 
     assert isinstance(shown.exception, ActionFailed) and shown.exception.kind == "NotDrained"
     assert "remaining: 2 tasks of shop.web (no room)" in str(shown.exception)
@@ -132,14 +132,14 @@ def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
 def test_drain_fails_if_it_is_cancelled_elsewhere(agent: OneNode) -> None:
     agent.drains = False
 
-    failure = CliRunner().invoke(app, ["machine", "drain", "node1"]).exception
+    failure = CliRunner().invoke(app, ["machine", "drain", "node1", "--yes"]).exception
     assert isinstance(failure, ActionFailed) and failure.kind == "DrainEnded"
 
 
 def test_detached_drain_does_not_wait(agent: OneNode) -> None:
     agent.lefts = [{"shop.web": 2}]
 
-    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--detach"])
+    shown = CliRunner().invoke(app, ["machine", "drain", "node1", "--detach", "--yes"])
 
     assert shown.exit_code == 0
     assert shown.stdout == "node1: draining\n"

@@ -9,6 +9,7 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import HealthCheck, PublishedPort, ServiceSpec, TaskTemplate, TcpProbe
 from swarmlet.model.state import Versioned
+from swarmlet.model.written_values import WrittenValues
 from swarmlet.workloads.controllers.stacks.diff import (
     HIDDEN,
     TEXT_CHARS_MAX,
@@ -27,10 +28,13 @@ def a_service(replicas: int = 1, **template: object) -> Versioned[Service]:
 
 
 def the_change(before: Versioned[Service] | None, after: Versioned[Service] | None) -> ServiceChange:
+    """Diff two services whose Compose files spell out every value."""
+    written = WrittenValues(stored.value.spec.model_dump_json() for stored in (before, after) if stored)
+
     def mapping(stored: Versioned[Service] | None) -> dict:  # type: ignore[type-arg]
         return {APP: stored} if stored else {}
 
-    (change,) = diff_services(mapping(before), mapping(after))
+    (change,) = diff_services(mapping(before), mapping(after), written)
     return change
 
 
@@ -126,7 +130,9 @@ def test_ingress_diff_is_keyed_by_route_and_hides_password_hashes() -> None:
     assert fields(answering(users={"ann": "$2y$one"}), answering(users={"ann": "$2y$two"})) == [
         (f"{place}.users.ann", HIDDEN, f"{HIDDEN}, another")
     ]
-    assert "$2y$" not in str(declared_fields(answering(users={"ann": "$2y$one"}).value.spec))
+    assert "$2y$" not in str(
+        declared_fields(answering(users={"ann": "$2y$one"}).value.spec, WrittenValues(["$$2y$$one"]))
+    )
 
 
 def test_long_value_is_truncated() -> None:

@@ -122,7 +122,9 @@ def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, y
         losses,
         f"To give that up, run 'swarmlet machine drain {node.name}', then 'swarmlet machine rm --force {node.name}'.",
     )
-    client.plan(DRAIN_NODE, node.id)
+    drain_losses = client.plan(DRAIN_NODE, node.id, consent=LossQuery(force=True)).lost
+    _refuse_only_copies(node, drain_losses, f"To give that up, first run 'swarmlet machine drain --force {node.name}'.")
+    losses += drain_losses
     if node.node_role == "voter":
         client.plan(SET_NODE_ROLE, node.id, body=RoleChange(role="node"))
     confirm_losses(losses, question, yes=yes, force=False)

@@ -9,11 +9,13 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.common_endpoints import LIST_TASKS
+from swarmlet.api.queries import LossQuery
 from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import is_move_stalled
 from swarmlet.cli.listing import WATCHING, listing_command, show_table
-from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.losses import Destruction, ForceOption, destroy, print_losses
+from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import (
     ProgressPrinter,
     is_machine_readable,
@@ -98,13 +100,21 @@ def rebalance(
     ] = schema.MOVES_MAX,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
+    yes: YesOption = False,
+    force: ForceOption = False,
 ) -> None:
     """Move tasks to even out the load across nodes.
 
-    Each task stops only after its replacement is ready.
+    Each task stops only after its replacement is ready. Files outside volumes do not move, so they need --force.
     """
     client = connect()
-    reply = client.call(REBALANCE_CLUSTER, body=RebalanceRequest(moves_max=moves), dry_run=dry_run)
+    body = RebalanceRequest(moves_max=moves)
+    if dry_run:
+        reply = client.call(REBALANCE_CLUSTER, body=body, dry_run=True, consent=LossQuery(force=force))
+        print_losses(reply.lost)
+    else:
+        request = Destruction(REBALANCE_CLUSTER, body=body)
+        reply = destroy(client, request, "Move these tasks?", yes=yes, force=force, asks_if_lossless=False)
     if not reply.moves:
         print_result(reply, "the cluster is balanced: nothing to move")
     elif not print_if_machine_readable(reply):

@@ -25,7 +25,7 @@ export const scale = ({ id, desired }: api.ServiceView): Action => ({
 export const restart = ({ id, is_stopped }: api.ServiceView): Action => ({
   ...onService(id),
   label: "Restart",
-  description: "Replace all tasks, following the service's update policy.",
+  description: "Restart all tasks, following the service's update policy.",
   obstacle: is_stopped && STOPPED,
   isDestructive: true,
   build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet restart --rolling ${id}` }),

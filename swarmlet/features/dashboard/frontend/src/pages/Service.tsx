@@ -107,7 +107,7 @@ function Summary({ service }: { service: ServiceView }) {
 function Configuration({ service }: { service: string }) {
   return (
     <Card title="Configuration" actions={<Search label="Filter" />}>
-      <Loaded from={useApi("/v1/services/{service}/config", { service })}>
+      <Loaded from={useApi("/v1/services/{service}/config", { service, mask: 1 })}>
         {({ fields }) => (
           <Table
             rows={Object.entries(fields)}
