@@ -111,7 +111,7 @@ class InstallReply(WriteReply):
     exceptions: list[NeededExceptionView] = Field(default_factory=list)
     settings: list[TemplateSettingView] = Field(default_factory=list)
     notes: list[str] = Field(default_factory=list)
-    """Sentences to show before installing: fixed and empty passwords, published ports, and what was left out."""
+    """Sentences to show before installing: published ports, and what was left out."""
     domain: str
     urls: list[str] = Field(default_factory=list)
     images: dict[str, str] = Field(default_factory=dict)

@@ -223,24 +223,12 @@ def test_an_unknown_generator_is_asked_for(manifest: str) -> None:
     assert list_missing(convert(template)) == ["RANDOMTEXT"]
 
 
-def test_an_unknown_generator_in_a_file_is_stated_as_a_fixed_password() -> None:
+def test_an_unknown_generator_in_a_file_does_not_become_the_password() -> None:
     manifest = '[[config.mounts]]\nfilePath = "a"\ncontent = "password = ${randomText}"'
 
-    assert "the file a" in convert(a_dokploy_template(a_service("volumes: ['../files/a:/a']"), manifest)).notes[0]
+    project = convert(a_dokploy_template(a_service("volumes: ['../files/a:/a']"), manifest))
 
-
-def test_fixed_and_empty_passwords_are_stated() -> None:
-    keys = """
-      command: redis-server --requirepass sesame,
-      environment: ["A_PASSWORD=${A:-admin}", "B_PASSWORD=${B:-}", "URL=postgres://app:sesame@db", SMTP_PASSWORD=$C,
-        "GOOD=postgres://app:$SERVICE_PASSWORD_A@db", GOOD_PASSWORD=$SERVICE_PASSWORD_A, SHOW_PASSWORD=true],
-      volumes: [{type: bind, source: ./a.yml, target: /a.yml, content: "db_password: sesame"}]
-    """
-
-    fixed, empty, *_ = convert(a_coolify_template(a_service(keys))).notes
-
-    assert fixed.endswith(": A_PASSWORD in web, URL in web, the command of web, the file a.yml.")
-    assert empty == "These passwords are empty: B_PASSWORD in web."
+    assert read_files(project) == {"/a": f"password = {project.variables['TEMPLATE_RANDOM_WEB_PASSWORD']}"}
 
 
 def test_a_file_with_a_password_is_completed_only_when_it_is_deployed() -> None:
@@ -306,10 +294,10 @@ def test_the_header_names_origin_commit_and_licence() -> None:
 
 
 @pytest.mark.parametrize("generator", ["timestamp", "randomPort"])
-def test_a_time_or_a_port_as_a_password_is_stated(generator: str) -> None:
+def test_a_time_or_a_port_is_not_taken_as_a_password(generator: str) -> None:
     template = a_dokploy_template(a_service("env_file: .env"), f'[config.env]\nDB_PASSWORD = "${{{generator}}}"')
 
-    assert convert(template).notes[0].endswith("passwords in the template: DB_PASSWORD in web.")
+    assert list_missing(convert(template)) == ["WEB_DB_PASSWORD"]
 
 
 def test_dokploys_domain_generator_is_the_host_of_the_route_that_uses_it() -> None:

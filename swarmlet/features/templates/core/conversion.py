@@ -26,6 +26,7 @@ from swarmlet.features.templates.core.documents import (
     wrap_in_list,
 )
 from swarmlet.features.templates.core.dokploy import Dokploy
+from swarmlet.features.templates.core.published_passwords import PublishedPasswords, Text, TextKind
 from swarmlet.features.templates.core.storage import Mount, Names, Storage, parse_mount
 from swarmlet.features.templates.core.variables import (
     RANDOM_PREFIX,
@@ -35,6 +36,7 @@ from swarmlet.features.templates.core.variables import (
     Variables,
     escape,
     list_references,
+    normalize_name,
     substitute,
 )
 from swarmlet.model.image_reference import ImageReference
@@ -42,6 +44,8 @@ from swarmlet.model.images import is_pushed
 
 COMPOSE_FILE = "compose.yaml"
 SERVICES_MAX = 100
+ARGUMENT_SEPARATOR = "\x1f"
+"""Joins the items of a command. Regular expressions take it for white space."""
 # fmt: off
 COPIED_KEYS = frozenset({
     "cap_add", "cap_drop", "cgroup", "command", "container_name", "cpu_shares", "cpus", "cpuset", "depends_on",
@@ -124,6 +128,7 @@ class _Conversion:
         self._require_plain_volumes()
         services = {name: self._convert_service(name, service) for name, service in self._services.items()}
         urls = self._add_routes(services)
+        password_notes = self._replace_published_passwords(services)
         self._variables.require_known_settings()
 
         sections: Section = {
@@ -144,7 +149,7 @@ class _Conversion:
             urls=urls,
             hosts={route.host for route in self._dialect.routes},
             global_names={f"{stack}_{name}" for name in (*self._storage.volumes, *self._networks, "default")},
-            notes=self._list_password_notes(services) + self._list_conversion_notes(services),
+            notes=password_notes + self._list_conversion_notes(services),
         )
 
     def _convert_service(self, name: str, service: Section) -> Section:
@@ -213,8 +218,9 @@ class _Conversion:
         environment |= read_environment(service, name)
 
         converted: Section = {}
+        program = _name_program(service)
         for key, text in self._dialect.adapt_environment(environment, scripts).items():
-            is_password = passwords.is_own_password(key)
+            is_password = passwords.is_own_password(key, program) or passwords.is_own_token(key, program)
             if text is not None:
                 converted[key] = self._interpolate(text, is_needed=is_password and self._is_unset(text))
             elif (value := self._dialect.look_up(key)) is not None:
@@ -222,7 +228,16 @@ class _Conversion:
             elif is_password and key.isidentifier():
                 converted[key] = self._interpolate(f"${{{key}}}")
             # Any other name without a value is left out, because it would take the value in the user's shell.
+            if is_password and converted.get(key) == "":
+                converted[key] = self._ask_for_empty_password(key, text or "")
         return converted
+
+    def _ask_for_empty_password(self, key: str, text: str) -> str:
+        """Return the reference to the setting that fills an empty password, or "" if the user has left it empty."""
+        names = [name for name in re.findall(r"\$\{?(\w+)", text) if normalize_name(name) in self._variables.settings]
+        if any(map(self._variables.is_given, names)):
+            return ""
+        return self._variables.require(names[0] if names else key)
 
     def _is_unset(self, text: str) -> bool:
         """Return whether a text consists of one variable that the template does not define."""
@@ -348,30 +363,43 @@ class _Conversion:
                     uses[reference].append(f"{key} in {name}")
         return uses
 
-    def _list_password_notes(self, services: dict[str, Section]) -> list[str]:
-        """Return the sentences about passwords that are not random."""
-        guessable_values = self._variables.guessable_values
-        fixed_places = []
-        empty_places = []
+    def _replace_published_passwords(self, services: dict[str, Section]) -> list[str]:
+        """Replace the passwords in variables, commands and files, and return a note on those that need a value."""
+        variables: dict[tuple[str, str], Text] = {}
+        commands: list[Text] = []
+        users_by_config: dict[str, set[str]] = {}
         for name, service in services.items():
-            for key, text in expect_mapping(service.get("environment"), name).items():
-                if passwords.is_fixed_password(key, substitute(str(text), guessable_values)):
-                    fixed_places.append(f"{key} in {name}")
-                elif not text and passwords.is_own_password(key):
-                    empty_places.append(f"{key} in {name}")
-            command = " ".join(list_texts([service.get("entrypoint"), service.get("command")]))
-            if passwords.has_fixed_password(substitute(command, guessable_values)):
-                fixed_places.append(f"the command of {name}")
-        for name, content in self._storage.contents.items():
-            if passwords.has_fixed_password(substitute(content, guessable_values)):
-                fixed_places.append(f"the file {name}")
+            for key, content in expect_mapping(service.get("environment"), name).items():
+                variables[name, key] = Text(TextKind.VARIABLE, key, [name], str(content))
+            commands += [_join_arguments(name, holder[key]) for holder, key in _list_commands(name, service)]
+            for config in wrap_in_list(service.get("configs")):
+                users_by_config.setdefault(str(expect_mapping(config, name)["source"]), set()).add(name)
+        files = [
+            Text(TextKind.FILE, name, users, self._storage.contents[name]) for name, users in users_by_config.items()
+        ]
 
-        notes = []
-        if fixed_places:
-            notes.append(f"Anyone can read or guess these fixed passwords in the template: {', '.join(fixed_places)}.")
-        if empty_places:
-            notes.append(f"These passwords are empty: {', '.join(empty_places)}.")
-        return notes
+        programs = {name: _name_program(service) for name, service in services.items()}
+        public_services = {route.service for route in self._dialect.routes}
+        public_services.update(name for name, service in services.items() if "ports" in service)
+        published = PublishedPasswords(self._variables, programs, public_services)
+        published.replace([*variables.values(), *commands, *files])
+
+        for (name, key), variable in variables.items():
+            expect_mapping(services[name]["environment"], name)[key] = variable.render()
+        remaining_commands = iter(commands)
+        for name, service in services.items():
+            for holder, key in _list_commands(name, service):
+                command = next(remaining_commands)
+                if command.new_values:
+                    is_list = isinstance(holder[key], list)
+                    holder[key] = list(command.render().split(ARGUMENT_SEPARATOR)) if is_list else command.render()
+        for file in files:
+            self._storage.set_content(file.name, file.render())
+
+        settings = [self._variables.settings[name] for name in published.open_settings]
+        examples = [f"{setting.name} ({quote_for_message(substitute(setting.default, {}))})" for setting in settings]
+        cause = "These published values need a certain form, or an image may rely on them, so none is generated"
+        return [f"{cause}: {', '.join(examples)}."] if examples else []
 
     def _list_conversion_notes(self, services: dict[str, Section]) -> list[str]:
         """Return the sentences about the parts of the template that are left out, or may not work."""
@@ -413,3 +441,24 @@ class _Conversion:
 
 def _is_tmpfs(mount: Value) -> bool:
     return isinstance(mount, dict) and mount.get("type") == "tmpfs"
+
+
+def _name_program(service: Section) -> str:
+    """Return the last part of the name of a service's image, such as `postgres`."""
+    image = str(service.get("image")).lower()
+    return re.split("[:@]", image.rpartition("/")[2])[0]
+
+
+def _list_commands(name: str, service: Section) -> list[tuple[Section, str]]:
+    """Return the mapping and the key of each of a service's commands."""
+    healthcheck = expect_mapping(service.get("healthcheck"), f"{name}.healthcheck")
+    places = [(service, "entrypoint"), (service, "command"), (healthcheck, "test")]
+    return [(holder, key) for holder, key in places if holder.get(key)]
+
+
+def _join_arguments(service: str, command: Value) -> Text:
+    """Return a command as one text, since an option and its password may be two items of a list."""
+    arguments = [expect_text(item, f"a command of {service}") for item in wrap_in_list(command)]
+    if any(ARGUMENT_SEPARATOR in argument for argument in arguments):
+        raise TemplateRefused(f"a command of {service} has a control character")
+    return Text(TextKind.COMMAND, "", [service], ARGUMENT_SEPARATOR.join(arguments))

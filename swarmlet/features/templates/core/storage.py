@@ -110,19 +110,24 @@ class Storage:
         return list(volumes.values()), list(configs.values())
 
     def mount_config(self, key: str, label: str, content: str, target: str) -> Section:
-        """Declare a config, and return the item that mounts it. One with stored values stays in the Compose file."""
+        """Declare a config, and return the item that mounts it."""
         self._count_mount()
         name = self._config_names.assign(key, label)
-        self.contents[name] = content
-        if list_references(content):
-            self.configs[name] = {"content": content}
-        else:
-            self.files[f"{FILES_FOLDER}/{name}"] = substitute(content, {})
-            self.configs[name] = {"file": f"./{FILES_FOLDER}/{name}"}
+        self.set_content(name, content)
         item: Section = {"source": name, "target": escape(target)}
         if content.startswith("#!"):
             item["mode"] = Unquoted("0555")
         return item
+
+    def set_content(self, name: str, content: str) -> None:
+        """Set the Compose text of a config. One with stored values stays in the Compose file."""
+        self.contents[name] = content
+        if list_references(content):
+            self.files.pop(f"{FILES_FOLDER}/{name}", None)
+            self.configs[name] = {"content": content}
+        else:
+            self.files[f"{FILES_FOLDER}/{name}"] = substitute(content, {})
+            self.configs[name] = {"file": f"./{FILES_FOLDER}/{name}"}
 
     def _is_relative(self, mount: Mount) -> bool:
         if mount.source.startswith("/"):

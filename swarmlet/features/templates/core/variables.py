@@ -115,12 +115,24 @@ class Variables:
         stored = self.installation.stored.get(VALUE_PREFIX + name)
         value = self._given.get(name, stored)
         if value is None:
-            return default
+            is_empty_password = default == "" and is_own_password(name)
+            return self._mark_missing(name) if is_empty_password else default
         if stored not in (None, value):
             remedy = f"omit it, or run 'swarmlet env set --stack {self.installation.stack} {VALUE_PREFIX}{name}'"
             raise TemplateRefused(f"the stack has another value for {name}, on which its data may depend: {remedy}")
         self.values[VALUE_PREFIX + name] = value
         return f"${{{VALUE_PREFIX}{name}:?}}" if value else ""
+
+    def require(self, label: str, default: str = "") -> str:
+        """Make a variable a setting that needs a value, and return its reference, or "" if it is given as empty."""
+        given = self.offer(label, None)
+        setting = self.settings[normalize_name(label)]
+        setting.default = setting.default or default
+        return self._mark_missing(setting.name) if given is None else given
+
+    def is_given(self, label: str) -> bool:
+        """Return whether the user has given a value for a setting, even an empty one."""
+        return VALUE_PREFIX + normalize_name(label) in self.values
 
     def offer_unless_derived(self, label: str, default: str | None) -> str | None:
         """Make a variable a setting, unless it has a stored value with which other variables must agree."""
@@ -172,19 +184,20 @@ class Variables:
             case "-" if not is_set:
                 default = self._render(reference.operand, lookup, is_needed)
                 setting.default = setting.default or default
-                return default
+                return self.require(name) if not default and is_own_password(name) else default
+            case "-":
+                # Other places may repeat a literal default, and must then get the given value too.
+                if all(isinstance(part, str) for part in reference.operand):
+                    setting.default = setting.default or self._render(reference.operand, lookup, is_needed)
+                is_missing = False
             case "?":
                 is_missing = not is_set
-            case "":
-                is_missing = (is_needed and not value) or (value is None and is_own_password(name))
             case _:
-                is_missing = False
+                is_missing = (is_needed and not value) or (value is None and is_own_password(name))
 
-        if not is_missing:
-            return value or ""
-        given = self.offer(name, None)
-        if given is not None:
-            return given  # which the user may have chosen to leave empty
+        return self.require(name) if is_missing else value or ""
+
+    def _mark_missing(self, name: str) -> str:
         self.settings[name].is_missing = True
         return f"${{{VALUE_PREFIX}{name}:?}}"
 
