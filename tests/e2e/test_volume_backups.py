@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tarfile
 from base64 import urlsafe_b64decode
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -18,11 +19,14 @@ from lab.cluster import cluster, eventually
 from swarmlet.errors import SwarmletError
 from swarmlet.features.backups import upkeep
 from swarmlet.features.backups.calls import GRANT_RPC, GrantRequest
+from swarmlet.features.backups.core import space
 from swarmlet.features.backups.core.access import derive_password, volume_path
 from swarmlet.features.backups.repositories import RECORD_TAG
 from swarmlet.features.volumes.calls import VolumeCalls
+from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.features.volumes.core import requests
 from swarmlet.features.volumes.core.cluster import is_lost
+from swarmlet.features.volumes.protection import schedules
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.model.backups import REPOSITORIES_DIR, Backup, BackupPolicy, VolumeBackups
 from swarmlet.model.volumes import CopyRole, RestoreSource, RestoreSourceKind, VolumeOptions
@@ -103,6 +107,59 @@ async def test_backups_on_nodes_stay_usable_when_their_repository_moves_to_a_buc
             (trio.data(0) / "rows").write_bytes(b"tuesday")
             assert "is not saved" not in await cli(trio, "backup", "--volume", NAME)
             assert await restore_rows(trio, on_node.id, primary=0) == b"monday"
+
+
+@pytest.mark.full
+async def test_automatic_backups_stay_within_their_share_and_make_way_for_a_chosen_destination(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_bytes = 10 << 20
+    monkeypatch.setattr(space, "DISK_SHARE", share_bytes / shutil.disk_usage(tmp_path).total)
+    monkeypatch.setattr(schedules, "INTERIM_INTERVAL_S", 1.0)
+    monkeypatch.setattr(schedules, "BUSY_SHARE_MAX", 1000.0)
+    compose = tmp_path / "compose.yaml"
+    compose.write_text(
+        "{services: {db: {image: swarmlet-demo:latest, scale: 0, volumes: [data:/data]}}, volumes: {data: {}}}"
+    )
+    contents = {}
+
+    def measure_stored_bytes() -> int:
+        directory = trio.agents[1].context.get(VolumesComponent).store.directory / REPOSITORIES_DIR
+        return sum(file.stat().st_size for file in directory.glob("*/volumes/*/*/data/*/*"))
+
+    async def wait_for(condition: Callable[[], object]) -> None:
+        async with asyncio.timeout(600):
+            while not condition():  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+    async with three_agents(tmp_path) as trio:
+        await import_rows(trio, b"monday")
+        await cli(trio, "deploy", STACK, "-f", str(compose))
+        await wait_for(lambda: NAME in records_of(trio.inputs.state) and record_of(trio).backups)
+        for _ in range(6):
+            rows = os.urandom(2 << 20)
+            (tmp_path / "rows").write_bytes(rows)
+            (tmp_path / "rows").replace(trio.data(0) / "rows")
+            written_at = trio.inputs.now
+            await wait_for(lambda: record_of(trio).backups[-1].created_at > written_at + 1)  # noqa: B023
+            contents[record_of(trio).backups[-1].id] = rows
+            assert measure_stored_bytes() <= share_bytes and not record_of(trio).error
+        first_id, *_, last_id = contents
+        assert record_of(trio).find(first_id) is None
+
+        (trio.data(0) / "large").write_bytes(os.urandom(2 * share_bytes))
+        await wait_for(lambda: record_of(trio).error)
+        assert "no more room for automatic backups" in record_of(trio).error
+        assert measure_stored_bytes() < share_bytes - (2 << 20), "the incomplete backup is deleted"
+
+        (tmp_path / "disk").mkdir()
+        (tmp_path / "password").write_text("p" * 32)
+        await cli(
+            trio, "backup", "repository", "set", "default", f"{tmp_path}/disk", f"--password-file={tmp_path}/password"
+        )
+        newest = [backup for backup in record_of(trio).backups if backup.repository == "automatic"][-1]
+        await wait_for(lambda: record_of(trio).backups[-1].repository == "default")
+        assert await restore_rows(trio, newest.id, primary=0) == contents[last_id]
 
 
 def record_of(trio: Trio) -> VolumeBackups:

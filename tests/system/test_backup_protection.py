@@ -116,6 +116,19 @@ def test_loading_a_dump_follows_no_link_in_a_host_path(shop: Stack) -> None:
     assert "/srv/shop/conf is a symbolic link" in output(restored)
 
 
+def test_a_backup_of_files_says_when_it_lacks_unlogged_tables(shop: Stack) -> None:
+    web = IDLE | {"volumes": ["uploads:/uploads"]}
+    shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}, "web": web}, data={}, uploads={})
+    wait_for_first_backup(shop)
+    shop.shell("db", "psql -U postgres -c 'CREATE UNLOGGED TABLE carts (id serial PRIMARY KEY, items text)'")
+    assert "unlogged" not in output(shop.cli("backup", "shop"))
+
+    shop.shell("db", "psql -U postgres -c 'INSERT INTO carts DEFAULT VALUES'")
+
+    assert "do not include the unlogged tables in shop_data" in output(shop.cli("backup", "shop"))
+    assert "unlogged tables in shop_data" in shop.cli("status").stdout
+
+
 def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:
     shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}}, data={})
     wait_for_first_backup(shop)

@@ -6,6 +6,7 @@ import threading
 import time
 from collections import OrderedDict
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
@@ -24,11 +25,26 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 MEASUREMENT_AGE_MAX_S = 60.0
 TRACKED_PATHS_MAX = 1024
 DEMAND_FACTOR = 2
-"""A refused backup is assumed to need this many times the bytes that it had written."""
+"""The margin with which the next backup's size is estimated from earlier ones."""
 
 
 class ShareExhausted(BackupFailed):
     """A node has refused data, because the backups have used up their share of its disk."""
+
+
+@dataclass
+class _Uploads:
+    """What the last two runs have sent to one restic repository."""
+
+    run_id: str = ""
+    sent_bytes: int = 0
+    earlier_bytes: int = 0
+    was_refused: bool = False
+
+    @property
+    def demand_bytes(self) -> int:
+        """The room that the next run probably needs. One large backup, such as the first, predicts nothing."""
+        return DEMAND_FACTOR * (self.sent_bytes if self.was_refused else min(self.sent_bytes, self.earlier_bytes))
 
 
 class DiskShare:
@@ -38,9 +54,7 @@ class DiskShare:
         self._lock = threading.Lock()
         self._used_bytes = 0
         self._measured_at = -inf
-        self._written = OrderedDict[str, tuple[str, int]]()
-        """By restic repository, the last run that has written to it and the bytes that it has sent."""
-        self._demands = dict[str, int]()
+        self._uploads = OrderedDict[str, _Uploads]()
 
     def measure(self, directory: Path) -> NodeSpace:
         """Return the present size of the repository in a directory, and the state of its disk."""
@@ -51,20 +65,20 @@ class DiskShare:
     def admit(self, directory: Path, path: str, run_id: str, size_bytes: int) -> None:
         """Count the bytes that a run is about to write to a restic repository. Raises `ShareExhausted`."""
         with self._lock:
-            last_run_id, written_bytes = self._written.pop(path, ("", 0))
-            if run_id != last_run_id:
-                written_bytes = 0
-                self._demands.pop(path, None)
+            uploads = self._uploads.pop(path, _Uploads())
+            if uploads.run_id != run_id:
+                uploads = _Uploads(run_id, earlier_bytes=uploads.sent_bytes)
                 self._measured_at = -inf  # deletions are not counted, so each run begins with a measurement
-            self._written[path] = run_id, written_bytes
-            if len(self._written) > TRACKED_PATHS_MAX:
-                oldest_path, _ = self._written.popitem(last=False)
-                self._demands.pop(oldest_path, None)
+            self._uploads[path] = uploads
+            if len(self._uploads) > TRACKED_PATHS_MAX:
+                self._uploads.popitem(last=False)
 
-            if self._describe(directory).room_bytes < size_bytes:
-                self._demands[path] = DEMAND_FACTOR * (written_bytes + size_bytes)
+            # restic repeats a refused upload, which must be counted only once.
+            if not uploads.was_refused:
+                uploads.sent_bytes += size_bytes
+                uploads.was_refused = self._describe(directory).room_bytes < size_bytes
+            if uploads.was_refused:
                 raise ShareExhausted("its disk has no more room for automatic backups: set a destination for them")
-            self._written[path] = run_id, written_bytes + size_bytes
             self._used_bytes += size_bytes
 
     def _describe(self, directory: Path) -> NodeSpace:
@@ -74,7 +88,8 @@ class DiskShare:
         nearest_existing = next(path for path in (directory, *directory.parents) if strict_paths.exists(path))
         disk = shutil.disk_usage(nearest_existing)
         has_restic = shutil.which("restic") is not None
-        return NodeSpace(self._used_bytes, disk.free, disk.total, has_restic, dict(self._demands))
+        demands = {path: uploads.demand_bytes for path, uploads in self._uploads.items()}
+        return NodeSpace(self._used_bytes, disk.free, disk.total, has_restic, demands)
 
 
 class SpaceSurvey:

@@ -167,6 +167,8 @@ class RepositoryView(ApiModel):
     is_password_exported: bool
     is_read_only: bool
     """Another cluster may use it, so this one only restores from it until it takes over."""
+    is_automatic: bool = False
+    """The cluster has created it on its nodes, where it gets a share of each disk."""
     state_saved_at: float
     """When the cluster state was last saved in it; 0 if never."""
     state_changed_at: float

@@ -189,7 +189,10 @@ def _list_volume_settings(spec: ServiceSpec, mount: Mount, *, is_deploy: bool) -
     if is_deploy and mount.kind is MountKind.VOLUME and mount.source:
         yield "external", mount.is_external
         yield "driver_opts", mount.driver_options
-        yield "x-swarmlet", spec.volume_options.get(mount.source, VolumeOptions())
+        options = spec.volume_options.get(mount.source, VolumeOptions())
+        # A service that an earlier release has stored lacks `is_hourly`, although its file says the same.
+        backup = options.backup and options.backup.model_copy(update={"is_hourly": False})
+        yield "x-swarmlet", options.model_copy(update={"backup": backup})
 
 
 def check_volume_leases(review: AdmissionReview) -> Iterator[AdmissionRefusal]:

@@ -10,6 +10,7 @@ from swarmlet.features.backups.core.saved_states import find_save_time
 from swarmlet.features.backups.core.space import NodeSpace, Spaces
 from swarmlet.features.backups.disk_share import DiskShare, ShareExhausted
 from swarmlet.features.volumes.core.retained import describe_retained_data
+from swarmlet.features.volumes.protection.losses import list_retained_losses
 from swarmlet.features.volumes.protection.problems import describe_problems
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.features.volumes.storage.helper.manifest import compute_manifest
@@ -69,6 +70,8 @@ def remove_nodes(sim: Simulation, *nodes: NodeId) -> None:
     for node in nodes:
         sim.commit(sim.state.nodes[node].build_delete())
         del sim.hosts[node]
+        if identity := sim.state.identities.get(node):
+            sim.commit(identity.build_update(is_removed=True))
 
 
 def admit(sim: Simulation, roles: dict[NodeId, NodeRole]) -> None:
@@ -248,6 +251,17 @@ def test_a_node_refuses_data_beyond_the_share(tmp_path: Path) -> None:
     assert share.measure(tmp_path).demands == {"volumes/shop/data": 2000}
 
 
+def test_a_node_expects_changes_only_after_two_backups_have_had_them(tmp_path: Path) -> None:
+    share = DiskShare()
+    demands = []
+
+    for run, size_bytes in enumerate((5000, 10, 300, 400)):
+        share.admit(tmp_path, "volumes/shop/data", str(run), size_bytes)
+        demands += share.measure(tmp_path).demands.values()
+
+    assert demands == [0, 20, 20, 600]
+
+
 def test_automatic_backups_hold_a_node_only_with_a_volume_s_last_copy() -> None:
     sim = automatic_cluster()
     admit(sim, dict.fromkeys(sim.hosts, NodeRole.VOTER))
@@ -259,6 +273,20 @@ def test_automatic_backups_hold_a_node_only_with_a_volume_s_last_copy() -> None:
     remove_nodes(sim, first)
 
     assert describe_retained_data(sim.state, sim.observed)[second] == [f"backups of volume {DATA}"]
+    assert [loss.is_only_copy for loss in list_retained_losses(sim.inputs, second)] == [True]
+
+
+def test_removing_a_node_with_the_last_copy_of_older_automatic_backups_needs_no_force() -> None:
+    sim = automatic_cluster()
+    admit(sim, dict.fromkeys(sim.hosts, NodeRole.VOTER))
+    back_up(sim, 1)
+    first, second = record(sim).backups[-1].nodes
+    remove_nodes(sim, first)
+
+    back_up(sim, 1)
+
+    assert second not in describe_retained_data(sim.state, sim.observed)
+    assert [loss.is_only_copy for loss in list_retained_losses(sim.inputs, second)] == [False]
 
 
 def test_a_cluster_that_has_shrunk_to_one_node_says_so_without_an_alert() -> None:

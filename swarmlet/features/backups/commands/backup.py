@@ -398,6 +398,7 @@ def list_repositories() -> None:
         connect().call(LIST_REPOSITORIES),
         "name url access=is_read_only password=is_password_exported saved=state_saved_at problem=state_error",
         empty="no repository yet: add one with 'swarmlet backup repository set default URL'",
+        url=lambda view: f"{view.url} (automatic)" if view.is_automatic else view.url,
         access=lambda view: "READ-ONLY" if view.is_read_only else "read-write",
         password=lambda view: "exported" if view.is_password_exported else "NOT EXPORTED",
         saved=_describe_saved_state,

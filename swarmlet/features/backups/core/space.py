@@ -35,7 +35,7 @@ DISK_SHARE = 0.2
 FREE_SHARE_MIN = 0.1
 """The fraction of a disk that these backups leave free."""
 HEADROOM_SHARE = 0.02
-"""The fraction of the share that is assumed for the changes since a stack's last backup."""
+"""The fraction of the share that must be left for a backup to begin."""
 THINNED_SHARE = 0.25
 """The fraction of a node's expendable sets that are deleted before it is measured again."""
 
@@ -48,7 +48,7 @@ class NodeSpace(Struct, frozen=True):
     capacity_bytes: int
     has_restic: bool = True
     demands: dict[str, int] = {}
-    """By restic repository, an estimate of the bytes that the last backup which the node refused would have added."""
+    """By restic repository, an estimate of the bytes that the next backup adds."""
 
     @property
     def share_bytes(self) -> int:
@@ -128,13 +128,13 @@ def build_thinning(state: ClusterState, node: NodeId, now: float) -> Transaction
 def _estimate_growth(
     inputs: ReconcileInput, volumes: Sequence[Volume], node: NodeId, space: NodeSpace
 ) -> tuple[int, int]:
-    """Return the size of the volumes that a node has no backup of, and what it asks for after refusing a backup."""
+    """Return the size of the volumes that a node has no backup of, and the node's estimate of the changes."""
     new_bytes = 0
     demanded_bytes = 0
     for volume in volumes:
         record = record_of(inputs.state, volume)
         backups = record.backups_of(volume.id) if record else []
-        if record and (record.error or record.copy_error):
+        if record:
             demanded_bytes += space.demands.get(volume_path(record), 0)
         if any(node in backup.copies for backup in backups):
             continue

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 
 from swarmlet.features.volumes.core.cluster import is_available, is_data_lost, is_missing, node_name
+from swarmlet.features.volumes.core.retained import is_expendable_copy
 from swarmlet.features.volumes.protection.records import record_of, records_of
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
 from swarmlet.model.ids import NodeId, StackName
@@ -149,16 +150,18 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
     for _, stored_record in sorted(records_of(state).items()):
         record = stored_record.value
         last_copy_ids = []
+        is_needed = False
         for backup in record.backups:
             # The holder `NO_NODE` is a server outside the cluster.
             other_holders = [other for other in backup.copies if other != node and (not other or state.role_of(other))]
             if node in backup.copies and not other_holders:
                 last_copy_ids.append(backup.id)
+                is_needed = is_needed or not is_expendable_copy(state, record, backup, node)
         if last_copy_ids:
             ids = format_name_list(last_copy_ids)
             text = f"The cluster loses the backups of {record.volume_name} that only {name} has: {ids}."
             subject = f"backups of {record.volume_name}"
-            yield Loss(kind=LossKind.BACKUP, subject=subject, text=text, is_only_copy=True)
+            yield Loss(kind=LossKind.BACKUP, subject=subject, text=text, is_only_copy=is_needed)
 
 
 def _describe_backup(state: ClusterState, volume: Volume) -> str:

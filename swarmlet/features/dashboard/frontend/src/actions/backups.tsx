@@ -40,8 +40,8 @@ const setDestination = (): Action => ({
   confirmLabel: "Set the destination",
   target: "",
   description:
-    "Backups need a destination. Once it is set, every stack with data and the cluster state are backed up at once, " +
-    "and then daily. Its credentials are tried first, and stored encrypted.",
+    "Once a destination is set, every stack with data and the cluster state are backed up there at once, " +
+    "and then hourly. Its credentials are tried first, and stored encrypted.",
   permission: "administer",
   fields: [
     { label: "Kind", initial: "s3", options: listDestinationKinds(status.value.data?.nodes_total ?? 1) },
@@ -111,18 +111,21 @@ function NewPassword() {
   return <Loaded from={reply}>{({ password }) => <Password text={password} />}</Loaded>;
 }
 
-/** Return whether the cluster is known to lack the default repository, and the user may set it. */
-function useMissingDestination(): boolean {
+/** Return the default repository: null if the cluster lacks it, and undefined unless the user may set it. */
+function useDefaultRepository(): api.RepositoryView | null | undefined {
   const { data } = useApi(can("administer") && "/v1/backup-repositories");
-  return !!data && !data.items.some(({ name }) => name === DEFAULT_REPOSITORY);
+  return data && (data.items.find(({ name }) => name === DEFAULT_REPOSITORY) ?? null);
 }
 
-/** The button that sets the destination, while there is none. */
-export const DestinationButton = () => (useMissingDestination() ? <ActionButton action={setDestination()} /> : null);
+/** The button that sets the destination, while nobody has chosen one. */
+export function DestinationButton() {
+  const repository = useDefaultRepository();
+  return repository === null || repository?.is_automatic ? <ActionButton action={setDestination()} /> : null;
+}
 
 /** The button that backs up a stack, or one unmounted volume. It asks for a destination first if that is needed. */
 export function BackUpButton({ view, volume }: { view?: api.StackBackupsView; volume?: string }) {
-  const isMissing = useMissingDestination();
+  const isMissing = useDefaultRepository() === null;
   if (!view || (!volume && !view.volumes.length)) return null;
   if (isMissing && view.repository === DEFAULT_REPOSITORY)
     return <ActionButton action={{ ...setDestination(), label: "Back up", title: "Set a backup destination" }} />;

@@ -59,7 +59,11 @@ function Repositories() {
             empty="Nothing is backed up, because there is no destination."
             columns={[
               { title: "Repository", value: ({ name, is_read_only }) => name + (is_read_only ? " (read-only)" : "") },
-              { title: "Location", value: (repository) => repository.url, wraps: true },
+              {
+                title: "Location",
+                value: ({ url, is_automatic }) => url + (is_automatic ? " (automatic)" : ""),
+                wraps: true,
+              },
               {
                 title: "Cluster state saved",
                 cell: ({ state_saved_at: at, state_error }) => state_error || (at ? <Time at={at} /> : "never"),
