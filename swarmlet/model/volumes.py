@@ -341,6 +341,8 @@ class CopyReport(FrozenModel):
 
     While replication works, this Unix time is refreshed only every third of `max_lag_s`.
     """
+    sync_sequence: int = Field(default=0, ge=0, lt=2**63)
+    """The number of that snapshot, by which replicas are compared; 0 if unknown."""
     have_writers_started: bool = False
     """For the primary of a volume that is not initialized yet: its writers have become ready."""
     snapshots: tuple[SnapshotInfo, ...] = ()

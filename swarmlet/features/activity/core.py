@@ -251,7 +251,8 @@ def _derive_backups(state: ClusterState) -> Iterator[Activity]:
         events: list[_BackupEvent] = []
         if record.error:
             events.append(_BackupEvent("attempt", record.finished_at, f"a backup of {name} has failed", record.error))
-        if record.backups:
+        # An entry for each hourly backup would crowd out the others.
+        if record.backups and (record.backups[-1].warning or not record.backups[-1].is_interim):
             newest = record.backups[-1]
             text = f"{name} was backed up to {newest.repository} ({format_size(newest.size_bytes)})"
             events.append(_BackupEvent("backup", newest.created_at, text, newest.warning))

@@ -83,6 +83,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "BackupRequest.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "BackupRun.is_interim": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "BackupRun.is_unasked": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
+    "CopyReport.sync_sequence": VersionedFeature(2, "the order of replicas", instead=DowngradeAction.DEFAULT),
     "Manifest.unlogged_table_count": VersionedFeature(2, "unlogged tables", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.duration_s": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.obstacle": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),

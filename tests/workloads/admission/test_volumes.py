@@ -5,6 +5,7 @@ import pytest
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.features.volumes.core.requests import build_cancel, build_create
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, withhold_no_stack
+from swarmlet.model.backups import BackupPolicy
 from swarmlet.model.identity import NodeIdentity
 from swarmlet.model.ids import NodeId, ServiceId, StackName, VolumeId
 from swarmlet.model.spec import StackSpec
@@ -393,3 +394,20 @@ def test_a_lease_is_warned_about_if_one_failure_can_end_the_quorum(
         assert cluster.commit(build_write(NodeIdentity(node=NodeId(name), name=name, role=role, keys=keys), None))
 
     assert any("does not survive the loss of a voter" in warning for warning in warnings_of(cluster, spec)) == is_warned
+
+
+def test_a_backup_key_without_a_schedule_keeps_the_tasks_that_an_earlier_release_has_started() -> None:
+    def build_stack(backup: str) -> StackSpec:
+        return a_stack(MOUNT, data=f"{{x-swarmlet: {{backup: {backup}}}}}", other="volumes: ['data:/data:ro']")
+
+    # An earlier release stored the same for both.
+    stored, unchanged = build_stack("{schedule: '@daily'}"), build_stack("{}")
+    cluster = running(stored)
+    tasks = cluster.tasks(DB)
+
+    cluster.deploy(stored.model_copy(update={"services": stored.services | {"db": unchanged.services["db"]}}))
+    cluster.deploy(unchanged)
+    cluster.settle()
+
+    assert tasks and cluster.tasks(DB) == tasks
+    assert cluster.state.volumes["shop_data"].value.options.backup == BackupPolicy(is_hourly=True)

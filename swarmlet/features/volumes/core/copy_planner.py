@@ -119,7 +119,7 @@ class CopyPlanner:
         self._measured_failover_id = ""
         """The failover for which `_replica_age_s` was measured."""
         self._replica_age_s: float | None = None
-        self._reported_synced_at = 0.0
+        self._reported_sync: SyncSnapshot | None = None
 
     def plan(self, facts: CopyFacts) -> Action | None:
         """Return the next action on the copy, or None if it needs none. `due_at` says when to start the action."""
@@ -231,7 +231,8 @@ class CopyPlanner:
 
         if role is CopyRole.REPLICA and (promotable := facts.promotable):
             # A replica reports the epoch of the snapshot that a failover would promote, instead of the copy's own.
-            fields |= {"epoch": promotable.epoch, "synced_at": self._throttle_synced_at(assignment, promotable)}
+            reported = self._throttle_sync(assignment, promotable)
+            fields |= {"epoch": promotable.epoch, "synced_at": reported.created_at, "sync_sequence": reported.sequence}
         elif role is CopyRole.REPLICA:
             # The replica has no snapshot in common with the rest of its group, so it cannot be promoted.
             role = CopyRole.STALE
@@ -330,17 +331,18 @@ class CopyPlanner:
             self._replica_age_s = age_s
         return self._replica_age_s
 
-    def _throttle_synced_at(self, assignment: Assignment, snapshot: SyncSnapshot) -> float:
-        """Return the snapshot time to report.
+    def _throttle_sync(self, assignment: Assignment, snapshot: SyncSnapshot) -> SyncSnapshot:
+        """Return the snapshot whose time and number to report.
 
         Every change of a report is gossiped to every node. While replication works, the time therefore advances only in
         steps of a third of the allowed lag.
         """
         is_replication_steady = assignment.is_primary_active and not assignment.operation and not self._failure_count
         min_change_s = assignment.volume.options.max_lag_s / 3 if assignment.volume and is_replication_steady else 0.0
-        if abs(snapshot.created_at - self._reported_synced_at) >= min_change_s:
-            self._reported_synced_at = snapshot.created_at
-        return self._reported_synced_at
+        reported = self._reported_sync
+        if reported is None or abs(snapshot.created_at - reported.created_at) >= min_change_s:
+            self._reported_sync = reported = snapshot
+        return reported
 
 
 def find_replicated_group(assignment: Assignment) -> list[Volume]:

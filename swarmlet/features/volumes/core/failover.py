@@ -122,7 +122,7 @@ def _start_failover(
     if not suitable:
         return f"its services cannot run on {node_name(state, untried[0])}, which {refusals[untried[0]]}"
 
-    target = max(suitable, key=lambda node: _synced_at(inputs, node, volumes))
+    target = max(suitable, key=lambda node: _rank_replicas(inputs, node, volumes))
     reason = f"{node_name(state, first.node)} was lost"
     started = start_operation(
         state, OperationKind.FAILOVER, volumes, inputs.now, target=target, step=OperationStep.STOPPING, reason=reason
@@ -140,10 +140,10 @@ def _find_attempts(inputs: ReconcileInput, volume: Volume) -> list[VolumeOperati
     return [failure for failure in failures if state.volume_operations[failure.id].created > outage_revision]
 
 
-def _synced_at(inputs: ReconcileInput, node: NodeId, volumes: Sequence[Volume]) -> float:
-    """Return the time of a node's oldest replica of the volumes. All these times are from the primary's clock."""
-    times = []
-    for volume in volumes:
-        if report := live_report(inputs, node, volume):
-            times.append(report.synced_at)
-    return min(times)
+def _rank_replicas(inputs: ReconcileInput, node: NodeId, volumes: Sequence[Volume]) -> tuple[int, float]:
+    """Return a key that is highest for the node with the newest replicas of the volumes.
+
+    The primary's clock may have been set back, so its times decide only among nodes that report no numbers.
+    """
+    reports = [report for volume in volumes if (report := live_report(inputs, node, volume))]
+    return sum(report.sync_sequence for report in reports), min(report.synced_at for report in reports)

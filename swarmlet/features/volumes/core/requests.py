@@ -364,10 +364,10 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     group = placement_group(state, volume)
     refusals = find_refusals(inputs, group)
 
-    def rank(candidate: NodeId) -> tuple[int, bool, float, bool]:
+    def rank(candidate: NodeId) -> tuple[int, bool, int, float, bool]:
         """Prefer the latest epoch, then a former primary's data, then the newest replica, then room for the tasks."""
         report = promotable_copies[candidate]
-        return report.epoch, report.has_data, report.synced_at, not refusals[candidate]
+        return report.epoch, report.has_data, report.sync_sequence, report.synced_at, not refusals[candidate]
 
     target = node or max(sorted(promotable_copies), key=rank)
 

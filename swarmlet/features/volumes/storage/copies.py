@@ -28,6 +28,8 @@ class SyncSnapshot:
     epoch: int
     created_at: float
     """By the primary's clock."""
+    sequence: int = 0
+    """Counts the primary's snapshots of the volume, so it orders them even if that clock was set back."""
 
 
 @dataclass(frozen=True)

@@ -759,7 +759,9 @@ def _describe(marker: Marker) -> Copy:
         epoch=marker.epoch,
         volume_class=VolumeClass.BTRFS if is_btrfs else VolumeClass.LOCAL,
         has_data=marker.find(TreeKind.DATA) is not None,
-        sync_snapshots=tuple(SyncSnapshot(tree.name, tree.epoch, tree.created_at) for tree in marker.sync_snapshots),
+        sync_snapshots=tuple(
+            SyncSnapshot(tree.name, tree.epoch, tree.created_at, tree.sequence) for tree in marker.sync_snapshots
+        ),
         snapshots=tuple(snapshots),
         partial_snapshots=tuple(partial_snapshots),
         incoming=Incoming(incoming.name, incoming.epoch, incoming.is_complete) if incoming else None,

@@ -3,8 +3,9 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
-from swarmlet.features.volumes.core import progress, requests
+from swarmlet.features.volumes.core import failover, progress, requests
 from swarmlet.features.volumes.core.assignments import may_fetch_data
 from swarmlet.features.volumes.core.health import FaultKind, find_faults
 from swarmlet.features.volumes.core.maintenance import FINISHED_KEPT_S, MOVES_MAX, REBUILD_AFTER_S
@@ -451,3 +452,25 @@ def test_an_exception_about_one_operation_leaves_the_others_running(monkeypatch:
     progress.advance_operations(sim.inputs, decisions)
 
     assert (list(decisions.faults), decisions.transactions) == ([f"operation {decided[0]}"], [step])
+
+
+def test_the_newest_replica_is_chosen_although_the_primary_s_clock_was_set_back() -> None:
+    sim = cluster_with(3)
+    sim.step(20)
+    older, newer = sorted(sim.volume().replica_nodes)
+    nodes = dict(sim.observed.nodes)
+    for node, sequence, time in ((older, 7, sim.now), (newer, 8, sim.now - 3600)):
+        report = nodes[node].volumes[ID].model_copy(update={"sync_sequence": sequence, "synced_at": time})
+        nodes[node] = replace(nodes[node], volumes={ID: report})
+    missing = nodes[A].volumes[ID].model_copy(update={"role": CopyRole.MISSING, "has_data": False})
+    nodes[A] = replace(nodes[A], volumes={ID: missing})
+    inputs = replace(sim.inputs, observed=replace(sim.observed, nodes=nodes))
+    decisions = progress.Decisions()
+
+    failover.start_failovers(inputs, decisions)
+
+    (automatic,) = decisions.transactions
+    started = sim.state.after(automatic)
+    operation = started.operation_of(started.volumes[DATA].value)
+    assert operation is not None and operation.target == newer
+    assert requests.build_promote(inputs, DATA).operation.target == newer
