@@ -168,7 +168,7 @@ def test_error_is_one_line(shop: Shop, command: str) -> None:
 
 
 @pytest.mark.cluster
-def test_deploy_updates_rows_in_place_and_removes_a_stateless_service_without_asking(shop: Shop) -> None:
+def test_deploy_updates_rows_in_place_and_asks_before_it_removes_a_service(shop: Shop) -> None:
     def deployed() -> set[str]:
         return {service["name"] for service in shop.agent.get("/v1/stacks/shop")["services"]}
 
@@ -183,6 +183,9 @@ def test_deploy_updates_rows_in_place_and_removes_a_stateless_service_without_as
     assert port == "  web: port 127.0.0.1:8080->8080, only from the nodes themselves"
     assert "DNS records" in records and "the cluster's own CA" in certificate
 
-    screen, status = shop.show("deploy")
-    assert status == 0 and "removed: shop.spare" in screen and "[y/N]" not in screen, screen
+    with shop.open_terminal("deploy") as terminal:
+        terminal.expect(r"(?s)removes-services:spare.*\[y/N\]")
+        terminal.type("y\n")
+        screen = terminal.read_to_end()
+        assert terminal.process.returncode == 0 and "removed: shop.spare" in screen, screen
     assert deployed() == {"web", "report"}

@@ -362,11 +362,21 @@ class Cluster:
     def deploy(
         self, stack: str, compose: str, agent: Agent | None = None, *, accepted_risks: Sequence[str] = ()
     ) -> dict[str, Any]:
-        """Deploy a stack without waiting for it. Raises `DeploymentHeld` for any risk that is not accepted."""
+        """Deploy a stack without waiting for it, and approve the removal of services that the file lacks.
+
+        Raises `DeploymentHeld` for any other risk that is not accepted.
+        """
+        agent = agent or self.alive()[0]
         request = {"compose": compose, "variables": {}, "files": {}, "accepted_risks": list(accepted_risks)}
-        reply: dict[str, Any] = (agent or self.alive()[0]).request("PUT", f"/v1/stacks/{stack}", request)
-        if reply["status"] == "held":
+        reply: dict[str, Any] = agent.request("PUT", f"/v1/stacks/{stack}", request)
+        if reply["status"] != "held":
+            return reply
+        open_risks = [risk for risk in reply["risks"] if not risk["approved_by"]]
+        if {risk["kind"] for risk in open_risks} != {"removes-services"}:
             raise DeploymentHeld(f"deployment {reply['deployment']} of {stack} is held: {reply['risks']}")
+        path = f"/v1/stacks/{stack}/deployments/{reply['deployment']}"
+        agent.request("POST", f"{path}/approvals", {"risks": [risk["id"] for risk in open_risks]})
+        eventually("the approved deployment goes ahead", lambda: agent.get(path)["status"] not in ("held", "queued"))
         return reply
 
     def wait_converged(self, stack: str, timeout_s: float = 30.0, entry_agent: Agent | None = None) -> None:

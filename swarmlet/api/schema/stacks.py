@@ -10,6 +10,7 @@ from swarmlet.api.schema.volume_plans import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.deployments import MESSAGE_CHARACTERS_MAX, DeploymentStatus, Origin, RiskKind
 from swarmlet.model.images import Digest
+from swarmlet.model.repositories import RepositoryPlace
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.volumes import Delivery
 
@@ -98,6 +99,8 @@ class DeployRequest(DeploymentIntent):
     """The active profiles. `*` activates all."""
     folder: str = ""
     """The Compose file's absolute directory on the client, against which relative host paths are resolved."""
+    repository: RepositoryPlace | None = None
+    """The Git repository that `folder` is in, by which another project of the same name is recognized."""
     built: dict[str, Digest] = Field(default_factory=dict)
     """The digests of the images that the client has built and pushed, by service. Default: the newest builds.
 

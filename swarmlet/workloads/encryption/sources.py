@@ -13,7 +13,9 @@ from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment
 from swarmlet.model.frozen import FrozenModel, decode, encode
+from swarmlet.model.ids import StackName
 from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, Redactor, is_reference
+from swarmlet.model.repositories import RepositoryPlace
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.spec import ServiceSpec
@@ -66,6 +68,7 @@ class ProjectInputs(FrozenModel):
     """The variables that had a value which `StackSource.variables` lacks: see `DeployRequest.indirect_variables`."""
     # The remaining fields are copies of the `DeployRequest` fields with the same names.
     folder: str = ""
+    repository: RepositoryPlace | None = None
     executables: dict[str, bool] = Field(default_factory=dict)
     owners: dict[str, FileOwnership] = Field(default_factory=dict)
     paths: dict[str, PathKind] = Field(default_factory=dict)
@@ -173,6 +176,15 @@ def _mask_env_file(text: str) -> str:
     """Return only the names in an env file or label file. Its comments go too, since they often hold earlier values."""
     lines = [f"{match['name']}={match['value'].strip() and HIDDEN}\n" for match in _ASSIGNMENT_PATTERN.finditer(text)]
     return "".join(lines)
+
+
+def load_deployed_inputs(state: ClusterState, vault: Vault, stack: StackName) -> ProjectInputs:
+    """Return what a stack's current deployment has read from its project. It is empty if that is not known."""
+    current = state.current_deployment(stack)
+    if current is not None and current.value.source:
+        with suppress(SecretUndecryptable):  # its key was lost in a restore
+            return decrypt_source(state, vault, stack, current.value.source).project
+    return ProjectInputs()
 
 
 def _drop_secret_contents(variables: Mapping[str, str], specs: Iterable[ServiceSpec]) -> dict[str, str]:

@@ -163,16 +163,16 @@ async def test_unchanged_deploy_ends_only_an_earlier_failure(
     assert (find_troubled_deployment(cluster.state, SHOP) is not None) == is_troubled
 
 
-@pytest.mark.parametrize(("added", "is_held"), [("", False), ("store: {image: valkey}", True)])
-async def test_removing_a_service_without_declared_storage_is_a_risk_only_with_a_successor(
-    cluster: Cluster, added: str, is_held: bool
+@pytest.mark.parametrize(("added", "kind"), [("", "removes-services"), ("store: {image: valkey}", "detaches-data")])
+async def test_removing_a_service_without_declared_storage_detaches_data_only_with_a_successor(
+    cluster: Cluster, added: str, kind: str
 ) -> None:
     await cluster.deploy("services: {web: {image: web}, cache: {image: redis}}")
     await cluster.provision("cache", image_volume="/data")
 
     planner = await cluster.deploy(f"services: {{web: {{image: web}}, {added}}}")
 
-    assert (planner.reply.status is DeploymentStatus.HELD) == is_held
+    assert [risk.kind for risk in planner.reply.risks] == [kind]
 
 
 async def test_renamed_service_that_keeps_its_volume_beside_another_of_its_image_is_no_risk(cluster: Cluster) -> None:

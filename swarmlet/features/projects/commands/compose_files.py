@@ -41,6 +41,7 @@ from swarmlet.features.projects.commands.dot_env import (
     load_project_variables,
     load_variables,
 )
+from swarmlet.features.projects.commands.origins import locate_in_repository
 from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.model.ids import NAME_CHARACTERS_MAX
 from swarmlet.model.service.container import FileOwnership
@@ -222,6 +223,7 @@ def build_deploy_request(given: ComposeInputs) -> DeployRequest:
     overrides = [ComposeFileText(filename=source.filename, compose=source.text) for source in others]
     profiles = sorted(given.profiles)
     defaults = DeployRequest(compose=first.text, filename=first.filename)  # the options, which the caller sets
+    defaults.repository = locate_in_repository(Path(given.folder)) if given.folder else None
     return DeployRequest.from_sources(given, defaults, overrides=overrides, profiles=profiles, encrypted={})
 
 

@@ -6,6 +6,7 @@ Whatever cannot be determined leads to files being kept.
 import ctypes
 import hashlib
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from pathlib import Path
 
 from swarmlet._util import strict_paths
 from swarmlet.model.bundles import OriginKind
+from swarmlet.model.repositories import MARK_CHARACTERS_MAX, MARKS_MAX, PATH_CHARACTERS_MAX, RepositoryPlace
 
 GIT_TIMEOUT_S = 60
 # A repository's configuration can name programs. Listing files would run its file system monitor, and in a partial
@@ -86,6 +88,26 @@ def is_blob(content: bytes, blob_id: str) -> bool:
     return _hash_blob(pointer.encode(), blob_id) == blob_id
 
 
+def locate_in_repository(folder: Path) -> RepositoryPlace | None:
+    """Return what identifies a directory in every clone of its repository, or None if Git knows of none."""
+    facts = run_git(folder, "rev-parse", "--is-shallow-repository", "--show-prefix")
+    if facts is None:
+        return None
+    is_shallow, _, path = facts.removesuffix("\n").partition("\n")
+    first_commits = run_git(folder, "rev-list", "--max-parents=0", "HEAD", "--") if is_shallow == "false" else None
+
+    names = set()
+    for line in (run_git(folder, "config", "--get-regexp", r"^remote\..*\.url$") or "").splitlines():
+        # Only the last part is sent, since a URL can have a password.
+        last_part = re.split(r"[/:\\]", line.removesuffix("/").removesuffix(".git").removesuffix("/"))[-1]
+        names.add(_make_valid(last_part.lower())[:MARK_CHARACTERS_MAX])
+    return RepositoryPlace(
+        first_commits=tuple((first_commits or "").split()[-MARKS_MAX:]),
+        names=tuple(sorted(names)[:MARKS_MAX]),
+        path=_make_valid(path)[:PATH_CHARACTERS_MAX],
+    )
+
+
 def is_in_work_tree(directory: Path) -> bool:
     """Return whether a directory is in a Git work tree. Raises `OSError`."""
     # Git's own failure would not tell a plain directory from a repository that it refuses to read.
@@ -112,6 +134,11 @@ def run_git(directory: Path, *arguments: str) -> str | None:
     except (OSError, subprocess.SubprocessError):
         return None
     return os.fsdecode(process.stdout)
+
+
+def _make_valid(text: str) -> str:
+    """Replace the bytes of a file name that are not UTF-8."""
+    return text.encode(errors="replace").decode()
 
 
 def _hash_blob(content: bytes, other_id: str) -> str:

@@ -6,19 +6,18 @@ files of that directory that Git has.
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.stacks.deploy.removed_files import read_fingerprint
 from swarmlet.model.bundles import COMMITTED_ROLE, Bundle, PathKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.releases.versions import VERSIONED_FEATURES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
-from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source
+from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs
 from swarmlet.workloads.seeds import find_desired_seed, is_adopted
 
 if TYPE_CHECKING:
@@ -34,7 +33,7 @@ def select_sent_paths(state: ClusterState, vault: Vault, parsed: "ParsedStack") 
     paths = dict(parsed.relative_paths)
     if not any(path.request.is_seed for path in paths.values()):
         return paths
-    deployed_inputs = _load_deployed_inputs(state, vault, StackName(parsed.name))
+    deployed_inputs = load_deployed_inputs(state, vault, StackName(parsed.name))
     for name, path in parsed.relative_paths.items():
         if not _is_old_copy(state, name, path, deployed_inputs):
             continue
@@ -89,11 +88,3 @@ def _is_as_sent(state: ClusterState, vault: Vault, name: str, bundle: Bundle) ->
     if seed is None or vault.is_data_key_missing(state, seed.value_key):
         return False
     return read_fingerprint(vault.load_envelope(state, seed)) == bundle.fingerprint
-
-
-def _load_deployed_inputs(state: ClusterState, vault: Vault, stack: StackName) -> ProjectInputs:
-    current = state.current_deployment(stack)
-    if current is not None and current.value.source:
-        with suppress(SecretUndecryptable):  # its key was lost in a restore
-            return decrypt_source(state, vault, stack, current.value.source).project
-    return ProjectInputs()

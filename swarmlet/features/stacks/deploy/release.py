@@ -92,6 +92,7 @@ def _describe_project(state: ClusterState, request: DeployRequest, parsed: "Pars
         image_places=image_places,
         indirect_variables=tuple(sorted(indirect_names)),
         folder=request.folder,
+        repository=request.repository,
         executables=request.executables,
         owners=request.owners,
         paths=request.paths,

@@ -36,6 +36,7 @@ from swarmlet.features.stacks.deploy.adopted_paths import build_adoption_marks, 
 from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
 from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_conversions
+from swarmlet.features.stacks.deploy.displacement import choose_recorded_place, find_displaced_services
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
 from swarmlet.features.stacks.deploy.lost_values import require_variables
@@ -314,6 +315,7 @@ class StackUpdate:
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
 
         recorded_request = omit_old_copies(self._request, self.bundles.paths)
+        recorded_request.repository = choose_recorded_place(state, vault, self._stack, self._request)
         release = describe_release(state, vault, key, self._principal.name, recorded_request, self.parsed)
         release = replace(release, takes_snapshot=self._takes_snapshot(state, deployment))
         release = replace(release, conversions=tuple(self._conversions.by_volume.values()))
@@ -375,6 +377,10 @@ class StackUpdate:
         yield from self._conversions.risks
         detachments = [*find_detached_data(before, after, self._stack)]
         detachments += find_moved_databases(before, after, self._agent.vault, self._stack)
+        detached_volumes = {risk.subject for risk in detachments}
+        yield from find_displaced_services(
+            before, after, self._agent.vault, self._stack, self._request, detached_volumes
+        )
         # A conversion takes the data to the place where the new version looks for it.
         yield from (risk for risk in detachments if risk.subject not in self._conversions.by_volume)
         if self._snapshot_risk is not None:

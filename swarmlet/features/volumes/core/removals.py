@@ -81,7 +81,10 @@ class SentHistory:
         copies = {position: copy for position, copy in holders.items() if copy.signature == entry.signature}
         if any(copy.is_tracked for copy in copies.values()):
             return False
-        has_had_content = bool(origin.directory) and origin.directory in {self._origins[at].directory for at in copies}
+        senders = {self._origins[position] for position in copies}
+        if BundleOrigin() in senders:
+            return False  # it was first sent as read-only configuration, which has no origin
+        has_had_content = bool(origin.directory) and any(sender.directory == origin.directory for sender in senders)
         has_been_edited = len(copies) < len(holders)
         return is_emptied or not (has_had_content or has_been_edited)
 

@@ -88,7 +88,7 @@ async def edit(cluster: Cluster, old: str, new: str) -> dict[str, Any]:
 
 async def deploy_files(cluster: Cluster, files: dict[str, str]) -> None:
     await asyncio.to_thread(lambda: [Path(name).write_text(text) for name, text in files.items()])
-    assert "FAILED" not in await cluster.run("deploy shop --detach")
+    assert "FAILED" not in await cluster.run("deploy shop --detach --profile debug")
 
 
 async def test_kept_secret_reaches_neither_a_plan_nor_the_source(cluster: Cluster) -> None:

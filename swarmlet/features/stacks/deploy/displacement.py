@@ -1,0 +1,162 @@
+"""Find the running services that a deploy takes away: those that its files lack, and those of another project.
+
+A stack is named after its directory by default, so two projects in directories called `app` meet in one stack. The same
+project, though, comes from other directories too: CI, a connected repository, a second computer. Git tells the two
+cases apart where it can. Otherwise a deploy from another directory must leave each service recognizable.
+"""
+
+from collections.abc import Iterator, Set
+from contextlib import suppress
+from typing import NamedTuple
+
+from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
+from swarmlet.model.deployments import Risk, RiskKind
+from swarmlet.model.ids import StackName
+from swarmlet.model.images import is_pushed
+from swarmlet.model.objects import Service
+from swarmlet.model.repositories import RepositoryPlace
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import list_written_volumes
+from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
+from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs
+from swarmlet.workloads.encryption.templates import decrypt_spec
+
+RECORDING_LEVEL = 2
+"""The feature level from which all members can read a source that has `ProjectInputs.repository`."""
+
+
+class _Origins(NamedTuple):
+    """How the place that a deploy comes from relates to that of the current deployment."""
+
+    is_same_project: bool
+    is_other_repository: bool
+    earlier_folder: str
+
+
+def find_displaced_services(
+    before: ClusterState,
+    after: ClusterState,
+    vault: Vault,
+    stack: StackName,
+    request: DeployRequest,
+    detached_volumes: Set[str],
+) -> Iterator[Risk]:
+    """Yield a risk if another project replaces the stack, and one for each running service that is removed.
+
+    Args:
+        detached_volumes: The volumes that other risks of the deploy are about. These cover their services' removal.
+    """
+    removed = []
+    replaced = []
+    for service in list_services(before, stack):
+        stored = after.services.get(service.id)
+        if stored is None:
+            removed.append(service)
+        elif stored.value.revision != service.revision or stored.value.spec.ingress != service.spec.ingress:
+            replaced.append((service, stored.value))
+    if not (removed or replaced):
+        return
+
+    origins = _compare_origins(load_deployed_inputs(before, vault, stack), request)
+    cause = "These files are from another Git repository" if origins.is_other_repository else ""
+    for old, new in replaced:
+        if cause or origins.is_same_project:
+            break
+        with suppress(SecretUndecryptable):  # the key was lost in a restore, and only a deploy can repair the stack
+            old_spec = decrypt_spec(before, vault, old.id, old.spec)
+            cause = _describe_stranger(old_spec, decrypt_spec(after, vault, new.id, new.spec))
+    if cause:
+        place = f" from {origins.earlier_folder}" if origins.earlier_folder else ""
+        text = (
+            f"{stack} was deployed{place}, and ANOTHER PROJECT seems to replace it and get its data. {cause}. If it is "
+            "another one, give it a 'name' in its Compose file"
+        )
+        yield Risk(kind=RiskKind.OTHER_PROJECT, subject=stack, text=text)
+
+    added = [service for service in list_services(after, stack) if service.id not in before.services]
+    for service in removed:
+        successor = next((new for new in added if _runs_same_program(service.spec, new.spec)), None)
+        if successor is not None and (origins.is_same_project or successor.revision == service.revision):
+            added.remove(successor)  # it is only renamed
+        elif _is_running(before, service) and detached_volumes.isdisjoint(list_written_volumes(before, service)):
+            yield _build_removal_risk(service, origins)
+
+
+def choose_recorded_place(
+    state: ClusterState, vault: Vault, stack: StackName, request: DeployRequest
+) -> RepositoryPlace | None:
+    """Return the repository to record in the source of a deployment. An edit keeps that of the edited source."""
+    if state.active_feature_level < RECORDING_LEVEL:
+        return None  # a source is encrypted, so the store cannot leave the field out
+    return load_deployed_inputs(state, vault, stack).repository if request.edits else request.repository
+
+
+def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origins:
+    is_same_folder = bool(request.edits) or request.folder == deployed.folder
+    old = deployed.repository
+    new = request.repository
+    if old is None or new is None:
+        return _Origins(is_same_folder, False, deployed.folder)
+
+    shares_name = not set(old.names).isdisjoint(new.names)
+    if old.first_commits and new.first_commits:
+        # Unrelated repositories can have one name, but a history can also be rewritten.
+        is_same = not set(old.first_commits).isdisjoint(new.first_commits) or (shares_name and is_same_folder)
+    elif old.names and new.names:
+        is_same = shares_name
+    else:
+        return _Origins(is_same_folder, False, deployed.folder)
+    # One repository can have several projects.
+    return _Origins(is_same and old.path == new.path, not is_same, deployed.folder)
+
+
+def _describe_stranger(old: ServiceSpec, new: ServiceSpec) -> str:
+    """Return why a service is not recognizable in its new spec, or "" if it is."""
+    if _shorten_image(old) != _shorten_image(new):
+        return f"{old.name} runs {_shorten_image(new)} instead of {_shorten_image(old)}"
+    if _share_nothing(_list_addresses(old), _list_addresses(new)):
+        return f"{old.name} keeps none of its hosts and published ports"
+    has_other_command = old.template.command != new.template.command
+    if has_other_command and _share_nothing(old.template.environment.items(), new.template.environment.items()):
+        return f"{old.name} keeps neither its command nor any variable"
+    return ""
+
+
+def _share_nothing(old: Set[object], new: Set[object]) -> bool:
+    return bool(old) and bool(new) and old.isdisjoint(new)
+
+
+def _list_addresses(spec: ServiceSpec) -> set[str]:
+    addresses = {str(port.published) for port in spec.template.published_ports if port.published}
+    return addresses | {route.host for route in spec.ingress}
+
+
+def _shorten_image(spec: ServiceSpec) -> str:
+    """Return the name of a service's image without its registry, owner and version."""
+    without_digest = spec.template.image.partition("@")[0]
+    return without_digest.rpartition("/")[2].partition(":")[0]
+
+
+def _runs_same_program(old: ServiceSpec, new: ServiceSpec) -> bool:
+    # A built image is named after its service.
+    are_built = all(is_pushed(spec.template.image) and _shorten_image(spec) == spec.name for spec in (old, new))
+    has_same_image = are_built or _shorten_image(old) == _shorten_image(new)
+    old_arguments = (old.template.entrypoint, old.template.command)
+    return has_same_image and old_arguments == (new.template.entrypoint, new.template.command)
+
+
+def _is_running(state: ClusterState, service: Service) -> bool:
+    """Return whether a service runs, or will run again by itself."""
+    if service.is_stopped or not service.spec.replicas:
+        return False
+    is_scheduled = service.spec.job is not None and bool(service.spec.job.schedule)
+    return is_scheduled or not has_completed(state, service)
+
+
+def _build_removal_risk(service: Service, origins: _Origins) -> Risk:
+    text = f"{service.id} is REMOVED, because these files lack it. Check for a forgotten '--profile' or '-f'"
+    if not origins.is_same_project and origins.earlier_folder:
+        text += f", and that this is the project that was deployed from {origins.earlier_folder}"
+    return Risk(kind=RiskKind.REMOVES_SERVICES, subject=service.spec.name, text=text)
