@@ -83,7 +83,7 @@ AREAS = {
     "interrupted_restores rehearsal risks undo",
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
     "diagnosis": "deaths diagnose",
-    "git": "git gitea risks tutorial",
+    "git": "git gitea risks sops_builds tutorial",
     "images": "blob_transfer builds built_applications disk_growth image_backups image_commands image_faults pulls "
     "registry upstream upstream_parity",
     "ingress": "certificates dns_challenges ingress port_handover",

@@ -46,6 +46,17 @@ class PreviewOptions(FrozenModel):
     """The stack whose data, secrets and variables are copied. By default volumes are empty."""
     sanitizer: tuple[Text, ...] = Field(default=(), max_length=64)
     """A service's name, followed by a command that runs there to remove personal data from that copy."""
+    shares_secrets: bool = False
+    """Previews may have the followed stack's own secrets, which everyone who can push a branch can then read."""
+
+    def may_read_secrets_of(self, stack: str) -> bool:
+        """Return whether somebody has chosen to give the previews of a stack that stack's own secrets."""
+        return self.shares_secrets or self.data_from == stack
+
+    @property
+    def lacks_choice_of_secrets(self) -> bool:
+        """Whether previews would get the followed stack's secrets although nobody has chosen that."""
+        return self.data_from is None and not self.shares_secrets
 
 
 class FollowOptions(FrozenModel):

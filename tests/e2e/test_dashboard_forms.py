@@ -165,6 +165,7 @@ def test_git_options_are_edited_and_the_credentials_kept(page: Page, lab: Cluste
             "count_max": 2,
             "ttl_s": 43_200,
             "data_from": "shop",
+            "shares_secrets": False,
             "sanitizer": ["web", "sh", "-c", "rm /data/*"],
         }
         changes = {"branch": "next", "files": ["compose.yaml", "more files.yaml"], "builds": True, "previews": previews}

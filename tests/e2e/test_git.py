@@ -446,7 +446,7 @@ def describe_pull_request(kind: str, number: int, commit: str, *, is_fork: bool 
 
 @pytest.mark.parametrize("shop", ["github", "gitlab"], indirect=True)
 def test_previews_are_limited_forks_need_approval_and_closing_removes_them(shop: Shop) -> None:
-    shop.start(previews={"count_max": 2})
+    shop.start(previews={"count_max": 2, "shares_secrets": True})
     forge, refs = shop.forge, "refs/merge-requests" if "v4" in shop.forge.api else "refs/pull"
     own = shop.push({"compose.yaml": compose("${SWARMLET_PREVIEW_HOST}")}, "topic1")
     foreign = shop.push({"compose.yaml": compose("fork")}, f"{refs}/2/head")
@@ -482,7 +482,7 @@ def test_previews_are_limited_forks_need_approval_and_closing_removes_them(shop:
 
 
 def test_a_status_that_the_forge_refuses_delays_no_other_and_ends_with_its_pull_request(shop: Shop) -> None:
-    shop.start(previews={})
+    shop.start(previews={"shares_secrets": True})
     commits = [shop.push({"compose.yaml": compose(number)}, f"topic{number}") for number in (1, 2)]
     requests = [describe_pull_request(shop.forge.api, number, commits[number - 1]) for number in (1, 2)]
     shop.forge.unknown_commits.add(commits[0])
@@ -501,7 +501,7 @@ def test_a_status_that_the_forge_refuses_delays_no_other_and_ends_with_its_pull_
 
 
 def test_a_pull_request_that_is_closed_during_its_deploy_leaves_nothing(shop: Shop) -> None:
-    shop.start(previews={})
+    shop.start(previews={"shares_secrets": True})
     commit = shop.push({"compose.yaml": compose(volumes=["/data"])}, "topic1")
     kinds = ("stacks", "services", "clones", "git-attempts", "credentials", "volumes")
     for kind in ("git-attempts", "clones", "volumes"):
@@ -514,7 +514,7 @@ def test_a_pull_request_that_is_closed_during_its_deploy_leaves_nothing(shop: Sh
 
 
 def test_a_failed_preview_says_that_it_runs_other_code(shop: Shop) -> None:
-    shop.start(previews={})
+    shop.start(previews={"shares_secrets": True})
     commit = shop.push({"compose.yaml": "services: ["}, "topic1")
     shop.forge.pull_requests = [describe_pull_request(shop.forge.api, 1, commit)]
 
@@ -524,7 +524,7 @@ def test_a_failed_preview_says_that_it_runs_other_code(shop: Shop) -> None:
 
 
 def test_an_invalid_list_of_pull_requests_is_a_problem_of_its_stack(shop: Shop) -> None:
-    commit = shop.start(previews={})
+    commit = shop.start(previews={"shares_secrets": True})
     shop.forge.pull_requests = [describe_pull_request(shop.forge.api, 1, commit) | {"number": float("inf")}]
     shop.notify()
 

@@ -49,7 +49,8 @@ class Team:
 
     def follow(self, url: str, *options: str) -> Any:
         forge = ("--forge-url", self.gitea.url("ada/guestbook"), "--ca-file", str(self.gitea.ca_file), "--token-stdin")
-        argv = ("git", "connect", "guestbook", url, "--allow-builds", "--previews", *forge, *options, "-o", "json")
+        previews = ("--previews", "--preview-secrets")
+        argv = ("git", "connect", "guestbook", url, "--allow-builds", *previews, *forge, *options, "-o", "json")
         environment = {"SWARMLET_ADDR": f"unix://{self.agent.socket}"}
         command = [str(self.agent.release.program), *argv]
         token = self.gitea.tokens["ada"]

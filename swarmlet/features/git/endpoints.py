@@ -22,6 +22,7 @@ class PreviewChanges(RequestModel):
     ttl_s: float | None = None
     data_from: str | None = None
     sanitizer: list[str] | None = None
+    shares_secrets: bool | None = None
 
 
 class OptionChanges(RequestModel):

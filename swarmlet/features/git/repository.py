@@ -147,7 +147,8 @@ class Repository(NamedTuple):
     async def deploy(self, request: RunRequest) -> tuple[RunResult, list[str]]:
         """Check out, build and submit a commit. Return the result, and the lines that have not reached the log."""
         async with self._set_up() as setup:
-            setup.files.update(age_key=self.private.age_identity, request=request.model_dump_json())
+            age_key = self.private.age_identity if request.may_decrypt else ""
+            setup.files.update(age_key=age_key, request=request.model_dump_json())
             output = await _run(self.store, [PYTHON, "-P", "-m", RUNNER], setup, RUN_TIMEOUT_S, OUTPUT_BYTES_MAX)
         *lines, last_line = output.rstrip("\n").split("\n")
         result = RunResult.model_validate_json(last_line)

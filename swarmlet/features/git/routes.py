@@ -24,7 +24,7 @@ from swarmlet.features.git.component import GitComponent
 from swarmlet.features.git.core.attempts import build_cancellations, find_deployment
 from swarmlet.features.git.core.credentials import check_submodules
 from swarmlet.features.git.core.options import merge_options
-from swarmlet.features.git.core.planning import name_preview
+from swarmlet.features.git.core.planning import describe_missing_choice, name_preview
 from swarmlet.features.git.core.remotes import GitFailed, Remote
 from swarmlet.features.git.endpoints import (
     FollowDetails,
@@ -307,8 +307,12 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
     if previews:
         check_permission(call.principal, Permission.ADMINISTER, name_preview(stack, "*"))
         check_permission(call.principal, Permission.ADMINISTER, previews.data_from or stack)
+        if previews.shares_secrets:
+            check_permission(call.principal, Permission.ADMINISTER, stack)
         if not call.agent.config.current.ingress.domain:
             raise GitFailed(NO_DOMAIN)
+        if previews.lacks_choice_of_secrets:
+            raise GitFailed(describe_missing_choice(stack))
         if previews.sanitizer and not previews.data_from:
             raise GitFailed("a preview starts empty, so it needs no sanitizer: name a stack with --preview-data")
     if options.ca:

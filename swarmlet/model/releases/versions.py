@@ -92,6 +92,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),
     "StackVariables.unset_names": VersionedFeature(2, "unset variables", instead=DowngradeAction.DEFAULT),
     "StackVariables.waivers": VersionedFeature(2, "a variable's return to its default"),
+    "PreviewOptions.shares_secrets": VersionedFeature(2, "--preview-secrets"),
     "Task.resumptions": VersionedFeature(2, "resumed tasks"),
     "TaskStatus.resumptions": VersionedFeature(2, "resumed tasks", instead=DowngradeAction.DEFAULT),
     "StopCode.scaled-down": VersionedFeature(2, "resumed tasks", instead=""),

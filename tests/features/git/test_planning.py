@@ -315,7 +315,7 @@ def test_a_deploy_cannot_commit_after_its_token_is_revoked() -> None:
     ids=["own branch", "other base", "fork", "pushed by a reader"],
 )
 def test_only_the_head_of_a_branch_is_previewed_unasked(pull_request: PullRequest, commits: list[str]) -> None:
-    followed = Followed(previews=PreviewOptions())
+    followed = Followed(previews=PreviewOptions(shares_secrets=True))
     followed.succeed(A)
 
     assert [run.commit.hash for run in followed.plan(A, pull_request).starts] == commits
@@ -323,7 +323,7 @@ def test_only_the_head_of_a_branch_is_previewed_unasked(pull_request: PullReques
 
 @pytest.mark.parametrize("is_preview", [True, False])
 def test_only_a_preview_whose_pull_request_is_known_to_be_closed_is_removed(is_preview: bool) -> None:
-    followed = Followed(previews=PreviewOptions())
+    followed = Followed(previews=PreviewOptions(shares_secrets=True))
     followed.succeed(A)
     followed.store(*followed.plan(A, a_pull_request()).starts)
     followed.deploy(B, PREVIEW)
@@ -352,8 +352,29 @@ def test_a_preview_does_not_copy_a_later_stack_with_the_name_of_its_data_source(
     assert "has been replaced by another stack" in followed.source.waiting[PREVIEW].reason
 
 
-def test_an_expired_preview_returns_only_with_a_push() -> None:
+def test_a_connection_that_has_not_chosen_its_previews_secrets_starts_no_preview() -> None:
     followed = Followed(previews=PreviewOptions())
+    followed.succeed(A)
+
+    assert not followed.plan(A, a_pull_request()).starts
+    assert "--preview-secrets" in followed.source.waiting[PREVIEW].reason
+
+
+def test_a_preview_with_production_s_secrets_takes_no_push_once_previews_copy_another_stack() -> None:
+    followed = Followed(previews=PreviewOptions(data_from="staging"))
+    followed.succeed(A)
+    followed.deploy(A, "staging")
+    followed.deploy(A, PREVIEW)
+    followed.store(
+        Clone(name=PREVIEW, parent=STACK, author="ada", preview_of=STACK, created_at=0, data_at=0, step_since=0)
+    )
+
+    assert PREVIEW not in [run.stack for run in followed.plan(A, a_pull_request()).starts]
+    assert f"swarmlet rm {PREVIEW}" in followed.source.waiting[PREVIEW].reason
+
+
+def test_an_expired_preview_returns_only_with_a_push() -> None:
+    followed = Followed(previews=PreviewOptions(shares_secrets=True))
     followed.succeed(A)
     (attempt,) = followed.plan(A, a_pull_request()).starts
     followed.store(attempt.model_copy(update={"commit": attempt.commit.model_copy(update={"deployment": 2})}))
@@ -364,7 +385,7 @@ def test_an_expired_preview_returns_only_with_a_push() -> None:
 
 
 def test_a_poll_that_still_awaits_the_forge_writes_nothing() -> None:
-    followed = Followed(previews=PreviewOptions())
+    followed = Followed(previews=PreviewOptions(shares_secrets=True))
     followed.succeed(A)
     followed.plan(A, a_pull_request(branch=""))
 
@@ -372,7 +393,7 @@ def test_a_poll_that_still_awaits_the_forge_writes_nothing() -> None:
 
 
 def test_a_preview_that_is_created_while_its_pull_request_closes_is_removed() -> None:
-    followed = Followed(previews=PreviewOptions())
+    followed = Followed(previews=PreviewOptions(shares_secrets=True))
     followed.succeed(A)
     followed.store(*followed.plan(A, a_pull_request()).starts)
     state = followed.cluster.state

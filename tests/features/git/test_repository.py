@@ -51,12 +51,12 @@ class Project:
         theirs = self.forge.check_out(self.directory / name, name).push({"file": "theirs"})
         self.commit = self.checkout.push_submodule(url, theirs)
 
-    async def deploy(self, **options: object) -> str:
+    async def deploy(self, stack: str = "shop", **options: object) -> str:
         """Run the newest commit, and return the summary and the output."""
         repository = self.open(**options)
         request = RunRequest(
             options=repository.source.options,
-            stack="shop",
+            stack=stack,
             ref="refs/heads/main",
             commit=self.commit,
             api="http://127.0.0.1:1",
@@ -233,4 +233,7 @@ async def test_t13_6_sops_decrypts_without_calling_the_key_services_that_a_file_
     document["sops"]["hc_vault"] = [{"vault_address": f"http://127.0.0.1:{victim.port}", **vault}]
     project.commit = project.checkout.push({"secret.json": json.dumps(document)})
     assert "sops cannot decrypt" in await project.deploy()
+    # A preview tries to decrypt the file only if it may have the stack's own secrets.
+    assert CHECKED_OUT in await project.deploy("shop-pr-1", previews={"data_from": "staging"})
+    assert "sops cannot decrypt" in await project.deploy("shop-pr-1", previews={"shares_secrets": True})
     assert not victim.requests

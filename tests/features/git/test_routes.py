@@ -154,6 +154,16 @@ async def test_t4_29_previews_that_build_need_the_permission_for_their_own_stack
     assert status == 403 and "'build' in the stack 'shop-pr-*'" in refusal
 
 
+async def test_previews_need_a_choice_of_whose_secrets_they_get(api: GuardedApi) -> None:
+    await api.ask(TOKEN, "PATCH /v1/settings", json={"values": {"ingress.domain": "dev.example.org"}})
+
+    status, refusal = await follow(api, TOKEN, previews={})
+
+    assert status == 422 and "--preview-data STAGING" in refusal and "--preview-secrets" in refusal
+    for choice in ({"shares_secrets": True}, {"data_from": "shop"}):
+        assert "need the forge" in (await follow(api, TOKEN, previews=choice))[1]
+
+
 async def test_t4_29_approving_a_fork_that_would_be_built_needs_the_permission(api: GuardedApi) -> None:
     admin = await api.issue("admin", "shop*")
     await follow(api, TOKEN, builds=True)

@@ -53,6 +53,14 @@ class CommitDetails(NamedTuple):
     message: str = ""
 
 
+class SpecialFiles(NamedTuple):
+    """The files of a checkout whose content is not what the repository has, or means to have."""
+
+    lfs_pointers: list[Path]
+    decrypted: list[Path]
+    """The SOPS files that now hold plaintext. No build may get them, since `COPY . .` would publish them."""
+
+
 def fetch_commit(request: RunRequest) -> CommitDetails:
     """Fetch the commit into a new repository in `ROOT`."""
     ROOT.mkdir()
@@ -69,8 +77,8 @@ def fetch_commit(request: RunRequest) -> CommitDetails:
     return CommitDetails(_shorten(author), _shorten(message))
 
 
-def check_out(request: RunRequest) -> list[Path]:
-    """Fill `ROOT` with the fetched files, delete all credentials, and return the files that are Git LFS pointers."""
+def check_out(request: RunRequest) -> SpecialFiles:
+    """Fill `ROOT` with the fetched files, decrypt those for this stack, and delete all credentials."""
     _git(request, "checkout", "--quiet", "--detach", "FETCH_HEAD")
     if (ROOT / ".gitmodules").exists():
         _git(request, "submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
@@ -78,7 +86,9 @@ def check_out(request: RunRequest) -> list[Path]:
     lfs_pointers = [path for path in candidates if _is_lfs_pointer(path)]
 
     # A SOPS file names the public keys (recipients) for which it is encrypted.
-    for name in _list_files_with(request.age_recipient):
+    mentions = _list_files_with(request.age_recipient) if request.may_decrypt else []
+    sops_names = [name for name in mentions if _is_sops_file(ROOT / name)]  # .sops.yaml only names the key
+    for name in sops_names:
         _decrypt(ROOT / name, name)
 
     shutil.rmtree(PRIVATE)
@@ -87,7 +97,7 @@ def check_out(request: RunRequest) -> list[Path]:
             shutil.rmtree(path)
         else:
             path.unlink()
-    return lfs_pointers
+    return SpecialFiles(lfs_pointers, [ROOT / name for name in sops_names])
 
 
 def require_inside(folder: Path, names: Iterable[str | Path], stack: str) -> None:
@@ -132,14 +142,17 @@ def list_project_files(given: ComposeInputs) -> list[str]:
     return [".env", *compose_files, *given.files, *given.contents]
 
 
-def require_decrypted(given: ComposeInputs, recipient: str) -> None:
-    """Raise `CommitRejected` if the project uses a SOPS file that is not for this stack."""
+def require_decrypted(given: ComposeInputs, request: RunRequest) -> None:
+    """Raise `CommitRejected` if the project uses a SOPS file that this run may not or cannot decrypt."""
     for name in list_project_files(given):
         path = Path(given.folder, name)
-        if path.is_file() and _is_sops_file(path):
-            raise CommitRejected(
-                f"{quote_for_message(name)} is encrypted for other keys: add the recipient {recipient}"
-            )
+        if not (path.is_file() and _is_sops_file(path)):
+            continue
+        if not request.may_decrypt:
+            cause = f"{quote_for_message(name)} is encrypted, and previews do not get the SOPS key of {request.source}"
+            raise CommitRejected(f"{cause}: see 'swarmlet git connect --preview-secrets'")
+        remedy = f"add the recipient {request.age_recipient}"
+        raise CommitRejected(f"{quote_for_message(name)} is encrypted for other keys: {remedy}")
 
 
 def _shorten(text: str) -> str:
@@ -160,8 +173,6 @@ def _is_sops_file(path: Path) -> bool:
 
 def _decrypt(path: Path, name: str) -> None:
     """Decrypt a SOPS file in place. `name` is its path for messages."""
-    if not _is_sops_file(path):  # such as .sops.yaml
-        return
     if not (sops := shutil.which("sops")):
         raise CommitRejected(f"{quote_for_message(name)} needs sops: install it in /usr/local/bin on every voter")
     # sops goes by the extension, and takes `.env.production` for binary.

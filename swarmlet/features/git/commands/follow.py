@@ -1,7 +1,6 @@
 """`swarmlet git`: deploy a stack from a branch that the cluster follows."""
 
 import shlex
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Literal
@@ -102,6 +101,14 @@ def follow(
             autocompletion=complete_names(LIST_STACKS),
         ),
     ] = None,
+    preview_secrets: Annotated[
+        bool | None,
+        typer.Option(
+            "--preview-secrets/--no-preview-secrets",
+            show_default=False,
+            help="Let previews, and so everyone who can push a branch, read this stack's secrets.",
+        ),
+    ] = None,
     preview_sanitize: Annotated[
         str | None, typer.Option(metavar=COMMAND, help="Remove personal data from that copy before routes open.")
     ] = None,
@@ -123,6 +130,7 @@ def follow(
         count_max=previews_max,
         ttl_s=_parse_duration_change(preview_ttl),
         data_from=preview_data,
+        shares_secrets=preview_secrets,
         sanitizer=_parse_command_change(preview_sanitize),
     )
     changes = OptionChanges(
@@ -145,13 +153,6 @@ def follow(
     # Only switching the previews off loses something. Any other change needs no second contact with the repository.
     is_confirmed = yes or previews is not False
     reply = destroy(connect(), change, "Switch the previews off?", yes=is_confirmed, asks_if_lossless=False)
-
-    if reply.options.previews is not None:
-        data_from = reply.options.previews.data_from
-        exposed = f"the variables and secrets of {data_from or stack}"
-        if data_from:
-            exposed += ", and its data"
-        print(f"warning: anyone who can push a branch can read {exposed}; preview URLs are public", file=sys.stderr)
     print_result(reply, _format_setup(stack, reply))
 
 
@@ -331,6 +332,8 @@ def _format_options(options: FollowOptions) -> Iterator[str]:
 def _format_preview_options(previews: PreviewOptions) -> Iterator[str]:
     yield f"previews: at most {previews.count_max}, kept for {format_duration(previews.ttl_s)} after their last push"
     if previews.data_from:
-        yield f"preview data: a copy of {previews.data_from}"
+        yield f"preview data: a copy of {previews.data_from} with its secrets, for everyone who can push a branch"
+    if previews.shares_secrets:
+        yield "preview secrets: this stack's own, for everyone who can push a branch"
     if previews.sanitizer:
         yield f"preview sanitizer: {shlex.join(previews.sanitizer)}"

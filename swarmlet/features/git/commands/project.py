@@ -20,6 +20,7 @@ from swarmlet.features.git.core.runs import RunRequest
 from swarmlet.features.images.building.context import BuildContext
 from swarmlet.features.projects.commands import compose_files, dot_env
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
+from swarmlet.model.written_values import WrittenValues
 
 DOCKERFILES = ("Dockerfile", "Containerfile")
 GENERATED_FILE = Path("compose.yaml")
@@ -55,14 +56,23 @@ def read_project(
     # Hide the project's variables in the log. They include those of env files, which SOPS may have decrypted.
     private_variables = {name: value for name, value in inputs.variables.items() if name not in os.environ}
     output.hide_variables(private_variables, stack)
+    written = WrittenValues(parsed.compose_texts)
+    for service in parsed.services.values():
+        environment = service.template.environment.items()
+        output.hide_variables({name: value for name, value in environment if _is_private(name, value, written)}, stack)
 
     require_inside(Path(inputs.folder), _list_opened_paths(inputs, parsed), stack)
-    checkout.require_decrypted(inputs, request.age_recipient)
+    checkout.require_decrypted(inputs, request)
     _require_no_lfs_pointer(inputs, parsed, lfs_pointers)
     parse_stack(stack, inputs)  # raises any error in the Compose files
     if parsed.builds and not options.builds:
         raise _refuse_build(f"{min(parsed.builds)} has 'build'", request)
     return inputs
+
+
+def _is_private(name: str, value: str, written: WrittenValues) -> bool:
+    """Return whether a service's variable came from neither its Compose file nor the run itself."""
+    return value not in os.environ.values() and not written.has_setting(name, value)
 
 
 def _read_files(folder: Path, request: RunRequest, fetch_stored: FetchStored) -> ComposeInputs:

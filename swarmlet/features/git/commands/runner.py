@@ -69,14 +69,21 @@ class Run:
         request = self._request
         self._details = checkout.fetch_commit(request)
         print(f"{self._details.message} ({self._details.author})")
-        lfs_pointers = checkout.check_out(request)
+        special_files = checkout.check_out(request)
 
         # The log's thread starts only now, because sops is confined after a fork, which is not safe among threads.
         with self.log.sending():
-            inputs = read_project(self._client, request, self.output, lfs_pointers)
+            inputs = read_project(self._client, request, self.output, special_files.lfs_pointers)
             # Builds print their output, so it reaches the log without being recorded separately.
             inputs = with_built_images(
-                self._client, request.stack, inputs, ProgressPrinter(), record=None, is_dry_run=False, is_remote=True
+                self._client,
+                request.stack,
+                inputs,
+                ProgressPrinter(),
+                record=None,
+                is_dry_run=False,
+                is_remote=True,
+                secret_files=special_files.decrypted,
             )
             fingerprint = self._compute_fingerprint(inputs)
             if fingerprint == request.fingerprint:

@@ -74,6 +74,22 @@ def name_preview(stack: str, number: int | str) -> StackName:
     return StackName(f"{stack}-pr-{number}")
 
 
+def describe_missing_choice(stack: str) -> str:
+    """Explain why previews need the user to say whose secrets they get."""
+    cause = f"previews would let everyone who can push a branch read the secrets of {stack}"
+    return (
+        f"{cause}: run 'swarmlet git connect {stack}' with --preview-data STAGING, or allow it with --preview-secrets"
+    )
+
+
+def has_withdrawn_secrets(state: ClusterState, source: GitSource, preview: StackName) -> bool:
+    """Return whether a preview was copied from the followed stack, whose secrets previews may no longer read."""
+    clone = state.clones.get(preview)
+    previews = source.options.previews
+    may_read = previews is not None and previews.may_read_secrets_of(source.stack)
+    return clone is not None and clone.value.parent == source.stack and not may_read
+
+
 def is_data_source_unchanged(state: ClusterState, source: GitSource) -> bool:
     """Return whether previews would copy the stack that their author was allowed to copy, and not a later one."""
     previews = source.options.previews
@@ -291,7 +307,11 @@ class SourcePlanner:
 
         needs_approval = not is_trusted and head.commit not in source.approved
         obstacle = ""
-        if needs_approval:
+        if options.lacks_choice_of_secrets:
+            obstacle = describe_missing_choice(source.stack)
+        elif has_withdrawn_secrets(self._state, source, name):
+            obstacle = f"it was made with the secrets of {source.stack}: run 'swarmlet rm {name}', and push again"
+        elif needs_approval:
             obstacle = f"it is from a fork: read it, then run 'swarmlet git approve {source.stack} {head.commit}'"
         elif name not in previews and len(previews) >= options.count_max:
             obstacle = f"there are {options.count_max} previews already: see --previews-max"

@@ -36,6 +36,12 @@ class RunRequest(FrozenModel):
     """The names of the stack's present services."""
     variables: dict[str, str] = Field(default_factory=dict)
 
+    @property
+    def may_decrypt(self) -> bool:
+        """Whether the run gets the key to the followed stack's SOPS files. A preview needs the user's consent."""
+        previews = self.options.previews
+        return self.stack == self.source or (previews is not None and previews.may_read_secrets_of(self.source))
+
 
 class RunResult(FrozenModel):
     """The last line of the sandbox's output."""

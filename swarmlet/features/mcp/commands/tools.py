@@ -33,7 +33,7 @@ from swarmlet.features.projects.commands.dot_env import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.ids import NAME_PATTERN
-from swarmlet.model.redaction import SOUNDS_SECRET
+from swarmlet.model.redaction import SOUNDS_SECRET, label_variables
 
 COMMAND_TIMEOUT_S = 3600.0
 CLEANUP_TIMEOUT_S = 10.0
@@ -187,12 +187,12 @@ class Tools:
         return response
 
     def _list_secrets(self, stack: str) -> list[str]:
-        """Return the values to mask in a command's output: stored variables, and local ones with secret-like names."""
+        """Return the values to mask in output: stored variables, those of `.env`, and the shell's secrets."""
         # The shell's working directories only sound like passwords.
         local_variables = [(name, value) for name, value in os.environ.items() if name not in ("PWD", "OLDPWD")]
-        with suppress(SwarmletError):  # the command reports a malformed file
-            local_variables += load_variables(Path(), {}).items()
         secret_values = [value for name, value in local_variables if SOUNDS_SECRET.search(name)]
+        with suppress(SwarmletError):  # the command reports a malformed file
+            secret_values += label_variables(load_variables(Path(), {}).items())
 
         stacks = [stack] if stack else [view.name for view in self._client.call(LIST_STACKS)]
         for name in stacks:

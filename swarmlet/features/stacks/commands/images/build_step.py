@@ -1,9 +1,10 @@
 """The build step of `deploy` and `plan`. It loads the builder only for a stack that needs it."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -34,11 +35,13 @@ def with_built_images(
     *,
     is_dry_run: bool,
     is_remote: bool = False,
+    secret_files: Sequence[Path] = (),
 ) -> ComposeInputs:
     """Build the images whose sources have changed, and return the inputs with the digests of all built images.
 
     Args:
         record: Gets each line that the builds print, for the deployment's log.
+        secret_files: Files that are left out of every build context, besides those of build secrets.
     """
     # A stack without the word "build" in any file has nothing to build, and need not be parsed.
     file_contents = [source.text for source in given.sources]
@@ -51,7 +54,9 @@ def with_built_images(
     parse_stack(stack, given)  # reports missing secrets and files now, not after minutes of building
     from swarmlet.features.stacks.commands.images.building import StackBuilder
 
-    builder = StackBuilder(client, parsed, given, progress, record, is_remote=is_remote, is_dry_run=is_dry_run)
+    builder = StackBuilder(
+        client, parsed, given, progress, record, is_remote=is_remote, is_dry_run=is_dry_run, secret_files=secret_files
+    )
     with builder.cleanup, nullcontext() if is_dry_run else progress.live():
         pulled_services = [service for service in parsed.builds if builder.choose_pull(service)]
         built = {}

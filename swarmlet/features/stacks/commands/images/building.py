@@ -10,7 +10,7 @@ Services with the same build share it: the first one is built, and the others' r
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from itertools import chain
@@ -92,7 +92,9 @@ class StackBuilder:
         *,
         is_remote: bool,
         is_dry_run: bool = False,
+        secret_files: Sequence[Path] = (),
     ) -> None:
+        self._secret_files = secret_files
         self._progress = progress
         self._record = record
         """Gets each line of output, for the log of a deployment."""
@@ -253,6 +255,7 @@ class StackBuilder:
             secret_files = [self._folder / Path(secret.file).expanduser() for secret in secrets if secret.file]
             if any(secret.variable in load_variables(self._folder, {}) for secret in secrets):
                 secret_files.append(self._folder / ".env")
+            secret_files += self._secret_files
             self._contexts[source] = BuildContext(spec, self._folder, self._variables, secret_files)
         return self._contexts[source]
 

@@ -76,6 +76,7 @@ export const drain = ({ id, name }: api.NodeView, nodes: api.NodeView[]): Action
   permission: "operate",
   isDestructive: true,
   preview: PLAN,
+  listsLosses: true,
   build: () => ({ method: "PUT", path: `/v1/nodes/${id}/drain`, command: `swarmlet machine drain ${quote(name)}` }),
 });
 

@@ -17,8 +17,7 @@ export interface GitContext {
   stacks: string[];
 }
 
-const PREVIEW_EXPOSURE =
-  "Anybody who can push a branch can then read the variables and secrets. Preview URLs are public.";
+const PREVIEW_EXPOSURE = "A preview is as public as the stack that it copies.";
 const KEYS = Object.keys(fillGitForm()) as (keyof GitForm)[];
 const toForm = (values: string[]) => Object.fromEntries(KEYS.map((key, index) => [key, values[index]])) as GitForm;
 const shownIf = (test: (form: GitForm) => unknown) => ({ isShown: (...values: string[]) => !!test(toForm(values)) });
@@ -112,7 +111,13 @@ function describeFields(stack: string, context: GitContext): Record<keyof GitFor
     previewData: {
       label: "Data of previews",
       options: [["", "Empty volumes"], ...copies],
-      hint: "With a copy, previews get that stack's variables and secrets instead.",
+      hint: "Anybody who can push a branch can read the copy, with that stack's variables and secrets.",
+      ...withPreviews,
+    },
+    previewSecrets: {
+      label: "Give previews this stack's own secrets",
+      kind: "checkbox",
+      hint: "Anybody who can push a branch can then read them. Empty volumes and SOPS files need this.",
       ...withPreviews,
     },
     sanitizer: {

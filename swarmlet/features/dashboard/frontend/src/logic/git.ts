@@ -21,6 +21,7 @@ export const fillGitForm = (options?: FollowOptions) => ({
   previewsMax: String(options?.previews?.count_max ?? ""),
   previewDays: options?.previews ? String(options.previews.ttl_s / DAY_S) : "",
   previewData: options?.previews?.data_from ?? "",
+  previewSecrets: options?.previews?.shares_secrets ? "1" : "",
   sanitizer: joinWords(options?.previews?.sanitizer),
   submodules: joinWords(options?.submodules),
   ca: options?.ca ?? "",
@@ -83,6 +84,7 @@ export function buildGitChange(form: GitForm, before: GitForm): { body: object; 
       addOption("--preview-ttl", form.previewDays && `${form.previewDays}d`);
     }
     if (isChanged("previewData")) previews.data_from = addOption("--preview-data", form.previewData);
+    if (isChanged("previewSecrets")) previews.shares_secrets = addSwitch("preview-secrets", form.previewSecrets);
     if (form.previewData && isChanged("sanitizer"))
       previews.sanitizer = listWords(addOption("--preview-sanitize", form.sanitizer));
     if (Object.keys(previews).length) options.previews = { ...previews, enables: isChanged("previews") };
