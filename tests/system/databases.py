@@ -130,3 +130,7 @@ def a_stack(cluster: Cluster, directory: Path) -> Iterator[Stack]:
         return not names
 
     eventually("no volume is left", is_empty, WITHIN_S, 0.2)
+    # The backups of a removed volume would hold the deploy that creates the next one.
+    for view in first.get("/v1/stack-backups")["items"]:
+        for backup_set in view["sets"]:
+            first.cli("backup", "rm", view["stack"], backup_set["id"], "--yes", "--force", check=False)

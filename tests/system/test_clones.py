@@ -101,7 +101,8 @@ def test_replaced_data_comes_back_and_the_migration_runs_again_with_its_release(
     assert describe(shop) == "1: 1 2", "the old migration has not run on the new data"
 
     shop.cli("restore", "shop", "--before", "2", "--yes")
-    shop.deploy(release(2), data={})
+    assert shop.deploy(release(2), data={}, check=False).returncode == 3
+    shop.deploy(release(2), "--accept-risk=repeats-undone:shop", data={})
     assert describe(shop) == "2: 1 2"
 
 

@@ -337,6 +337,14 @@ async def test_only_a_complete_rehearsal_of_the_same_change_replaces_a_verdict(s
     assert not shop.state.tables[STACK_MEMORIES].objects[STACK].value.rehearsals
 
 
+async def test_release_that_passes_its_own_rehearsal_is_not_held_by_an_earlier_one(shop: Shop) -> None:
+    await shop.rehearse(change(cache={"user": "7"}), FAILS)
+
+    passed = await shop.rehearse(change(BAD, cache={"user": "7"}), PASSES, mode="first")
+
+    assert (passed.status, passed.risks) == (DeploymentStatus.ROLLING_OUT, ())
+
+
 async def test_own_rehearsal_is_reported_once_and_its_approval_counts_for_no_later_deploy(shop: Shop) -> None:
     held = await shop.rehearse(MIXED, DROPS_COLUMN, mode="first")
     assert [risk.text for risk in held.risks] == ["users.email dropped: 3 values.", DROPS_COLUMN.rollback_reason]

@@ -176,14 +176,14 @@ async def test_a_version_that_one_service_has_taken_is_still_new_to_another(
     assert {spec.image_as_written for spec in get_specs(leader).values()} == {f"{name}:1.0.2"}
 
 
-async def test_files_that_follow_an_update_get_no_warning_about_a_replaced_edit(leader: Leader, name: str) -> None:
+async def test_files_that_follow_an_update_replace_no_edit(leader: Leader, name: str) -> None:
     await leader.deploy(f"{name}:1.0.0", **PATCHES)
     await leader.run()
     await activate(leader)
 
     _, reply = await leader.deployer.send(f"{name}:1.0.1", environment={"NEW": "1"}, **PATCHES)
 
-    assert "edited in the cluster" not in str(reply["warnings"])
+    assert reply["risks"] == []
 
 
 async def test_a_service_that_keeps_its_group_from_updating_itself_is_named(leader: Leader, name: str) -> None:

@@ -10,6 +10,7 @@ from swarmlet.features.stacks.deploy.decisions import find_replaced_edit, judge_
 from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.deployments import Deployment, Risk, RiskKind
 from swarmlet.model.ids import StackName
+from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import claims_of, list_replicas
@@ -45,9 +46,7 @@ def find_precedents(
         return Precedents([], [])  # a clone's data is a disposable copy
     stack = deployment.stack
     unsent_files = {name: path.bundle.fingerprint or "" for name, path in parsed.relative_paths.items()}
-    # Its own rehearsal is about to replace what earlier ones have found.
-    awaits_rehearsal = deployment.rehearsal is not None and deployment.rehearsal.report is None
-    recollection = recall(before, after, vault, deployment, unsent_files, verdicts_since=inf if awaits_rehearsal else 0)
+    recollection = recall(before, after, vault, deployment, unsent_files, verdicts_since=_find_cutoff(deployment))
     supersession = judge_supersession(before, vault, deployment, request)
 
     risks = [*recollection.risks, *supersession.risks, *_find_empty_namesakes(before, after, stack)]
@@ -56,6 +55,16 @@ def find_precedents(
         risks += find_replaced_edit(before, after, vault, stack, unsent_files)
     memory = remember_logins(before, after, vault, recollection.memory)
     return Precedents(risks, supersession.notices, recollection.breaks_old_code, build_memory_write(before, memory))
+
+
+def _find_cutoff(deployment: Deployment) -> float:
+    """Return the time of the earliest rehearsal that counts. A deployment's own one replaces those before it."""
+    if deployment.rehearsal is None:
+        return 0.0
+    report = deployment.rehearsal.report
+    if report is None:
+        return inf
+    return 0.0 if report.outcome is RehearsalOutcome.NOT_REHEARSED else deployment.created_at
 
 
 def _find_empty_namesakes(before: ClusterState, after: ClusterState, stack: StackName) -> Iterator[Risk]:
