@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.deployments.core import gate
+from swarmlet.features.stacks.deploy.access import find_lost_protection
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind, find_undone
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.state import ClusterState
@@ -47,7 +48,7 @@ def gate_rollback(
     # The data has already been through a release that was not undone, so what was known before that is settled.
     is_undone = target.number in find_undone(state.list_activated_deployments(target.stack))
     recollection = recall(state, after, vault, deployment, verdicts_since=0.0 if is_undone else target.activated_at)
-    risks = list(recollection.risks)
+    risks = [*recollection.risks, *find_lost_protection(state, after)]
     if target.status.is_failure:
         text = f"Deployment {target.number} has failed, and may fail again. A rollback is not rolled back"
         risks.insert(0, Risk(kind=RiskKind.REPEATS_UNDONE, subject=target.stack, text=text))

@@ -46,7 +46,8 @@ async def test_duplicate_host_is_rejected_with_line_and_column(tmp_path: Path) -
 
 async def test_proxy_labels_apply_unless_a_service_publishes_the_http_ports(tmp_path: Path) -> None:
     async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
-        reply = await (await api.put("/v1/stacks/shop", json={"compose": LABELLED})).json()
+        request = {"compose": LABELLED, "accepted_risks": ["opens-access:shop"]}
+        reply = await (await api.put("/v1/stacks/shop", json=request)).json()
         assert reply["warnings"] == []
         assert len((await (await api.get("/v1/ingress")).json())["routes"]) == 1
         assert (await api.delete("/v1/stacks/shop")).status == 200

@@ -29,6 +29,7 @@ from swarmlet.features.adoption.core.planning import list_placement_problems
 from swarmlet.features.adoption.endpoints import GET_HOST, HostView
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.features.projects.commands.names import find_project
+from swarmlet.features.stacks.deploy.access import find_unread_rules
 from swarmlet.features.volumes.commands.operations import confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.features.volumes.storage.errors import NotEnoughSpace
@@ -169,7 +170,7 @@ def _check_project(client: ApiClient, host: HostView, project: Project, accepted
     if problems:
         raise ActionFailed("NotAdoptable", "\n".join([*problems, "Nothing was changed, and Docker still serves."]))
     risks = []
-    for risk in plan.risks:
+    for risk in [*plan.risks, *find_unread_rules(project.parsed, deployed=())]:
         approver = "--accept-risk" if risk.id in accepted_ids else ""
         risks.append(RiskView(id=risk.id, kind=risk.kind, text=risk.text, approved_by=approver))
     return AdoptionPlan(stack=project.stack, steps=steps, notes=notes, risks=risks)

@@ -235,6 +235,7 @@ def _build_request(
     # The cluster learns of an image's VOLUME only from its first task. Until then, the copy looks like abandoned data.
     anonymous_names = sorted(copy.volume for copy in project.plan.copies if copy.is_anonymous)
     request.accepted_risks = [f"{RiskKind.DETACHES_DATA}:{name}" for name in anonymous_names]
+    request.accepted_risks.append(f"{RiskKind.OPENS_ACCESS}:{project.stack}")  # the adoption's own plan has asked
     request.based_on = 0
     request.snapshot = False  # Docker's data is the state to return to
     return request

@@ -32,6 +32,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.images.pinning import ImagePinner
 from swarmlet.features.ingress.certificates.imports import CertificateImporter, ValidatedCertificate
 from swarmlet.features.secrets.changes import SecretWrites, encrypt_stack_files
+from swarmlet.features.stacks.deploy.access import find_lost_protection, find_unread_rules, keep_host_modes
 from swarmlet.features.stacks.deploy.adopted_paths import build_adoption_marks, omit_old_copies, select_sent_paths
 from swarmlet.features.stacks.deploy.bundles import BundleWrites
 from swarmlet.features.stacks.deploy.compose_files import add_source_locations, collect_files, parse_files
@@ -68,6 +69,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.network.routing.default_middlewares import collect_shared_middlewares
 from swarmlet.network.routing.ingress_routes import build_ingress_rules, find_middleware_conflicts
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
@@ -309,7 +311,7 @@ class StackUpdate:
         require_variables(state, vault, self._request, self.parsed)
         if deployment is not None and deployment.updates:
             spec = keep_scale(state, spec)
-        spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, spec)
+        spec, own_secrets, clone_warnings = isolate_if_clone(state, vault, keep_host_modes(state, spec))
         # Read the secrets that an edit keeps again, since they may have been rotated after `load`.
         rotated = load_mounted_values(state, vault, self._stack, self._kept)
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
@@ -369,9 +371,11 @@ class StackUpdate:
         return names
 
     def _find_risks(self, before: ClusterState, after: ClusterState) -> Iterator[Risk]:
-        """Yield the ways in which the deploy could lose data. Each needs an approval."""
+        """Yield the ways in which the deploy could lose data or open routes. Each needs an approval."""
         if self._stack in before.clones:
             return  # a clone's data is a disposable copy
+        yield from find_lost_protection(before, after)
+        yield from find_unread_rules(self.parsed, list_services(before, self._stack))
         yield from find_file_deletions(self.bundles.sent)
         yield from find_downgrades(before, after, self._stack)
         yield from self._conversions.risks
@@ -485,9 +489,7 @@ class StackUpdate:
 def _describe_middleware_conflicts(state: ClusterState, stack: StackName) -> list[str]:
     """Describe the stack's routes that deny all requests because of shared middlewares."""
     # A route may use a middleware that a service of any stack defines.
-    shared_middlewares = {}
-    for stored in state.services.values():
-        shared_middlewares.update(stored.value.spec.middlewares)
+    shared_middlewares = collect_shared_middlewares(state)
     rules = []
     for id_, stored in stacks.services_of_stack(state, stack).items():
         rules += [(id_, rule) for rule in build_ingress_rules(id_, stored.value.spec)]
