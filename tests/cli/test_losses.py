@@ -458,6 +458,23 @@ async def test_a_node_with_replaced_data_is_not_drained_and_removed(
 
 
 @pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize(
+    ("holders", "is_kept"), [(["node3"], True), (["node3", "gone"], True), (["node3", "node2"], False)]
+)
+async def test_a_node_with_the_only_copy_of_a_backup_is_kept(
+    cluster: PopulatedCluster, holders: list[str], is_kept: bool
+) -> None:
+    record = cluster.state.tables[VOLUME_BACKUPS].objects["ledger"].value
+    backup = record.backups[0].model_copy(update={"copies": dict.fromkeys(holders, BACKUP)})
+    await cluster.store(record.model_copy(update={"backups": (backup,)}))
+
+    outcome = await run("machine rm node3 --yes")
+
+    assert ("node3" in cluster.state.nodes) == is_kept
+    assert ("backups of ledger that only node3 has" in outcome.output) == is_kept
+
+
+@pytest.mark.asyncio(loop_scope="module")
 async def test_the_cluster_is_not_saved_without_a_recipient(cluster: PopulatedCluster) -> None:
     await cluster.send("PUT recipients", {"recipients": []})
 

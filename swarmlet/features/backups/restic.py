@@ -131,7 +131,7 @@ class Restic:
         self._guard = guard
         self._host_key_alias = host_key_alias
 
-    async def exists(self) -> bool:
+    async def is_initialized(self) -> bool:
         """Check the credentials and the password without writing, and return whether there is a repository."""
         try:
             await self._list_locks()

@@ -326,7 +326,7 @@ async def _check_access(
         async with asyncio.timeout(CHECK_TIMEOUT_S), open_restic(outbound, locate(access, STATE_PATH)) as restic:
             if may_create:
                 await restic.ensure_exists()
-            elif not await restic.exists():
+            elif not await restic.is_initialized():
                 return False
             return bool(await restic.list_snapshots())
     except TimeoutError:

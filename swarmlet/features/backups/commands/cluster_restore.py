@@ -71,8 +71,8 @@ def _require_writable(*directories: Path) -> None:
     """Raise `RecoveryRefused` unless this user may write to each directory, or create it. Nothing is written."""
     for directory in directories:
         absolute = directory.absolute()
-        existing = next(path for path in (absolute, *absolute.parents) if os.path.lexists(path))
-        if not (existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)):
+        existing = next(path for path in (absolute, *absolute.parents) if strict_paths.lexists(path))
+        if not (strict_paths.is_dir(existing) and os.access(existing, os.W_OK | os.X_OK)):
             cause = f"{directory} cannot be written, because {existing} is not a writable directory"
             raise RecoveryRefused(f"{cause}: run this as root, or configure another path")
 

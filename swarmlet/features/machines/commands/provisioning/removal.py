@@ -100,7 +100,7 @@ def evict_node(client: ApiClient, name: str, logins: Logins, yes: bool) -> None:
         except ActionFailed as error:
             cause = f"{name} is removed, but swarmlet is still installed there ({error})."
             raise ActionFailed(error.kind, f"{cause} Run 'swarmlet uninstall' on the host.") from error
-        lines.append(f"{name}: swarmlet is uninstalled")
+        lines.append(f"{name}: uninstalled")
     print_result(reply, lines)
 
 
