@@ -99,6 +99,8 @@ KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "POST volume-imports": {"body": {"name": "shop_imported"}, "media_type": "application/json"},
     "PUT backup-repositories/{repository}": {"body": {"access": {"url": "nodes"}}},
     "POST volumes/{volume}/restore": {"body": {"snapshot": "a"}, "media_type": "application/json"},
+    "DELETE volumes/{volume}": {"query": {"force": 1}},
+    "DELETE volumes/{volume}/snapshots/{snapshot}": {"query": {"force": 1}},
     "GET image-scans/report": {"query": {"image": "shop.web"}},
     "GET secrets/{name}/value": {"query": {"for": "CQ" + "A" * 41 + "="}},
     "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},

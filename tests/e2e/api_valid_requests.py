@@ -99,6 +99,8 @@ class ValidRequests:
         match label:
             case "PUT oidc":
                 valid = at(self._provider)
+            case "GET backup":
+                self._agent.add_backup_recipient()
             case "DELETE join-tokens/{id}":
                 valid = at(id=ask("POST", "/v1/join-tokens", {})["id"])
             case "POST releases":
