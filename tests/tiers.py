@@ -79,7 +79,8 @@ AREAS = {
     "clones": "clones copy_limits rehearsal tutorial",
     "dashboard": "dashboard dashboard_access dashboard_deployments dashboard_forms dashboard_proxy dashboard_races "
     "dashboard_restores dashboard_stacks dashboard_templates dashboard_updates",
-    "deployments": "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
+    "deployments": "automatic_restore "
+    "clones conversions dashboard_deployments deploy_snapshots deployments everyday_deploys "
     "interrupted_restores rehearsal risks undo",
     "rehearsals": "rehearsal rehearsal_outcomes rehearsal_verdicts rehearsed_upgrades",
     "diagnosis": "deaths diagnose",

@@ -55,6 +55,10 @@ class Nftables:
         """
         return _run_program("--terse", "--handle", f"list table {table}")
 
+    def list_table_as_json(self, table: str) -> str:
+        """List a table with its set elements, in the format of libnftables-json(5). Raises `NftablesError`."""
+        return _run_program("--json", f"list table {table}")
+
     def list_ruleset(self) -> str:
         """List the whole ruleset without the elements of named sets.
 

@@ -29,6 +29,7 @@ from swarmlet.model.identity import NodeRole
 from swarmlet.node.config import Config
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
+from swarmlet.node.traffic import TrafficWatches
 
 log = structlog.get_logger()
 
@@ -69,7 +70,8 @@ class Agent:
 
         # `provide` registers an object and returns it. Later components look it up by its type, with `context.get`.
         context.provide(runtime, Runtime)
-        context.provide(LocalTaskTable())
+        tasks = context.provide(LocalTaskTable())
+        context.provide(TrafficWatches(tasks, runtime))
         context.provide(LatestAlertReadings())
         context.provide(audit.calls)
         context.provide(self._reachability.prober)

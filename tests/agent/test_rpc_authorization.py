@@ -86,6 +86,8 @@ REVIEWED = {
     "node.blocked_attempts": (Rpc, VOTER),
     "node.port_stats": (Rpc, VOTER),
     "node.sampled_urls": (Rpc, VOTER),
+    "deployments.examine": (Rpc, VOTER),
+    "deployments.watch": (Rpc, VOTER),
     "node.retry": (Rpc, VOTER),
     "node.session": (DuplexRpc, VOTER),
     "raft": (Notification, CERTIFIED),

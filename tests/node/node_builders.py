@@ -322,6 +322,8 @@ def a_reconciler(
     plain = TaskHooks(
         network=lambda _service: ENGINE_DEFAULT_NETWORK,
         wait_for_network=lambda _task: asyncio.sleep(0),
+        before_start=lambda _task: None,
+        before_program=lambda _task, _container, _address: asyncio.sleep(0),
         volumes=None,
         is_proven=lambda _task: False,
         observation_s=lambda _task: 0.0,

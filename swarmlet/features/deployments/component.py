@@ -1,4 +1,4 @@
-"""The leader's duty that drives deployments, and every voter's copies of their logs."""
+"""The leader's duty that drives deployments, every voter's copies of their logs, and every node's witness."""
 
 from typing_extensions import override
 
@@ -9,7 +9,11 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.deployments.driver import Driver
 from swarmlet.features.deployments.logs import DeploymentLogs
+from swarmlet.features.deployments.witnesses import Witness
 from swarmlet.model.state import ClusterState
+from swarmlet.node.local_tasks import LocalTaskTable
+from swarmlet.node.runtime.interface import Runtime
+from swarmlet.node.traffic import TrafficWatches
 
 PAUSE_S = 0.05
 INTERVAL_S = 60.0
@@ -23,10 +27,13 @@ class DeploymentsComponent(AgentComponent):
         cluster = agent.get(ClusterComponent)
         self._network = cluster.network
         self._logs = agent.provide(DeploymentLogs(agent, cluster.network, cluster.data.path / "deployment-logs"))
+        self._witness = Witness(
+            cluster.consensus, cluster.network, agent.get(TrafficWatches), agent.get(LocalTaskTable), agent.get(Runtime)
+        )
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._logs.collect_garbage]
+        return [self._logs.collect_garbage, self._witness.end_unneeded_watches]
 
     @override
     def duties(self) -> list[LeaderDuty]:

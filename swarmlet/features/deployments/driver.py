@@ -20,6 +20,7 @@ from swarmlet.cluster.duty import StepResult, Term
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.deployments.background import TRANSIENT_ERRORS, Background, DeploymentMoved
+from swarmlet.features.deployments.core import traffic
 from swarmlet.features.deployments.core.log import LineKind, LogEvent
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
@@ -27,6 +28,7 @@ from swarmlet.features.deployments.endpoints import BUILD_SILENCE_S_MAX
 from swarmlet.features.deployments.logs import DeploymentLogs, name_log
 from swarmlet.features.deployments.rehearsal import rehearse
 from swarmlet.features.deployments.task_output import list_failed_tasks, read_last_lines
+from swarmlet.features.deployments.witnesses import ask_nodes
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin
 from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy
 from swarmlet.model.objects import Task
@@ -66,6 +68,7 @@ class Driver:
         self._term = term
         self._watches: dict[str, _Watch] = {}
         """By the name of the deployment's log, which is unique."""
+        self._inquiring_stacks: set[StackName] = set()
 
     async def step(self) -> StepResult:
         """Start the work that is due, observe the rollouts, and return the resulting transactions."""
@@ -105,9 +108,29 @@ class Driver:
 
         jumped_at = self._term.clocks.clock_jumped_at
         inputs = ReconcileInput(state, snapshot.observed, snapshot.now, clock_jumped_at=jumped_at)
+        self._start_inquiries(inputs)
         decisions = advance_deployments(inputs, observations)
         wake_at = min([snapshot.now + wait_s, *decisions.wake_at])
         return StepResult([*transactions, *decisions.transactions], wake_at, faults=faults | decisions.faults)
+
+    def _start_inquiries(self, inputs: ReconcileInput) -> None:
+        """Begin to ask the nodes for each traffic watch that waits for their answers."""
+        for stack in inputs.state.deployments.keys() - self._inquiring_stacks:
+            current = inputs.state.current_deployment(stack)
+            inquiry = traffic.find_inquiry(inputs, current.value) if current else None
+            if current and inquiry:
+                self._inquiring_stacks.add(stack)
+                self._term.spawn(self._inquire(current, inquiry))
+
+    async def _inquire(self, stored: Versioned[Deployment], inquiry: traffic.Inquiry) -> None:
+        """Ask the nodes, and commit their answers. After a conflict, the next round asks again."""
+        try:
+            answers = await ask_nodes(self._network, stored.value, stored.revision, inquiry)
+            inputs = self._agent.take_snapshot().reconcile_input
+            if not await self._term.commit(traffic.build_answer(inputs, stored, inquiry, answers)):
+                await asyncio.sleep(RETRY_PAUSE_S)
+        finally:
+            self._inquiring_stacks.discard(stored.value.stack)
 
     def _list_open_deployments(self, snapshot: ClusterSnapshot) -> Iterator[Versioned[Deployment]]:
         """Yield the deployments that are waiting, and each current one whose services may still become healthy."""

@@ -23,6 +23,7 @@ from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFaile
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.image_source import ImageProvider
 from swarmlet.node.runtime.interface import LOOPBACK, ContainerId, Runtime
+from swarmlet.node.traffic import TrafficWatches
 
 if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
@@ -43,7 +44,15 @@ class TooManySessions(SessionFailed):
 class NodeSessions:
     """Server for exec, attach, debug, copy and port-forward sessions on this node."""
 
-    def __init__(self, node_loop: NodeReconciler, runtime: Runtime, image_source: ImageProvider, folder: Path) -> None:
+    def __init__(
+        self,
+        node_loop: NodeReconciler,
+        runtime: Runtime,
+        image_source: ImageProvider,
+        folder: Path,
+        watches: TrafficWatches,
+    ) -> None:
+        self._watches = watches
         self._node_loop = node_loop
         self._runtime = runtime
         self._sessions_dir = folder
@@ -84,7 +93,8 @@ class NodeSessions:
 
         self._open_count_by_stack[stack] += 1
         try:
-            exit_code = await self._run_session(request, channel)
+            with self._watches.session(stack):
+                exit_code = await self._run_session(request, channel)
         except TimeoutError:
             raise SessionFailed("the session was idle for too long and was closed") from None
         finally:

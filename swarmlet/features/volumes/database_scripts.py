@@ -1,4 +1,4 @@
-"""The shell scripts that flush a known database before a snapshot, and tell whether it has finished its start.
+"""The shell scripts that flush a known database before a snapshot, examine it, and tell whether it has started.
 
 They run in the database's own container, and take their settings from the variables of the official images and from
 the service's command.
@@ -130,6 +130,70 @@ HAS_STARTED: dict[DatabaseKind | None, str] = {
     # The hexadecimal ports 1627 and 1628 are 5671 and 5672, the ports of AMQP.
     DatabaseKind.RABBITMQ: f"is_listening '[0-9A-F]+:162[78]' || exit {NOT_YET}",
 }
+
+# The container's first process and its children are its programs. Sessions and health checks have another parent.
+# `set --` splits what follows the name in /proc/PID/stat into the state and the parent.
+_LIST_OTHER_PROGRAMS = r"""
+list_other_programs() {
+  servers=$1
+  for file in /proc/[0-9]*/stat; do
+    read -r line 2>/dev/null <"$file" || continue
+    name=${line#*\(} && name=${name%\)*} && set -- ${line##*\) }
+    case " $servers " in *" $name "*) continue ;; esac
+    case "${line%% *} $name" in
+      "1 podman-init" | "1 catatonit" | "1 tini" | "1 dumb-init" | "1 sh" | "1 bash") ;;
+      "1 "*) echo "writer the program $name" ;;
+      *) [ "$2" != 1 ] || [ "$1" = Z ] || echo "writer the program $name" ;;
+    esac
+  done
+}
+unexamined() { echo "error $*"; exit 1; }
+"""
+# `PGDATABASE` takes any name literally, whereas `-d` would parse one that has a `=`.
+_POSTGRES_EXAMINE = r"""
+list_other_programs "postgres postmaster"
+sql -c "SELECT DISTINCT 'writer the worker ' || coalesce(backend_type, 'of another user') FROM pg_stat_activity
+  WHERE backend_type IS NULL OR backend_type NOT IN ('archiver', 'autovacuum launcher', 'autovacuum worker',
+  'background writer', 'checkpointer', 'client backend', 'io worker', 'logical replication launcher',
+  'parallel worker', 'walsender', 'walsummarizer', 'walwriter')" || unexamined "PostgreSQL has refused the login"
+databases=$(sql -c "SELECT datname FROM pg_database WHERE datallowconn") || exit 1
+printf '%s\n' "$databases" | while IFS= read -r database; do
+  PGDATABASE=$database psql -X -q -t -A -w -v ON_ERROR_STOP=1 -c "SET lock_timeout = '2s'" -c "
+    SELECT 'volatile the unlogged table ' || current_database() || '.' || relname FROM pg_class
+    WHERE relpersistence = 'u' AND relkind = 'r' AND pg_relation_size(oid) > 0" </dev/null || exit 1
+done || unexamined "a database could not be read"
+"""
+# Without save points, `config get save` prints only "save".
+_REDIS_EXAMINE = r"""
+list_other_programs "redis-server valkey-server"
+case $(cli ping) in *PONG*) ;; *) unexamined "Redis has refused the login" ;; esac
+if ! has aof_enabled:1 && cli info keyspace | grep -q ^db; then
+  case $(cli config get save | sed -n 2p) in [0-9]*) ;; *) echo "volatile its keys, which it never saves" ;; esac
+fi
+"""
+_MYSQL_EXAMINE = r"""
+list_other_programs "mysqld mariadbd"
+MYSQL_PWD=$(setting MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD) "$(command -v mariadb || echo mysql)" \
+  --user=root --batch --skip-column-names -e "
+  SELECT CONCAT('volatile the ', engine, ' table ', table_schema, '.', table_name) FROM information_schema.tables
+    WHERE table_schema NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema')
+    AND engine NOT IN ('InnoDB', 'Aria');
+  SELECT 'volatile its last commits, which it saves late' FROM DUAL WHERE @@innodb_flush_log_at_trx_commit = 0;
+  SELECT CONCAT('writer the event ', event_name) FROM information_schema.events
+    WHERE status = 'ENABLED' AND @@event_scheduler = 'ON'" || unexamined "MySQL has refused the login"
+"""
+EXAMINE = f"""{_LIST_OTHER_PROGRAMS}
+if is_running postgres; then {POSTGRES}{_POSTGRES_EXAMINE}
+elif is_running '(redis|valkey)-server'; then {_REDIS}{_REDIS_EXAMINE}
+elif is_running 'mysqld|mariadbd'; then {_MYSQL_EXAMINE}
+else unexamined "it runs no PostgreSQL, MySQL or Redis server"
+fi
+echo examined
+"""
+"""Asks whichever server runs in a container what a start from a snapshot would lose, and what writes without a client.
+
+Each finding is a line that begins with `volatile` or `writer`. They are complete only if a line `examined` follows.
+"""
 
 
 def build_argv(script: str, template: TaskTemplate) -> tuple[str, ...]:

@@ -47,6 +47,7 @@ from swarmlet.node.task_calls import TaskRpc
 from swarmlet.node.tasks.events import Event
 from swarmlet.node.tasks.runner import TaskHooks
 from swarmlet.node.tasks.state import LocalTaskState
+from swarmlet.node.traffic import TrafficWatches
 from swarmlet.node.unenforced_policy import reject_isolated_service, unenforced_policy_problems
 from swarmlet.workloads.controllers.addresses import subnet_exhaustion_warnings
 from swarmlet.workloads.controllers.scaling.scale_to_zero import is_scale_from_zero_task
@@ -71,6 +72,7 @@ class TasksComponent(AgentComponent):
         self._runtime = runtime = agent.get(Runtime)
         image_source = agent.get(ImageProvider)
         self._table = agent.get(LocalTaskTable)
+        self._watches = agent.get(TrafficWatches)
         self._bundles = agent.get(BundleCache)
         self._volumes = agent.get(VolumesComponent)
         self._secrets = agent.get(SecretsComponent)
@@ -97,7 +99,8 @@ class TasksComponent(AgentComponent):
 
         # These parts act on the reconciler's tasks.
         agent.provide(TaskRpc(self.loop, cluster.network))
-        self._sessions = agent.provide(NodeSessions(self.loop, runtime, image_source, cluster.data.path / "sessions"))
+        sessions_dir = cluster.data.path / "sessions"
+        self._sessions = agent.provide(NodeSessions(self.loop, runtime, image_source, sessions_dir, self._watches))
         cluster.network.serve(SESSION_RPC, self._sessions.serve)
         lease_files = LeaseFiles(cluster.data.path / LEASES_DIR)
         self.exclusive = ExclusiveLeases(cluster.consensus, cluster.network, self.loop, runtime, lease_files)
@@ -128,6 +131,8 @@ class TasksComponent(AgentComponent):
                 lambda: cluster.state,
                 cluster.consensus.replica.changed,
             ),
+            before_start=self._watches.before_start,
+            before_program=self._watches.before_program,
             volumes=self.mounter,
             # A task that wakes a service from zero runs a revision that has served before. It therefore skips the
             # observation window, in which a newly ready task is watched for crashes.

@@ -50,6 +50,9 @@ NAME_SERVER_LABEL = "io.swarmlet.name-server"
 LOOPBACK = "127.0.0.1"
 """The address of containers on the host network."""
 
+PROBE_DSCP = 0x2B
+"""Marks the packets of the agent's probes, so that they count as no client. It is for local use (RFC 2474)."""
+
 LOG_BYTES_MAX = 10 * 1024 * 1024
 """Disk space for one container's logs before the oldest part is dropped."""
 
@@ -384,6 +387,26 @@ class NoSuchContainer(ContainerRuntimeError):
         super().__init__(f"there is no container {container_id[:12]}")
 
 
+class TrafficUnknown(ContainerRuntimeError):
+    """A container's traffic cannot be recorded, or its record cannot be read."""
+
+
+class PeerLog(Protocol):
+    """The record of the addresses with which one run of a container exchanges data. It outlasts the run."""
+
+    namespace: int
+    """The members of a pod have the same namespace, and so the same record."""
+
+    async def begin(self) -> None:
+        """Start an empty record. Raises `TrafficUnknown`."""
+
+    async def read(self) -> set[str]:
+        """Return the addresses that were recorded. Raises `TrafficUnknown`."""
+
+    async def close(self, *, ends_record: bool) -> None:
+        """Release the log. Without `ends_record`, another log of the same namespace goes on."""
+
+
 class ImageCleanup(Struct, frozen=True):
     """The conditions of one removal of unused images."""
 
@@ -495,6 +518,9 @@ class Runtime(Protocol):
 
     async def find_cgroup_manager(self) -> str:
         """Return `systemd` or `cgroupfs`, or an empty string if containers cannot join a cgroup of the host."""
+
+    async def open_peer_log(self, container_id: ContainerId) -> PeerLog:
+        """Open the log of a container that runs, or that waits in `on_address`. Raises `TrafficUnknown`."""
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, or None if it has none."""

@@ -11,6 +11,7 @@ stalled would restart all its healthy tasks.
 
 import asyncio
 import errno
+import socket
 import time
 from contextlib import suppress
 from http.client import responses
@@ -20,6 +21,7 @@ from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
 from swarmlet.node.runtime.interface import (
     LOOPBACK,
+    PROBE_DSCP,
     ContainerFailed,
     ContainerRuntimeError,
     ExecTimedOut,
@@ -35,6 +37,8 @@ LOOP_LAG_MAX_S = 0.5
 """If the timeout fires this late, the agent stalled and the task is not at fault."""
 STATUS_LINE_BYTES_MAX = 4096
 QUOTED_CHARS_MAX = 2048
+ECN_BITS = 2
+"""The bits of an IP header's TOS byte that follow the DSCP."""
 BODY_TIMEOUT_S = 0.05
 """Timeout for reading a failed response's body, which is only used for diagnostics."""
 
@@ -118,15 +122,28 @@ async def _container_owns_port(request: RunProbe, runtime: Runtime) -> bool:
     return await runtime.is_listening_on_port(request.container, endpoint.port)
 
 
+async def _connect(endpoint: Endpoint) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Open a connection whose packets are all marked as those of a probe."""
+    sock = socket.socket(socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET)
+    try:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, PROBE_DSCP << ECN_BITS)
+        await asyncio.get_running_loop().sock_connect(sock, (endpoint.host, endpoint.port))
+    except BaseException:
+        sock.close()
+        raise
+    return await asyncio.open_connection(sock=sock, limit=STATUS_LINE_BYTES_MAX)
+
+
 async def _tcp_connect(endpoint: Endpoint) -> tuple[ProbeVerdict, str]:
-    _, writer = await asyncio.open_connection(endpoint.host, endpoint.port)
+    _, writer = await _connect(endpoint)
     writer.transport.abort()
     return ProbeVerdict.PASSED, ""
 
 
 async def _http_get(endpoint: Endpoint, path: str, proxy_header: bytes, output: list[str]) -> tuple[ProbeVerdict, str]:
     """Send a GET request and judge its status code. The status line and an error's body are appended to `output`."""
-    reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=STATUS_LINE_BYTES_MAX)
+    reader, writer = await _connect(endpoint)
     try:
         head = f"GET {path} HTTP/1.1\r\nHost: {Address(endpoint.host, endpoint.port)}\r\n"
         writer.write(proxy_header + f"{head}User-Agent: swarmlet-probe\r\nConnection: close\r\n\r\n".encode())

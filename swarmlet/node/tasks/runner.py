@@ -82,6 +82,10 @@ class TaskHooks(Struct, frozen=True):
     """Returns the network settings for a service's new containers."""
     wait_for_network: Callable[[Task], Awaitable[None]]
     """Waits, within a deadline of its own, until DNS and the network policy know the address in a task's status."""
+    before_start: Callable[[Task], None]
+    """Called before each start of a task's container."""
+    before_program: Callable[[Task, ContainerId, str], Awaitable[None]]
+    """Awaited with the address of a starting container, if it has one of its own, before its program runs."""
     volumes: TaskVolumes | None
     is_proven: Callable[[Task], bool]
     """Returns whether a new task may skip being watched for crashes, as when a proven revision wakes from zero."""
@@ -425,6 +429,8 @@ class TaskRunner:
                         await self._context.hooks.volumes.check(self.task)
                 on_address = partial(self._announce_address, operation.container)
                 async with self._stage_host_paths(self.task) as staged_paths:
+                    if self.task_state.task is not None:
+                        self._context.hooks.before_start(self.task_state.task)
                     running = await runtime.start(operation.container, staged_paths.keys(), on_address)
                 return events.OperationSucceeded(running)
             case events.StopContainer():
@@ -444,6 +450,8 @@ class TaskRunner:
         Raises:
             NoSuchContainer: If the task was stopped meanwhile. Its program must then not run.
         """
+        if self.task_state.task is not None:
+            await self._context.hooks.before_program(self.task_state.task, container, address)
         self.handle_event(events.AddressAssigned(address))
         if self.task is not None:
             await self._context.hooks.wait_for_network(self.task)

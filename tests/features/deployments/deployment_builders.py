@@ -13,13 +13,15 @@ from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import Observer, list_observed_services
 from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
+from swarmlet.features.deployments.core.traffic import Answers, Examination, build_answer, find_inquiry
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.model.databases import identify_server
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.observed import Phase, ServiceProblem
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, TaskTemplate
-from swarmlet.model.transaction import Versioned
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.node.traffic import TrafficReport
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (
@@ -43,6 +45,10 @@ class Releases(FakeCluster):
     """Images whose tasks stay in the phase that they are in."""
     leader: NodeId | None = None
     """The node that publishes the scheduler's problems. Without one, the services show none."""
+    traffic: dict[NodeId, TrafficReport | None] = field(default_factory=dict)
+    """What nodes report of the stack's traffic, if they have seen any. None is no answer."""
+    examination: Examination = field(default_factory=Examination)
+    """What the database servers say of themselves."""
     _observers: dict[int, Observer] = field(default_factory=dict)
 
     @property
@@ -87,6 +93,8 @@ class Releases(FakeCluster):
             decisions = advance_deployments(self.inputs, self._observe(result.problems))
             assert not decisions.faults
             assert all(map(self.commit, decisions.transactions))
+            if answer := answer_inquiry(self.inputs, self.traffic, self.examination):
+                assert self.commit(answer)
             tasks = self.state.tasks.items()
             self.nodes_act(id_ for id_, stored in tasks if stored.value.template.image not in self.stuck_images)
             for task in (stored.value for stored in self.state.tasks.values()):
@@ -136,6 +144,19 @@ class Releases(FakeCluster):
 
     def outcomes(self) -> list[tuple[str, int]]:
         return [(deployment.status, deployment.rollback_to) for deployment in self.history()]
+
+
+def answer_inquiry(
+    inputs: ReconcileInput, traffic: Mapping[NodeId, TrafficReport | None], examination: Examination
+) -> Transaction | None:
+    """Return the transaction with the nodes' answers, if the stack's traffic watch waits for any."""
+    current = inputs.state.current_deployment(STACK)
+    inquiry = find_inquiry(inputs, current.value) if current else None
+    if current is None or inquiry is None:
+        return None
+    reports = {node: report for node in inquiry.nodes if (report := traffic.get(node, TrafficReport()))}
+    examinations = {task.id: examination for task in inquiry.servers}
+    return build_answer(inputs, current, inquiry, Answers(reports, examinations))
 
 
 def a_cluster() -> Releases:

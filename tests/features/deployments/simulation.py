@@ -34,6 +34,7 @@ from swarmlet.features.deployments.core.restores import (
 )
 from swarmlet.features.deployments.core.rollbacks import plan_requested_rollback
 from swarmlet.features.deployments.core.timeline import Selector
+from swarmlet.features.deployments.core.traffic import Examination
 from swarmlet.model.access import Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, Risk, RiskKind
 from swarmlet.model.ids import NodeId, VolumeId
@@ -54,6 +55,7 @@ from swarmlet.workloads.controllers.stacks.deployments import (
     list_services,
 )
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
+from tests.features.deployments.deployment_builders import answer_inquiry
 from tests.features.volumes.core.modelled_disk import Files
 from tests.features.volumes.core.simulation import SERVICE, SETTLING_S, STACK, START, Simulation, Violation, main
 
@@ -207,6 +209,10 @@ class ReleaseSimulation(Simulation):
         for number in [stored.value.number for stored in self._list_deployments() if not stored.value.ended_at]:
             if stored := self.state.deployments[STACK].get(number):
                 self._drive_deployment(stored)
+
+        # The nodes see no traffic, so the automatic restore is tried as often as it can be.
+        if answer := answer_inquiry(self.inputs, {}, Examination()):
+            self.commit(answer)
 
         # The observer is as optimistic as it can be, so only the rollouts keep a deployment from being healthy.
         observations = {STACK: Verdict(DeploymentStatus.HEALTHY)}

@@ -20,6 +20,7 @@ from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, PublishedPort, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.volumes import OperationKind, OperationStep, SnapshotInfo, VolumeOptions
+from swarmlet.node.traffic import NOT_WATCHING, TrafficReport
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
@@ -29,6 +30,7 @@ from tests.workloads.controllers.controllers_builders import a_stack
 from tests.workloads.controllers.volume_builders import PATH, SHARE, VOLUME, report
 
 DATABASE_VOLUME = VOLUME.model_copy(update={"source": "web_db"})
+CLIENT = TrafficReport(peers={ServiceId("web.app"): ["10.210.0.77"]})
 OFFER = "'swarmlet restore web --before 2'"
 
 
@@ -63,6 +65,7 @@ class StatefulReleases(Releases):
     def forget_served_tasks(self) -> None:
         """Act like an agent that starts and finds no containers."""
         self._served_tasks.clear()
+        self.traffic[NodeId("n1")] = TrafficReport(gap=NOT_WATCHING)
 
     def epoch(self) -> int:
         return self.state.volumes[VOLUME.source].value.epoch
@@ -202,16 +205,14 @@ def test_revision_that_sends_its_stack_back_is_recorded_as_failed(
     assert cluster.history()[1].reason in cluster.state.rollouts[ServiceId("web.app")].value.reason
 
 
-def test_automatic_restore_is_reported_with_the_data_that_it_leaves(cluster: StatefulReleases) -> None:
-    uploads = PATH.model_copy(update={"target": "/uploads"})
-    cluster.deploy_services(mounting("app:1", VOLUME, uploads), DATABASE)
+def test_automatic_restore_is_reported(cluster: StatefulReleases) -> None:
+    cluster.deploy_services(app("1"), DATABASE)
 
-    cluster.deploy_services(mounting("app:bad", VOLUME, uploads), DATABASE)
+    cluster.deploy_services(app("bad"), DATABASE)
     cluster.run()
 
     (problem,) = list_deployment_problems(cluster.state, lambda _stack: True)
-    assert problem.count("data was restored") == 1
-    assert "NOT restored: /srv/data" in problem and "unlogged tables" in problem
+    assert problem.count("data was restored") == 1 and "unlogged" not in problem
 
 
 def test_snapshot_that_a_database_was_not_flushed_for_is_only_offered(cluster: StatefulReleases) -> None:
@@ -327,6 +328,7 @@ def test_release_that_has_served_keeps_its_image_and_its_data(cluster: StatefulR
     (task,) = cluster.running(ServiceId("web.app"))
     assert cluster.provision(task)
     cluster.publish(task, Phase.RUNNING)
+    cluster.traffic[task.node] = CLIENT
 
     cluster.stuck_images.clear()
     cluster.run()
@@ -343,7 +345,7 @@ def test_another_new_service_that_has_served_prevents_the_restore(cluster: State
     assert (cluster.statuses(), cluster.epoch()) == (["healthy", "rolled back", "healthy"], 1)
 
 
-def test_task_that_becomes_ready_while_it_is_stopped_prevents_the_restore(cluster: StatefulReleases) -> None:
+def test_task_that_serves_while_it_is_stopped_prevents_the_restore(cluster: StatefulReleases) -> None:
     cluster.deploy_services(app("1"))
     cluster.activate(app("bad"), takes_snapshot=True)
     cluster.run_until(2, DeploymentStatus.ROLLING_BACK, rounds_max=120)
@@ -351,9 +353,10 @@ def test_task_that_becomes_ready_while_it_is_stopped_prevents_the_restore(cluste
     cluster.run(1)
 
     cluster.publish(task, Phase.RUNNING)
+    cluster.traffic[task.node] = CLIENT
     cluster.run()
 
-    assert (cluster.statuses(), cluster.epoch()) == (["healthy", "failed"], 1)
+    assert (cluster.statuses(), cluster.epoch()) == (["healthy", "failed", "failed"], 1)
     assert not cluster.state.services[ServiceId("web.app")].value.hold
 
 
@@ -361,7 +364,8 @@ def test_leader_watches_for_the_end_of_the_tasks_that_it_stops_for_a_restore(clu
     cluster.deploy_services(app("1"))
     cluster.activate(app("bad"), takes_snapshot=True)
     cluster.run_until(2, DeploymentStatus.ROLLING_BACK, rounds_max=120)
-    cluster.run(1)
+    while not cluster.state.services[ServiceId("web.app")].value.hold:
+        cluster.run(1)
 
     decisions = advance_deployments(cluster.inputs, {})
 

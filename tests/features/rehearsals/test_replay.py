@@ -29,6 +29,7 @@ from swarmlet.model.rehearsals import FindingKind
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.network.routing.ingress_routes import build_ingress_rules
+from swarmlet.node.traffic import TrafficWatches
 from tests.api.api_builders import a_single_node_agent
 from tests.dataplane.ingress.ingress_builders import HOST, TO_WEB, a_request, a_server, an_ingress
 from tests.network.network_builders import BOB, WEB, a_service, a_state, a_status, a_task, a_template, observed_nodes
@@ -98,7 +99,7 @@ async def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     async with a_single_node_agent(tmp_path) as agent:
         clone = Clone(agent.log_positions._network)
         node: Any = SimpleNamespace(statuses=lambda: {"a": clone.status}, container_of=str)
-        sessions = node_sessions.NodeSessions(node, node, node, tmp_path / "sessions")
+        sessions = node_sessions.NodeSessions(node, node, node, tmp_path / "sessions", TrafficWatches(node, node))
         await sessions.clean_up_previous_sessions()
         clone.network.serve(node_sessions.SESSION_RPC, sessions.serve)
         async with a_server(clone.serve) as address:

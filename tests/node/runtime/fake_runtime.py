@@ -40,9 +40,11 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
     OnAddress,
     Pause,
+    PeerLog,
     RunDiagnostics,
     RuntimeUnavailable,
     Stream,
+    TrafficUnknown,
     identity_labels,
     target_ports,
 )
@@ -170,6 +172,9 @@ class FakeRuntime:
             await self._wait_for(condition)
 
     # runtime interface
+
+    async def open_peer_log(self, container_id: ContainerId) -> PeerLog:
+        raise TrafficUnknown("it shares the host's network")
 
     async def ping(self) -> None:
         """Check availability. Pings are too frequent to record in `calls`."""

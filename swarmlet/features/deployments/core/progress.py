@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmlet.features.deployments.core import conversions, losses, overlap, quiescence
+from swarmlet.features.deployments.core import conversions, overlap, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import describe_progress
@@ -21,7 +21,7 @@ from swarmlet.features.volumes.core.operations import NewOperation, build_failur
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
-from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef
+from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef, WatchStep
 from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
@@ -34,7 +34,6 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, judge_rollouts, list_services
-from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 POLL_S = 0.1
@@ -123,9 +122,9 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
             yield build_stack_removal(state, StackName(clone))
 
     current = state.current_deployment(stack)
-    if current and current.value.is_quiescent and quiescence.has_quiescence_ended(inputs, current.value):
-        reason = f"deployment {current.value.number} of {stack}: its data is in use"
-        yield current.build_update(reason, is_quiescent=False, next_generations={})
+    is_quiescent = current is not None and current.value.is_quiescent
+    if current and is_quiescent and (finding := quiescence.find_end_of_quiescence(inputs, current.value)):
+        yield quiescence.build_watch_end(current, finding, inputs.now)
     elif blocking is not None:
         yield _advance_volume_work(inputs, blocking)
     elif current is None:
@@ -210,15 +209,19 @@ def _undo(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction 
     deployment = stored.value
     if not _may_restore(inputs, deployment):
         return _roll_back(inputs, stored)
+    if flaw := quiescence.find_snapshot_flaw(inputs, deployment):
+        return quiescence.build_watch_end(stored, flaw, inputs.now)
     try:
-        plan = plan_restore(inputs, deployment.stack, before=deployment.number)
-        notes = (*losses.describe_flaws(plan.after, plan.point), *plan.deployment.notes)
-        restore = plan.deployment.model_copy(update={"notes": notes})
-        restore_start = build_restore_start(inputs, plan._replace(deployment=restore))
+        restore_start = build_restore_start(inputs, plan_restore(inputs, deployment.stack, before=deployment.number))
     except AdmissionError:
         return _roll_back(inputs, stored)  # its notes offer the restore, which then explains what is missing
 
-    # A new task could still become ready while the snapshot is copied, so all are stopped first, and judged again.
+    if quiescence.is_watch_at(deployment, WatchStep.RUNNING):
+        return quiescence.build_watch_step(stored, WatchStep.CHECKING, inputs.now)
+    if quiescence.is_watch_at(deployment, WatchStep.CHECKING):
+        return None
+
+    # A client could still reach a new task while the snapshot is copied, so all are stopped first.
     running_services = []
     for service in list_services(inputs.state, deployment.stack):
         if service.spec.name in deployment.changed and not service.hold:
@@ -242,7 +245,7 @@ def _may_restore(inputs: ReconcileInput, deployment: Deployment) -> bool:
     last_healthy = state.last_healthy_deployment(deployment)
     if last_healthy is None or rollback.list_later_deployments(state, last_healthy) != [deployment]:
         return False
-    return not _find_failed_restore(state, deployment) and quiescence.loses_nothing(inputs, deployment)
+    return deployment.is_quiescent and not _find_failed_restore(state, deployment)
 
 
 def _find_failed_restore(state: ClusterState, deployment: Deployment) -> Deployment | None:
@@ -282,6 +285,9 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
     notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
     if target is not None:
         planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now, is_automatic=True)
+        if deployment.watch is not None and deployment.watch.finding and planned.notes:
+            cause = f"the cluster has not restored the data by itself, since {deployment.watch.finding}"
+            planned = planned.model_copy(update={"notes": (*planned.notes, cause[:REASON_CHARS_MAX])})
         notes = planned.notes
         # A rollback may be unable to change anything, as when a service must keep the image that converted its files.
         changes_nothing = planned.services == deployment.services and deployment.applied_at > 0
@@ -341,7 +347,7 @@ def _advance_volume_work(inputs: ReconcileInput, stored: Versioned[Deployment]) 
         # An unchanged service, such as a scheduled job, can start a task while the snapshot is copied.
         current = state.current_deployment(deployment.stack)
         if deployment.origin is Origin.CLUSTER and current and not current.value.is_quiescent:
-            error = error or "a task has started meanwhile, whose writes would have been lost"
+            error = error or "the data may have been in use meanwhile"
         return _fail_restore(inputs, stored, error) if error else _advance_restore(inputs, stored, operations)
 
     if deployment.status is DeploymentStatus.CONVERTING:
@@ -372,6 +378,12 @@ def _begin_capture(
 ) -> Transaction | None:
     """Let prepared snapshots copy the last changes, once the tasks that stop first anyway have stopped."""
     deployment = stored.value
+    # The watch begins before any task stops, so that waiting for the nodes adds no downtime.
+    if not deployment.stops_requested_at and quiescence.needs_watch(inputs, deployment):
+        return quiescence.build_watch_step(stored, WatchStep.STARTING, inputs.now)
+    if quiescence.is_watch_at(deployment, WatchStep.STARTING):
+        return None
+
     if deployment.avoids_overlap:
         if not overlap.have_old_tasks_stopped(inputs, deployment, STOP_WAIT_S):
             return overlap.build_stops(inputs, stored)
@@ -392,9 +404,8 @@ def _begin_capture(
     step = advance_jointly(inputs, operations)
     if step is None:
         return None
-    is_quiescent = quiescence.is_quiescent(inputs, deployment)
-    generations = quiescence.list_next_generations(inputs.state, deployment) if is_quiescent else {}
-    return step.merge(stored.build_update(is_quiescent=is_quiescent, next_generations=generations))
+    is_quiescent = quiescence.is_watch_at(deployment, WatchStep.RUNNING) and quiescence.is_quiescent(inputs, deployment)
+    return step.merge(stored.build_update(is_quiescent=is_quiescent))
 
 
 def _start_snapshots(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction | None:
@@ -501,6 +512,13 @@ def _advance_restore(
         return steps[0]
     step = merge_all(filter(None, steps))
 
+    # Only now have the database servers stopped too, so that no traffic can follow the nodes' answers.
+    failed = inputs.state.current_deployment(stored.value.stack)
+    is_automatic = stored.value.origin is Origin.CLUSTER
+    if is_automatic and failed and not quiescence.is_watch_at(failed.value, WatchStep.CONFIRMED):
+        is_asking = quiescence.is_watch_at(failed.value, WatchStep.CONFIRMING)
+        return None if is_asking else quiescence.build_watch_step(failed, WatchStep.CONFIRMING, inputs.now)
+
     # Each volume keeps the data that is being replaced as a snapshot, so another restore can bring that back.
     replaced = {}
     for operation in replacements:
@@ -510,10 +528,9 @@ def _advance_restore(
                 replaced[volume.name] = SnapshotRef(volume=volume.id, name=name)
     notes = stored.value.notes
     why = "its data was restored"
-    if stored.value.origin is Origin.CLUSTER:
-        notes = (*_describe_automatic_restore(inputs.state, stored.value), *notes)
+    if is_automatic:
+        notes = (_describe_automatic_restore(stored.value), *notes)
         # As in a rollback without data, the services carry the cause of the failure to alerts and diagnosis.
-        failed = inputs.state.current_deployment(stored.value.stack)
         if failed is not None and failed.value.reason:
             why = failed.value.reason
     deployment = stored.value.model_copy(update={"snapshots": replaced, "notes": notes})
@@ -523,12 +540,12 @@ def _advance_restore(
         return _fail_restore(inputs, stored, str(error))
 
 
-def _describe_automatic_restore(state: ClusterState, restore: Deployment) -> Iterator[str]:
-    """Yield the notes that tell the user of a restore that nobody has asked for, and of the data that it leaves."""
+def _describe_automatic_restore(restore: Deployment) -> str:
+    """Return the note that tells the user of a restore that nobody has asked for."""
     data_time = format_time(restore.data_at, "second")
-    yield f"the data was restored to the snapshot of {data_time}, since no task had served after it"
-    if uncovered := list_uncovered_data(state, restore.stack):
-        yield f"this data may have been changed, and is NOT restored: {', '.join(uncovered)}"[:REASON_CHARS_MAX]
+    return (
+        f"the data was restored to the snapshot of {data_time}, since nothing outside the stack had used it after that"
+    )
 
 
 def _fail_restore(inputs: ReconcileInput, stored: Versioned[Deployment], error: str) -> Transaction:

@@ -1,7 +1,14 @@
 """Decide whether returning to a failed deployment's snapshot would lose nothing, so that the cluster may do it unasked.
 
-That needs two facts. The stack was *quiescent* at the snapshot: no task ran but database servers that only this stack
-can reach, and those change nothing without a client. And no task has served since. Whatever is unknown counts against.
+That needs three facts, and whatever is unknown counts against:
+
+1. The stack was *quiescent* at the snapshot: no task ran but its private database servers.
+2. Since then only the deployment's new tasks have started, none of them has settled down to work, and none has any
+   other way out of the stack than the network. The cluster's state shows that.
+3. Nothing outside the stack has exchanged data with any task, and the servers keep all that they have on disk and
+   write only for their clients. The nodes measure that during a `TrafficWatch`, and `traffic` judges their answers.
+
+A name only selects the servers to examine, so it can rule a restore out, but never allow one.
 
 A stop-first service stops its old task anyway. Doing that before the snapshot's last step, rather than after it, is
 what makes a typical stack quiescent: otherwise the old task would acknowledge writes that the snapshot lacks.
@@ -9,19 +16,27 @@ what makes a typical stack quiescent: otherwise the old task would acknowledge w
 
 from collections.abc import Iterator
 
-from swarmlet.features.volumes.core.cluster import is_available, live_report
-from swarmlet.model.deployments import Deployment, DeploymentStatus
+from swarmlet.features.volumes.core.cluster import is_available, live_report, node_name
+from swarmlet.features.volumes.core.operations import find_origins
+from swarmlet.model.deployments import Deployment, DeploymentStatus, TrafficWatch, WatchStep
 from swarmlet.model.ids import service_id, stack_of
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase
+from swarmlet.model.revision_links import is_init_service
+from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.rollout import UpdateOrder
-from swarmlet.model.spec import ServiceMode
+from swarmlet.model.spec import MountKind, ServiceMode
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volume_claims import list_written_volumes, tasks_using
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.model.volume_claims import list_written_volumes, tasks_using, writes_to
+from swarmlet.model.volumes import OperationKind, VolumeClass
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+
+WATCH_LEVEL = 2
+"""The feature level from which all nodes record traffic, and `Deployment.watch` is stored."""
 
 
 def select_early_stops(inputs: ReconcileInput, deployment: Deployment) -> list[Service]:
@@ -60,46 +75,82 @@ def is_quiescent(inputs: ReconcileInput, deployment: Deployment) -> bool:
     return not _list_possible_clients(inputs, deployment)
 
 
-def list_next_generations(state: ClusterState, deployment: Deployment) -> dict[str, int]:
-    """Return the value of `Deployment.next_generations` for a deployment whose tasks have not started."""
-    generations = dict[str, int]()
-    for name in deployment.changed:
-        for stored in state.tasks_of(service_id(deployment.stack, name)):
-            slot = _name_slot(stored.value)
-            generations[slot] = max(generations.get(slot, 0), stored.value.generation + 1)
-    return generations
+def list_running_servers(inputs: ReconcileInput, deployment: Deployment) -> list[Task]:
+    """Return the tasks that may run although the stack is quiescent, and that must therefore be examined."""
+    tasks = _list_related_tasks(inputs.state, deployment)
+    running_tasks = [task for task in tasks if not _has_ended(inputs, task)]
+    return [task for task in running_tasks if _is_private_database(inputs.state, deployment, task)]
 
 
-def loses_nothing(inputs: ReconcileInput, deployment: Deployment) -> bool:
-    """Return whether nobody has been told of a write since the snapshot of a stack's current deployment."""
-    if not deployment.is_quiescent or _may_snapshot_lack_writes(inputs, deployment):
+def needs_watch(inputs: ReconcileInput, deployment: Deployment) -> bool:
+    """Return whether a deployment whose snapshot is about to be captured could later be undone with its data."""
+    state = inputs.state
+    if deployment.watch is not None or state.active_feature_level < WATCH_LEVEL:
         return False
+    if state.last_healthy_deployment(deployment) is None:
+        return False
+    clients = _list_possible_clients(inputs, deployment)
+    if deployment.avoids_overlap:
+        changed_ids = {service_id(deployment.stack, name) for name in deployment.changed}
+        return all(task.service in changed_ids for task in clients)
+    return not clients or bool(select_early_stops(inputs, deployment))
+
+
+def build_watch_step(stored: Versioned[Deployment], step: WatchStep, now: float) -> Transaction:
+    """Return the transaction that makes the leader ask the nodes."""
+    deployment = stored.value
+    watch = TrafficWatch(step=step, since=now, nodes=deployment.watch.nodes if deployment.watch else ())
+    return stored.build_update(f"deployment {deployment.number} of {deployment.stack}: {step}", watch=watch)
+
+
+def build_watch_end(stored: Versioned[Deployment], finding: str, now: float) -> Transaction:
+    """Return the transaction that rules the automatic restore out for good. It also ends one that has begun."""
+    watch = TrafficWatch(step=WatchStep.ENDED, since=now, finding=finding[:REASON_CHARS_MAX])
+    reason = f"deployment {stored.value.number} of {stored.value.stack}: its data may be in use"
+    return stored.build_update(reason, is_quiescent=False, watch=watch)
+
+
+def is_watch_at(deployment: Deployment, *steps: WatchStep) -> bool:
+    """Return whether a deployment has a watch, and that is at one of these steps."""
+    return deployment.watch is not None and deployment.watch.step in steps
+
+
+def find_end_of_quiescence(inputs: ReconcileInput, deployment: Deployment) -> str:
+    """Return a clause that says why a stack's current deployment is no longer quiescent; empty if it still is.
+
+    The caller must commit that, because the evidence does not last: tasks are deleted, and agents forget.
+    """
+    if deployment.watch is None:
+        return "its traffic was not recorded"
+    if deployment.status.is_outcome:
+        return "it has been running"
     for task in _list_related_tasks(inputs.state, deployment):
+        if task.created_at < deployment.activated_at and _has_ended(inputs, task):
+            continue  # it had ended before the snapshot, or it is a server
+        if task.node not in deployment.watch.nodes:
+            return f"the traffic on {node_name(inputs.state, task.node)} was not recorded"
+        if channel := _find_other_channel(inputs.state, deployment, task):
+            return f"{task.service} can reach beyond the stack through {channel}"
         if _is_private_database(inputs.state, deployment, task):
             continue
-        if task.created_at < deployment.activated_at and _has_ended(inputs, task):
-            continue  # it had ended before the snapshot, since the stack was quiescent then
-        if not _is_new_task(deployment, task) or not _has_never_served(inputs, deployment, task):
-            return False
-    return True
+        if not _is_new_task(deployment, task):
+            return f"another task of {task.service} has run meanwhile"
+        if _is_at_work(inputs, deployment, task):
+            return f"{task.service} has been at work"
+    return ""
 
 
-def has_quiescence_ended(inputs: ReconcileInput, deployment: Deployment) -> bool:
-    """Return whether a task is known to have served since the snapshot, or another one than a new task has started.
-
-    The caller must commit that, because the evidence does not last. Tasks are deleted, and an agent that starts and
-    finds no container reports that the task was never ready.
-    """
-    if deployment.status is DeploymentStatus.HEALTHY:
-        return True
-    for task in _list_related_tasks(inputs.state, deployment):
-        if task.created_at < deployment.activated_at or _is_private_database(inputs.state, deployment, task):
-            continue
-        status = inputs.observed.status_of(task)
-        may_have_served = status is not None and not status.never_ready
-        if may_have_served or not _is_new_task(deployment, task):
-            return True
-    return False
+def find_snapshot_flaw(inputs: ReconcileInput, deployment: Deployment) -> str:
+    """Return a clause that says why a snapshot lacks more than the new tasks' writes; empty if it does not."""
+    if _may_snapshot_lack_writes(inputs, deployment):
+        return "the snapshot may lack writes that a database had not saved"
+    origins = find_origins(inputs.state)
+    for name, ref in deployment.snapshots.items():
+        origin = origins.get(ref.volume)
+        is_later = origin is not None and origin.step_since >= deployment.activated_at
+        if origin and is_later and origin.kind is OperationKind.RESTORE and not origin.converts_database:
+            return f"the content of {name} was replaced meanwhile"
+    return ""
 
 
 def _may_snapshot_lack_writes(inputs: ReconcileInput, deployment: Deployment) -> bool:
@@ -113,24 +164,48 @@ def _may_snapshot_lack_writes(inputs: ReconcileInput, deployment: Deployment) ->
 
 
 def _is_new_task(deployment: Deployment, task: Task) -> bool:
+    """Return whether the deployment itself has started a task, rather than a user or a schedule."""
     name = task.service.removeprefix(f"{deployment.stack}.")
-    return deployment.changed.get(name) == task.revision and not task.is_one_off
+    if deployment.changed.get(name) != task.revision or task.is_one_off:
+        return False
+    job = deployment.services[name].job
+    return job is None or not job.schedule
 
 
-def _has_never_served(inputs: ReconcileInput, deployment: Deployment, task: Task) -> bool:
-    """Return whether a new task's node confirms that no client has reached it, nor an earlier task in its slot."""
-    # Clients reach a task on the host's network without the proxy, which would wait until it is ready.
-    if task.template.options.network is NetworkMode.HOST:
-        return False
-    # Only the first new task of a slot can vouch for it, because a replaced task is soon deleted.
-    if task.generation > deployment.next_generations.get(_name_slot(task), 0):
-        return False
+def _is_at_work(inputs: ReconcileInput, deployment: Deployment, task: Task) -> bool:
+    """Return whether a new task has come up. What it then writes is its work, even if no client has asked for it."""
+    spec = deployment.services[task.service.removeprefix(f"{deployment.stack}.")]
     status = inputs.observed.status_of(task)
-    return status is not None and status.never_ready and is_available(inputs, task.node)
+    # A migration counts as ready as soon as it has run for a moment.
+    if spec.job is not None or is_init_service(spec) or status is None or not status.ready:
+        return False
+    has_outlived_the_failure = deployment.status is DeploymentStatus.ROLLING_BACK and not status.early_crashes
+    return not status.in_observation or has_outlived_the_failure
 
 
-def _name_slot(task: Task) -> str:
-    return f"{task.service}.{task.slot}"
+def _find_other_channel(state: ClusterState, deployment: Deployment, task: Task) -> str:
+    """Name a way in or out of a task that neither its recorded traffic nor the snapshot covers; empty if it has none.
+
+    A task could take files from there, and keep them only in a volume. Its node examines the read-only host paths.
+    """
+    options = task.template.options
+    if options.network is NetworkMode.HOST:
+        return "the host's network"
+    if options.privileged or options.host_namespaces or options.devices or task.devices:
+        return "the host's devices or namespaces"
+    for mount in task.template.mounts:
+        is_managed = mount.volume_class is VolumeClass.LOCAL
+        if mount.is_shared or (mount.volume_class and not is_managed and not mount.read_only):
+            return mount.source
+        if mount.kind is MountKind.BIND and not mount.read_only:
+            return mount.source
+    for ref in task.volumes.values():
+        stored = state.volumes.get(ref.name)
+        # A volume that the deployment has added is detached by the restore, and keeps its data.
+        is_added = stored is not None and stored.value.created_at >= deployment.activated_at
+        if ref.name not in deployment.snapshots and not is_added and writes_to(task, ref.id):
+            return f"the volume {ref.name}, which has no snapshot"
+    return ""
 
 
 def _is_replaced_at_once(state: ClusterState, deployment: Deployment, service: Service) -> bool:
@@ -164,7 +239,7 @@ def _list_related_tasks(state: ClusterState, deployment: Deployment) -> Iterator
 
 
 def _is_private_database(state: ClusterState, deployment: Deployment, task: Task) -> bool:
-    """Return whether a task is an unchanged database server to which only its stack's own tasks can connect."""
+    """Return whether a task is unchanged, is named like a database server, and is exposed only to its own stack."""
     unchanged_names = set(deployment.database_servers).difference(deployment.changed)
     is_server = any(task.service == service_id(deployment.stack, name) for name in unchanged_names)
     if not is_server or task.run or task.service not in state.services:

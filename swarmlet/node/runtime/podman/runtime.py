@@ -47,6 +47,7 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
     OnAddress,
     Pause,
+    PeerLog,
     RunDiagnostics,
     RuntimeUnavailable,
     devices_from_labels,
@@ -85,6 +86,7 @@ from swarmlet.node.runtime.podman.logs import container_log
 from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
 from swarmlet.node.runtime.podman.networks import BridgeNetworks
 from swarmlet.node.runtime.podman.observer import ContainerObserver
+from swarmlet.node.runtime.podman.peer_log import open_peer_log
 from swarmlet.node.runtime.podman.pods import PodManager
 from swarmlet.node.runtime.podman.pulled_images import PulledImages
 from swarmlet.node.runtime.podman.pulls import ImagePuller
@@ -585,6 +587,10 @@ class PodmanRuntime:
             info = await self._engine.info()
             self._cgroup_manager = "" if info.is_rootless else info.manager
         return self._cgroup_manager
+
+    async def open_peer_log(self, container_id: ContainerId) -> PeerLog:
+        """Open the log of a container that runs, or that waits in `on_address`."""
+        return open_peer_log(observation_from_inspection(await self._engine.inspect_container(container_id)))
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, without calling the engine."""

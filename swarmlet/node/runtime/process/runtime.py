@@ -45,7 +45,9 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
     OnAddress,
     Pause,
+    PeerLog,
     RunDiagnostics,
+    TrafficUnknown,
     raise_if_resources_exhausted,
     target_ports,
 )
@@ -142,6 +144,10 @@ class ProcessRuntime:
     async def find_cgroup_manager(self) -> str:
         """Return an empty string, since processes have no cgroups."""
         return ""
+
+    async def open_peer_log(self, container_id: ContainerId) -> PeerLog:
+        """Raise `TrafficUnknown`, since processes share the host's network."""
+        raise TrafficUnknown("it shares the host's network")
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return None, since processes have no volumes to freeze them for."""
