@@ -48,7 +48,8 @@ def test_failed_migration_is_undone_unless_that_would_empty_a_table(shop: Stack,
     if has_unlogged_rows:
         shop.shell("app", f"{PSQL} 'INSERT INTO carts VALUES (1)'")
 
-    failed = deploy_with_postgres(shop, f"{PSQL} 'DELETE FROM orders'; exit 1", healthcheck={"test": ["CMD", "false"]})
+    migration = f"{PSQL} 'DELETE FROM orders'; exit 1"
+    failed = deploy_with_postgres(shop, migration, healthcheck={"test": ["CMD", "false"]}, restart="no")
 
     counts = shop.shell("app", f"{PSQL} 'SELECT (SELECT count(*) FROM orders), (SELECT count(*) FROM carts)'")
     if has_unlogged_rows:
@@ -56,7 +57,7 @@ def test_failed_migration_is_undone_unless_that_would_empty_a_table(shop: Stack,
         assert "the unlogged table postgres.carts" in output(failed)
         assert "postgres.carts" in output(shop.cli("restore", "shop", "--before", "2", "--dry-run"))
     else:
-        assert counts == "1|0" and RESTORED in output(failed), output(failed)
+        assert counts == "1|0" and RESTORED in output(failed), failed.stderr[-1000:]
 
 
 def test_redis_that_never_saves_keeps_its_keys(shop: Stack) -> None:
@@ -88,7 +89,12 @@ def test_only_probes_may_have_reached_a_task_that_never_becomes_ready(shop: Stac
     health = {"healthcheck": {"test": ["CMD", "wget", "-q", "http://127.0.0.1/missing"], "start_period": "10m"}}
     script = f"{fetch} echo new >/data/row; exec httpd -f -v -p 80 -h /data"
     deploy(shop, an_app(script, **(readiness if contact == "a probe" else health)), "--detach")
-    eventually("it is probed", lambda: "response:404" in output(shop.cli("logs", "shop", check=False)), WITHIN_S)
+
+    def is_probed() -> bool:
+        logs = [output(shop.cli("logs", task["id"], check=False)) for task in shop.tasks("shop")]
+        return any("response:404" in log for log in logs)
+
+    eventually("it is probed", is_probed, WITHIN_S)
     if contact == "a client":
         assert edge.shell("edge", "wget -qO- http://shop/row") == "new"
     if contact == "exec":
