@@ -27,6 +27,9 @@ from swarmlet.model.updates import ImageUpdate
 
 DEPLOYMENTS = "deployments/"
 DEPLOYMENT_INPUTS = "deployment-inputs/"
+SAVED_DATA = "saved-data/"
+SAVED_DATA_LEVEL = 2
+LAST_RELEASE_ID = "removed"
 SPECS = "specs/"
 """Service specs, shared by the deployments that have them: see `references`."""
 TIMELINE_ENTRIES_MAX = 30
@@ -369,6 +372,16 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
         return bool(self.rollback_to or self.rolled_back_service or self.data_at)
 
     @property
+    def started_at(self) -> float:
+        """Since when the stack's data has been this deployment's; 0 if it never was."""
+        return self.activated_at if self.data_at else self.applied_at
+
+    @property
+    def saved_data_id(self) -> str:
+        """The name of the data from just before it. Unlike its number, no later stack of the same name reuses it."""
+        return name_saved_data(self.number, self.created_at)
+
+    @property
     def is_only_rehearsal(self) -> bool:
         """Whether it will never be activated, and so neither supersedes another deployment nor is superseded."""
         return self.rehearsal is not None and not self.rehearsal.applies
@@ -444,6 +457,29 @@ def list_found_risks(stack: str, report: RehearsalReport) -> list[Risk]:
     if report.rollback is RollbackVerdict.UNSAFE:
         texts[RiskKind.UNSAFE_ROLLBACK] = report.rollback_reason
     return [Risk(kind=kind, subject=stack, text=text) for kind, text in texts.items()]
+
+
+class SavedData(StoredModel, key=SAVED_DATA + "{stack}/{id}"):
+    """What a restore must know of the snapshots of one deployment. It outlasts the history and the stack.
+
+    A removed stack whose volumes stay also has one with the id `LAST_RELEASE_ID`, for the data that it has left.
+    """
+
+    stack: StackName
+    id: PublicName
+    stack_created: int
+    """The store revision that created the stack. Deployment numbers begin again with each."""
+    successor: Deployment | None = None
+    """The number, times and snapshots of the deployment that came after the data."""
+    release: Deployment | None = None
+    """The deployment that ran on the data, if that is known."""
+    nodes: tuple[NodeId, ...] = ()
+    """Where the snapshots were taken."""
+
+
+def name_saved_data(number: int, created_at: float) -> str:
+    """Return the permanent id of the data from just before a deployment."""
+    return f"before-{number}-{int(created_at):x}"
 
 
 def find_undone(activated: Sequence[Deployment]) -> set[int]:

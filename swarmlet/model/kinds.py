@@ -30,7 +30,16 @@ from swarmlet.model.backups import (
 )
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.clones import CLONES, Clone
-from swarmlet.model.deployments import DEPLOYMENT_INPUTS, DEPLOYMENTS, SPECS, Deployment, DeploymentInput
+from swarmlet.model.deployments import (
+    DEPLOYMENT_INPUTS,
+    DEPLOYMENTS,
+    SAVED_DATA,
+    SAVED_DATA_LEVEL,
+    SPECS,
+    Deployment,
+    DeploymentInput,
+    SavedData,
+)
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.git import GIT_ATTEMPTS, GIT_KEYS, GIT_SOURCES, GitAttempt, GitKeys, GitSource
 from swarmlet.model.identity import IDENTITIES, REGISTRATION_LOCK, NodeIdentity, RegistrationLock
@@ -199,6 +208,13 @@ KINDS: Mapping[str, ObjectKind] = {
             (FieldIndex("stack", by="number"),),
             parts=(DeduplicatedField(("services", EVERY_KEY), SPECS),),
             stack=OF_STACK,
+        ),
+        ObjectKind(
+            SAVED_DATA,
+            SavedData,
+            (FieldIndex("stack", by="id"),),
+            parts=(DeduplicatedField(("release", "services", EVERY_KEY), SPECS),),
+            since=SAVED_DATA_LEVEL,
         ),
         # Inputs are omitted on restore, so that a restored cluster does not deploy what was waiting back then.
         ObjectKind(

@@ -41,15 +41,17 @@ def deploy_with_postgres(shop: Stack, script: str, **keys: Any) -> subprocess.Co
     return shop.deploy({"app": app, "db": POSTGRES}, data={}, db={}, check=False)
 
 
-@pytest.mark.parametrize("has_unlogged_rows", [False, True])
-def test_failed_migration_is_undone_unless_that_would_empty_a_table(shop: Stack, has_unlogged_rows: bool) -> None:
+@pytest.mark.parametrize(("has_unlogged_rows", "restart"), [(False, "no"), (False, "always"), (True, "no")])
+def test_failed_migration_is_undone_unless_that_would_empty_a_table(
+    shop: Stack, has_unlogged_rows: bool, restart: str
+) -> None:
     deploy_with_postgres(shop, "sleep 3600")
     shop.shell("app", f"{PSQL} 'CREATE TABLE orders AS SELECT 1; CREATE UNLOGGED TABLE carts (id int)'")
     if has_unlogged_rows:
         shop.shell("app", f"{PSQL} 'INSERT INTO carts VALUES (1)'")
 
     migration = f"{PSQL} 'DELETE FROM orders'; exit 1"
-    failed = deploy_with_postgres(shop, migration, healthcheck={"test": ["CMD", "false"]}, restart="no")
+    failed = deploy_with_postgres(shop, migration, healthcheck={"test": ["CMD", "false"]}, restart=restart)
 
     counts = shop.shell("app", f"{PSQL} 'SELECT (SELECT count(*) FROM orders), (SELECT count(*) FROM carts)'")
     if has_unlogged_rows:

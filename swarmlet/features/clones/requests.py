@@ -95,7 +95,7 @@ def plan_clone(
             # Its present data would not fit the rest.
             warnings.append(f"{volume.name} is EMPTY in the clone, because it was not saved at that time")
         elif not is_available(inputs, volume.node) or is_missing(inputs, volume):
-            remedy = f"wait, or run 'swarmlet restore {parent} --at now --as {name}'"
+            remedy = f"wait, or run 'swarmlet restore {parent} --at now --as {name} --force'"
             raise refuse(name, f"the data of volume {volume.name} is not available: {remedy}")
         else:
             snapshots[volume.name] = SnapshotSource(volume.node, f"{CLONE_SNAPSHOT_PREFIX}{state.revision}")

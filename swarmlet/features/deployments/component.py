@@ -10,6 +10,7 @@ from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.deployments.driver import Driver
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.witnesses import Witness
+from swarmlet.model.deployments import SAVED_DATA
 from swarmlet.model.state import ClusterState
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
@@ -51,7 +52,6 @@ class DeploymentsComponent(AgentComponent):
 def _has_work(state: ClusterState) -> bool:
     # The removal of the last stack can leave an operation of its deployment, which only this duty cancels.
     operations = (stored.value for stored in state.volume_operations.values())
-    is_needed = bool(state.deployments) or any(
-        operation.is_joint and not operation.is_finished for operation in operations
-    )
+    has_records = bool(state.deployments or state.tables[SAVED_DATA].objects)
+    is_needed = has_records or any(operation.is_joint and not operation.is_finished for operation in operations)
     return is_needed and not state.unreadable

@@ -230,7 +230,9 @@ class RestorePointView(ApiModel):
     deployment: int
     """The deployment that ran on this data, and that a restore runs. 0 if it has left the history."""
     before_deployment: int = 0
-    """For a snapshot or for replaced data, the deployment that came next."""
+    """For a snapshot or for replaced data, the deployment that came next. 0 if its number no longer means it."""
+    permanent_id: str = ""
+    """If set, another id of this data, which stays valid when `id` has left the history with its deployment."""
     volumes: dict[str, str]
     """The name of the snapshot, or the id of the backup, by volume."""
     unavailable: str = ""
@@ -242,13 +244,15 @@ class TimelineQuery(Query):
 
     before: WholeNumber | None = None
     at: UnixTime | None = None
+    force: Flag = False
+    """Let `at` pass over newer data on a node that is not responding."""
 
 
 class RestoreRequest(RequestModel):
     """A request to restore a stack's data, with the deployment that ran on it. Give one of `before`, `at` and `id`."""
 
     before: int | None = Field(default=None, ge=1)
-    """Restore the data from just before this deployment."""
+    """Restore the snapshot from just before this deployment. Without one, the request is refused."""
     at: float | None = Field(default=None, ge=0, le=1e10)
     """Restore the newest data from no later than this Unix time, but none from the middle of a rollout."""
     at_words: str = Field(default="", max_length=100, pattern=r"^[ -~]*$")

@@ -47,7 +47,7 @@ from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.features.volumes.commands.operations import LostNodeOption, NodeOption, confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
-from swarmlet.model.deployments import DeploymentStatus, RestorePointKind
+from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, name_saved_data
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX
 
 NOW = "now"
@@ -128,7 +128,7 @@ def restore(
         raise typer.BadParameter("--node needs --volume")
     if volume and (repository or timeout is not None):
         raise typer.BadParameter("--repository and --timeout apply to a whole stack, not to --volume")
-    query = TimelineQuery(before=before, at=_parse_past_time(at) if at else None)
+    query = TimelineQuery(before=before, at=_parse_past_time(at) if at else None, force=force)
 
     if volume:
         client = connect()
@@ -251,7 +251,7 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
 
     # The data may have been replaced although the services have failed on it, so this comes before the outcome.
     if view.snapshots and view.activated_at:
-        command = f"swarmlet restore {stack} --before {view.number}"
+        command = f"swarmlet restore {stack} --from {name_saved_data(view.number, view.created_at)}"
         if not reply.replaces_lost_data:
             print_remarks([f"The replaced data is kept. '{command}' brings it back."])
         print_remarks(["Your Compose files were not restored, so check them before the next deploy."])
@@ -300,9 +300,9 @@ def _find_volume_source(
 
     points = client.latest.call(GET_TIMELINE, stack or backups.stack, query=query)
     for point in points:
-        if volume in point.volumes and id_ in ("", point.id):
+        if volume in point.volumes and (not id_ or id_ in (point.id, point.permanent_id)):
             return _VolumeSource(point.volumes[volume], point.kind is RestorePointKind.BACKUP, point.taken_at)
-    remedy = f"'swarmlet restore --volume {volume}' lists the choices"
+    remedy = f"'swarmlet restore --volume {volume}' lists the choices, each with its command"
     raise ActionFailed("NoSource", f"{volume} has no such snapshot or backup. {remedy}.")
 
 

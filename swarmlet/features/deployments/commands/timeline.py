@@ -7,6 +7,7 @@ from swarmlet.cli.listing import show_table
 from swarmlet.cli.output import format_count, format_time, is_machine_readable
 from swarmlet.features.deployments.endpoints import RestorePointView
 from swarmlet.model.deployments import RestorePointKind
+from swarmlet.model.quantities import format_name_list
 
 
 def show_timeline(stack: str, points: Sequence[RestorePointView]) -> None:
@@ -16,10 +17,14 @@ def show_timeline(stack: str, points: Sequence[RestorePointView]) -> None:
 
     def describe_data(point: RestorePointView) -> str:
         match point.kind:
-            case RestorePointKind.SNAPSHOT:
+            case RestorePointKind.SNAPSHOT if point.before_deployment:
                 return f"snapshot before deployment {point.before_deployment}"
-            case RestorePointKind.REPLACED:
+            case RestorePointKind.SNAPSHOT:
+                return "snapshot before an earlier deployment"
+            case RestorePointKind.REPLACED if point.before_deployment:
                 return f"replaced by deployment {point.before_deployment}"
+            case RestorePointKind.REPLACED:
+                return f"replaced data of {format_name_list(sorted(point.volumes))}"
             case RestorePointKind.BACKUP:
                 return "backup"
             case RestorePointKind.POINT:

@@ -15,13 +15,14 @@ from msgspec.structs import replace
 
 from swarmlet.features.deployments.core import conversions, overlap, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
+from swarmlet.features.deployments.core.saved_data import maintain_saved_data
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.health import describe_progress
 from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures, volumes_of
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
-from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, SnapshotRef, WatchStep
+from swarmlet.model.deployments import SAVED_DATA, Deployment, DeploymentStatus, Origin, SnapshotRef, WatchStep
 from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
@@ -71,6 +72,10 @@ def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName,
         with decisions.isolate(f"stack {stack}"):
             steps = _advance_stack(inputs, stack, observations.get(stack))
             decisions.transactions += filter(None, steps)
+
+    for stack in sorted({*state.deployments, *state.tables[SAVED_DATA].by["stack"]}):
+        with decisions.isolate(f"saved data of {stack}"):
+            decisions.transactions += maintain_saved_data(inputs, stack)
 
     # The operations of a snapshot or a restore commit together, and must not go on without their deployment.
     for stored_operation in state.volume_operations.values():

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 from swarmlet.features.backups.core.requests import build_restore_marks
 from swarmlet.features.deployments.core import losses
 from swarmlet.features.deployments.core.rollbacks import describe_git_pause
-from swarmlet.features.deployments.core.timeline import RestorePoint, SavedHistory, Selector, choose_restore_point
+from swarmlet.features.deployments.core.timeline import (
+    RestorePoint,
+    SavedHistory,
+    Selector,
+    choose_restore_point,
+    is_in_history,
+)
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.core.operations import NewOperation, find_origins, start_operation
 from swarmlet.features.volumes.core.requests import build_restore, new_volume
@@ -84,7 +90,7 @@ def resolve_restore(
     if not intent.copy_name:
         selector = _pin_earlier_choice(inputs, intent)
     point = choose_restore_point(inputs, intent.stack, selector, saved)
-    return find_repeat(inputs, intent, point.id) or point
+    return find_repeat(inputs, intent, point.permanent_id or point.id) or point
 
 
 def find_repeat(inputs: ReconcileInput, intent: RestoreIntent, point_id: str) -> Deployment | None:
@@ -109,10 +115,18 @@ def plan_point_restore(
     stack = point.stack
     target = require_deployment_of(point)
     deployments.check_volumes_are_idle(state, stack)
-    if imported is None:
+    if imported is not None:
+        deployment = _plan_imported_deployment(inputs, target, author, imported)
+    elif stack not in state.stacks:
+        services = {name: rollback._with_current_secrets(state, spec) for name, spec in target.services.items()}
+        deployment = _plan_imported_deployment(inputs, target, author, ImportedStack(services, {}, target.source))
+    elif is_in_history(state, target):
         deployment = rollback.plan_rollback(state, inputs.observed, target, inputs.now, author, point.volumes)
     else:
-        deployment = _plan_imported_deployment(inputs, target, author, imported)
+        # It is older than all of the history, and its number may be another deployment's by now.
+        oldest = target.model_copy(update={"position": 0})
+        deployment = rollback.plan_rollback(state, inputs.observed, oldest, inputs.now, author, point.volumes)
+        deployment = deployment.model_copy(update={"rollback_to": 0})
     after = apply_restore(inputs, point, deployment, imported)
 
     uncovered = losses.find_uncovered_data(inputs, after, point)
@@ -135,15 +149,14 @@ def plan_point_restore(
 
 def describe_kept_data(inputs: ReconcileInput, plan: RestorePlan) -> str:
     """Return the sentence that says how to get the replaced data back; empty if a restore keeps none."""
-    state = inputs.state
     stack = plan.point.stack
-    replaced = _list_replaced_volumes(state, plan)
+    replaced = _list_replaced_volumes(inputs.state, plan)
     kept_names = [volume.name for volume in replaced if not is_data_lost(inputs, volume)]
     if not kept_names:
         return ""
-    # The replaced data is a restore point only as a whole, and with a deployment that has run on it.
-    if len(kept_names) == len(replaced) and stack in state.stacks:
-        return f"The present data is kept, for 'swarmlet restore {stack} --before {plan.deployment.number}'."
+    # The replaced data is a restore point only as a whole.
+    if len(kept_names) == len(replaced):
+        return f"The present data is kept, and 'swarmlet restore {stack}' will list it."
     return f"The present data of {format_name_list(kept_names)} is kept, for 'swarmlet restore --volume'."
 
 
@@ -161,7 +174,7 @@ def describe_request(point: RestorePoint, words: str) -> RestoreRecord:
     """Return the record by which a repeat of a request is recognized."""
     return RestoreRecord(
         stack=point.stack,
-        point=point.id,
+        point=point.permanent_id or point.id,
         kind=point.kind,
         taken_at=point.taken_at,
         words=words,
@@ -331,9 +344,6 @@ def _plan_imported_deployment(
     inputs: ReconcileInput, target: Deployment, author: str, imported: ImportedStack
 ) -> Deployment:
     """Return the new deployment that runs one from a saved cluster state."""
-    # Numbers begin again after a stack is removed, so this number may now be that of another deployment.
-    namesake = inputs.state.deployments.get(target.stack, {}).get(target.number)
-    is_in_history = namesake is not None and namesake.value.created_at == target.created_at
     fields = {
         "services": dict(imported.services),
         "source": imported.source,
@@ -341,7 +351,7 @@ def _plan_imported_deployment(
         "commit": target.commit,
         "message": target.message,
         "commit_author": target.commit_author,
-        "rollback_to": target.number if is_in_history else 0,
+        "rollback_to": target.number if is_in_history(inputs.state, target) else 0,
     }
     return deployments.create_deployment(inputs.state, target.stack, author, inputs.now).model_copy(update=fields)
 

@@ -4,6 +4,8 @@ Invariants:
 - A restore point has all volumes of its set, from one instant. The rest of a broken set is never offered.
 - A choice by time never falls on data from the middle of a rollout, which may be half migrated, nor on data that a
   restore had already replaced by that time.
+- A request gets the data that it names, or is refused. It never gets older data because the right data is out of reach.
+- Data that a node still has is listed, whatever has left the history. If its code is unknown, it gets the present code.
 """
 
 from collections import defaultdict
@@ -21,12 +23,25 @@ from swarmlet.features.volumes.protection.records import (
     repositories_of,
 )
 from swarmlet.model.backups import Backup, VolumeBackups
-from swarmlet.model.deployments import Deployment, DeploymentStatus, RestorePointKind
+from swarmlet.model.deployments import (
+    LAST_RELEASE_ID,
+    SAVED_DATA,
+    Deployment,
+    DeploymentStatus,
+    RestorePointKind,
+    SavedData,
+)
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_stack_volumes
-from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, SnapshotInfo, Volume
+from swarmlet.model.volumes import (
+    DEPLOY_SNAPSHOT_PREFIX,
+    POINT_SNAPSHOT_PREFIX,
+    REPLACED_SNAPSHOT_PREFIX,
+    SnapshotInfo,
+    Volume,
+)
 from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.rollback import apply_deployment, refuse, require_activated
@@ -68,7 +83,14 @@ class RestorePoint(NamedTuple):
     is_from_repository: bool = False
     """Whether `deployment` is from a saved cluster state, so that its secrets and keys may not be this cluster's."""
     before_deployment: int = 0
+    """The number of the deployment that came next. 0 if that number now means another one, or is not known."""
     unavailable: str = ""
+    permanent_id: str = ""
+    """An id that outlasts the history, if `id` does not."""
+    is_out_of_reach: bool = False
+    """Whether it is unavailable only because a node is not up."""
+    has_present_code: bool = False
+    """Whether `deployment` is just the latest one, because it is not known which one ran on the data."""
 
     @property
     def is_mid_rollout(self) -> bool:
@@ -96,6 +118,8 @@ class Selector(NamedTuple):
     at_words: str = ""
     repository: str = ""
     """Use only the backups in this repository."""
+    force: bool = False
+    """Let a choice by time pass over newer data that is out of reach."""
 
     @property
     def words(self) -> str:
@@ -111,11 +135,13 @@ def list_restore_points(
     inputs: ReconcileInput, stack: StackName, saved: SavedHistory | None = None
 ) -> list[RestorePoint]:
     """Return a stack's restore points, newest first. The stack need not exist."""
-    history = _History(inputs.state, stack, inputs.now)
-    points = [*_list_snapshots(inputs, history), *_list_points_in_time(inputs, stack, history)]
+    history = History(inputs.state, stack, inputs.now)
+    points = list(_list_snapshots(inputs, history))
+    points += _list_unrecorded_snapshots(inputs, history, points)
+    points += _list_points_in_time(inputs, stack, history)
 
     records = saved.records if saved else [stored.value for stored in records_of(inputs.state).values()]
-    saved_history = _History(saved.state, stack, saved.saved_at) if saved else None
+    saved_history = History(saved.state, stack, saved.saved_at) if saved else None
     for backup_set in list_complete_sets(records, stack):
         if saved is None or backup_set.taken_at <= saved.valid_until:
             points.append(_describe_backup_set(inputs, backup_set, history, saved_history))
@@ -133,34 +159,80 @@ def choose_restore_point(
     if selector.id:
         return _require_point(stack, points, selector.id)
 
-    at = selector.at or 0.0
-    causes = []
-    if selector.before is not None:
-        successor = require_activated(state, stack, selector.before, inputs.now)
-        for point in points:
-            if point.before_deployment == successor.number:
-                if not point.unavailable:
-                    return point
-                causes.append(point.unavailable)
-                points.remove(point)
-                break
-        at = successor.activated_at
-
-    deployments = state.list_activated_deployments(stack)
+    successions = list(History(state, stack, inputs.now).list_successions())
+    deployments = [*state.list_activated_deployments(stack), *(succession.successor for succession in successions)]
     if saved is not None:
         deployments += saved.state.list_activated_deployments(stack)
+    if selector.before is not None:
+        return _choose_before(inputs, stack, selector.before, points, deployments)
+
+    at = selector.at or 0.0
     # Times are shown rounded down to the second. One that a user has copied must not select the data before it.
-    if selector.before is None and at == int(at):
+    if at == int(at):
         earlier_points = [point for point in points if int(point.taken_at) <= at]
     else:
         earlier_points = [point for point in points if point.taken_at <= at]
-    for point in _drop_abandoned(earlier_points, deployments, at):
-        if not point.unavailable and not point.is_mid_rollout:
-            return point
+    candidates = _list_candidates(earlier_points, deployments, at)
+    chosen = next(filter(_is_usable, candidates), None)
+    subject = format_time(at, "second")
+    if chosen is None:
+        raise refuse(stack, f"has no data to restore from before {subject}. {_explain_lack(points, earlier_points)}")
 
-    subject = f"deployment {selector.before}" if selector.before is not None else format_time(at, "second")
-    causes.append(_explain_lack(stack, points, earlier_points))
-    raise refuse(stack, f"has no data to restore from before {subject}. {' '.join(causes)}")
+    for point in candidates[: candidates.index(chosen)] if not selector.force else ():
+        newest = f"cannot be restored to {subject}. Its newest data is from {format_time(point.taken_at, 'second')}"
+        if point.is_out_of_reach:
+            remedy = f"Wait for that node, or pass --force if it is off for good. {_offer(chosen)}"
+            raise refuse(stack, f"{newest}. {point.unavailable} {remedy}")
+        if not point.unavailable:
+            remedy = f"To restore it with the present code, run '{format_restore_command(point)}'. {_offer(chosen)}"
+            raise refuse(stack, f"{newest}, but the code of that time is not known. {remedy}")
+    return chosen
+
+
+def format_restore_command(point: RestorePoint) -> str:
+    """Format the command that restores exactly this data, for as long as it exists."""
+    return f"swarmlet restore {point.stack} --from {point.permanent_id or point.id}"
+
+
+def _choose_before(
+    inputs: ReconcileInput, stack: StackName, number: int, points: list[RestorePoint], deployments: list[Deployment]
+) -> RestorePoint:
+    """Return the snapshot before a deployment, or the data that it has replaced. Raises `AdmissionError`."""
+    own_point = next((point for point in points if point.before_deployment == number), None)
+    if own_point is not None and not own_point.unavailable:
+        return own_point
+    if own_point is not None:
+        at = own_point.taken_at
+        cause = own_point.unavailable
+    else:
+        at = require_activated(inputs.state, stack, number, inputs.now).activated_at
+        cause = "That deployment has taken no snapshot."
+
+    earlier_points = [point for point in points if point.taken_at <= at and point is not own_point]
+    older = next(filter(_is_usable, _list_candidates(earlier_points, deployments, at)), None)
+    remedy = _offer(older) if older else _explain_lack(points, earlier_points)
+    raise refuse(stack, f"has no data to restore from just before deployment {number}. {cause} {remedy}")
+
+
+def _list_candidates(
+    earlier_points: list[RestorePoint], deployments: list[Deployment], at: float
+) -> list[RestorePoint]:
+    """Return the points that could be what a user means by a Unix time, whether or not they are available."""
+    candidates = []
+    for point in _drop_abandoned(earlier_points, deployments, at):
+        # Without a record, it is unknown whether replaced data was the stack's data at that time.
+        is_unplaced = point.has_present_code and point.kind is RestorePointKind.REPLACED
+        if not point.is_mid_rollout and not is_unplaced:
+            candidates.append(point)
+    return candidates
+
+
+def _is_usable(point: RestorePoint) -> bool:
+    return not point.unavailable and not point.has_present_code
+
+
+def _offer(older: RestorePoint) -> str:
+    return f"For the older data of {format_time(older.taken_at, 'second')}, run '{format_restore_command(older)}'"
 
 
 def find_repository(point: RestorePoint) -> str:
@@ -173,7 +245,7 @@ def _require_point(stack: StackName, points: Iterable[RestorePoint], id_: str) -
     """Return the available restore point with an id, or the set of the backup with that id."""
     for point in points:
         backup_ids = [part.source for part in point.volumes.values() if part.backup]
-        if id_ != point.id and id_ not in backup_ids:
+        if id_ not in (point.id, point.permanent_id, *backup_ids):
             continue
         if point.unavailable:
             raise refuse(stack, f"cannot be restored to {id_}. {point.unavailable}")
@@ -198,11 +270,11 @@ def _drop_abandoned(points: list[RestorePoint], deployments: Iterable[Deployment
 
 def _is_abandoned_by(point: RestorePoint, restore: Deployment) -> bool:
     # The id decides for the restored point itself, whose time may be reported by another node by now.
-    is_restored_point = restore.restore is not None and restore.restore.point == point.id
+    is_restored_point = restore.restore is not None and restore.restore.point in (point.id, point.permanent_id)
     return not is_restored_point and restore.data_at < point.taken_at <= restore.activated_at
 
 
-def _explain_lack(stack: StackName, points: Sequence[RestorePoint], earlier_points: Sequence[RestorePoint]) -> str:
+def _explain_lack(points: Sequence[RestorePoint], earlier_points: Sequence[RestorePoint]) -> str:
     """Say why no restore point of a time can be chosen. Both lists are sorted newest first."""
     if not points:
         return "The cluster knows no other snapshot, point in time or backup of it"
@@ -211,31 +283,84 @@ def _explain_lack(stack: StackName, points: Sequence[RestorePoint], earlier_poin
     for point in earlier_points:
         if not point.unavailable:
             flaw = "from the middle of a rollout" if point.is_mid_rollout else "data that a restore has replaced"
-            return f"{point.id} is {flaw}. To use it anyway, run 'swarmlet restore {stack} --from {point.id}'"
+            flaw = "from a time whose code is not known" if point.has_present_code else flaw
+            return f"{point.id} is {flaw}. To use it anyway, run '{format_restore_command(point)}'"
     return earlier_points[0].unavailable.rstrip(".")
 
 
-class _History:
+class _Succession(NamedTuple):
+    """A deployment with snapshots, and the one that ran on their data."""
+
+    successor: Deployment
+    release: Deployment | None
+    is_in_history: bool
+    has_number: bool
+    """Whether `--before` with the successor's number means this one."""
+    nodes: tuple[NodeId, ...]
+
+
+class History:
     """The deployments that have run on a stack's data, according to one cluster state."""
 
     def __init__(self, state: ClusterState, stack: StackName, now: float) -> None:
         self.state = state
+        self.stack = stack
         activated = state.list_activated_deployments(stack)
         self._positions = {deployment.position for deployment in activated}
         self.started = list[Deployment]()
         for deployment in activated:
-            if _find_start_time(deployment):
+            if deployment.started_at:
                 self.started.append(require_activated(state, stack, deployment.number, now))
+        records = state.tables[SAVED_DATA].by["stack"].get(stack, {})
+        self._records: dict[str, SavedData] = {id_: stored.value for id_, stored in records.items()}
+        last_record = self._records.get(LAST_RELEASE_ID)
+        self._last_release = last_record.release if last_record else None
+        """The deployment that ran when the stack was last removed, until a record of the next one has it."""
+
+    @property
+    def latest(self) -> Deployment | None:
+        """The deployment that runs on the present data, or that ran on it until the stack was removed."""
+        return self.started[-1] if self.started else self._last_release
 
     def find_at(self, at: float) -> Deployment | None:
         """Return the deployment that ran at a Unix time, unless it has left the history."""
-        earlier = [deployment for deployment in self.started if _find_start_time(deployment) <= at]
+        earlier = [deployment for deployment in self.started if deployment.started_at <= at]
         return earlier[-1] if earlier and not self._is_followed_by_gap(earlier[-1]) else None
 
+    def find_recorded_at(self, at: float) -> Deployment | None:
+        """Return the deployment that ran at a Unix time, if a record of saved data still has it."""
+        for record in self._records.values():
+            successor = record.successor or next(iter(self.started), None)
+            ended_at = successor.started_at if successor else inf
+            if record.release is not None and record.release.started_at <= at < ended_at:
+                return record.release
+        return None
+
     def find_before(self, successor: Deployment) -> Deployment | None:
-        """Return the deployment that another one has replaced, unless it has left the history."""
+        """Return the deployment on whose data another one has started, unless it has left the history."""
         earlier = [deployment for deployment in self.started if deployment.position < successor.position]
-        return earlier[-1] if earlier and not self._is_followed_by_gap(earlier[-1]) else None
+        if earlier:
+            return None if self._is_followed_by_gap(earlier[-1]) else earlier[-1]
+        is_first = self._positions.issuperset(range(1, successor.position))
+        return self._last_release if is_first else None
+
+    def list_successions(self) -> Iterator[_Succession]:
+        """Yield the deployments with snapshots, both in the history and in the records that outlast it."""
+        records = dict(self._records)
+        for successor in self.started:
+            record = records.pop(successor.saved_data_id, None)
+            release = self.find_before(successor) or (record.release if record else None)
+            if successor.snapshots:
+                yield _Succession(successor, release, True, True, record.nodes if record else ())
+
+        # The numbers of a removed stack keep their meaning until it is deployed again.
+        stored_stack = self.state.stacks.get(self.stack)
+        latest_created = max((record.stack_created for record in self._records.values()), default=0)
+        numbered_stack = stored_stack.created if stored_stack else latest_created
+        for record in records.values():
+            if record.successor is not None:
+                has_number = record.stack_created == numbered_stack
+                yield _Succession(record.successor, record.release, False, has_number, record.nodes)
 
     def _is_followed_by_gap(self, deployment: Deployment) -> bool:
         """Return whether a successor has been pruned, so that it is unknown for how long a deployment ran."""
@@ -244,9 +369,10 @@ class _History:
         return not self._positions.issuperset(range(deployment.position, end))
 
 
-def _find_start_time(deployment: Deployment) -> float:
-    """Return since when the stack's data has been that of a deployment; 0 if it never was."""
-    return deployment.activated_at if deployment.data_at else deployment.applied_at
+def is_in_history(state: ClusterState, deployment: Deployment) -> bool:
+    """Return whether a deployment's number still means it. Numbers begin again after a stack is removed."""
+    namesake = state.deployments.get(deployment.stack, {}).get(deployment.number)
+    return namesake is not None and namesake.value.created_at == deployment.created_at
 
 
 def _find_status(deployment: Deployment | None, at: float) -> DeploymentStatus | None:
@@ -255,13 +381,11 @@ def _find_status(deployment: Deployment | None, at: float) -> DeploymentStatus |
     return next((change.status for change in reversed(changes) if change.at <= at), None)
 
 
-def _list_snapshots(inputs: ReconcileInput, history: _History) -> Iterator[RestorePoint]:
+def _list_snapshots(inputs: ReconcileInput, history: History) -> Iterator[RestorePoint]:
     """Yield the snapshots before deployments, and the data that restores have replaced."""
-    for successor in history.started:
-        if not successor.snapshots:
-            continue
-        deployment = history.find_before(successor)
-        problems = [] if deployment else ["The deployment that ran on this data has left the history."]
+    for successor, release, is_listed, has_number, nodes in history.list_successions():
+        problems = []
+        away_count = 0
         volumes = {}
         capture_times = []
         for name, ref in successor.snapshots.items():
@@ -276,42 +400,94 @@ def _list_snapshots(inputs: ReconcileInput, history: _History) -> Iterator[Resto
                 node, info = holder
                 volumes[name] = SavedVolume(ref.name, node, may_lack_writes=info.may_lack_writes)
                 capture_times.append(info.created_at)
+            elif away_node := _find_away_holder(inputs, stored.value, ref.name, nodes):
+                problems.append(f"The snapshot of {name} is on {node_name(inputs.state, away_node)}, which is not up.")
+                away_count += 1
             else:
-                problems.append(_describe_missing_snapshot(inputs, stored.value))
+                problems.append(f"No available node has the snapshot of {name}. It has expired, or went with its node.")
 
         # Replaced data was last written when the restore stopped its tasks, however late a node has set it aside.
-        replaced_at = _find_start_time(successor)
+        replaced_at = successor.started_at
         is_replaced = bool(successor.data_at)
-        yield RestorePoint(
-            id=f"before-{successor.number}",
+        point = RestorePoint(
+            id=f"before-{successor.number}" if is_listed else successor.saved_data_id,
             stack=successor.stack,
             kind=RestorePointKind.REPLACED if is_replaced else RestorePointKind.SNAPSHOT,
             taken_at=replaced_at if is_replaced else min([replaced_at, *capture_times]),
             volumes=volumes,
-            deployment=deployment,
-            status=_find_status(deployment, replaced_at),
-            before_deployment=successor.number,
+            deployment=release,
+            status=_find_status(release, replaced_at),
+            before_deployment=successor.number if has_number else 0,
             unavailable=" ".join(problems[:1]),
+            permanent_id=successor.saved_data_id,
+            is_out_of_reach=0 < away_count == len(problems),
         )
+        yield point if release else _with_present_code(point, history)
+
+
+def _list_unrecorded_snapshots(
+    inputs: ReconcileInput, history: History, recorded_points: Iterable[RestorePoint]
+) -> list[RestorePoint]:
+    """Return the automatic snapshots that only their nodes know, such as the data that `--volume` has replaced."""
+    state = inputs.state
+    recorded = set[tuple[str, str]]()
+    for point in recorded_points:
+        recorded.update((name, part.source) for name, part in point.volumes.items())
+    for deployment in state.list_activated_deployments(history.stack):
+        recorded.update((name, ref.name) for name, ref in deployment.snapshots.items())  # it may not have started yet
+
+    points = dict[str, RestorePoint]()
+    for volume in state.volumes_of_stack(history.stack):
+        for node, info in _list_reported_snapshots(inputs, volume):
+            is_replaced = info.name.startswith(REPLACED_SNAPSHOT_PREFIX)
+            is_automatic = is_replaced or info.name.startswith(DEPLOY_SNAPSHOT_PREFIX)
+            if not is_automatic or (volume.name, info.name) in recorded:
+                continue
+            # The replaced data of one operation has a name for each volume's epoch, but one set id.
+            id_ = f"replaced-{info.set_id or f'{volume.id}-{info.epoch}'}" if is_replaced else info.name
+            kind = RestorePointKind.REPLACED if is_replaced else RestorePointKind.SNAPSHOT
+            point = points.setdefault(id_, RestorePoint(id_, history.stack, kind, info.created_at, {}, None))
+            point.volumes.setdefault(volume.name, SavedVolume(info.name, node, may_lack_writes=info.may_lack_writes))
+    return [_with_present_code(point, history) for point in points.values()]
+
+
+def _with_present_code(point: RestorePoint, history: History) -> RestorePoint:
+    """Return a restore point whose own code is unknown, with the stack's latest code."""
+    if history.latest is None:
+        name, part = next(iter(point.volumes.items()))
+        remedy = f"Restore each volume, as with 'swarmlet restore --volume {name} --from {part.source}'."
+        return point._replace(unavailable=point.unavailable or f"No code is known for this data. {remedy}")
+    # The data may be older than any migration, so all of them run again.
+    return point._replace(deployment=history.latest.model_copy(update={"completed": ()}), has_present_code=True)
+
+
+def _list_reported_snapshots(inputs: ReconcileInput, volume: Volume) -> Iterator[tuple[NodeId, SnapshotInfo]]:
+    """Yield a volume's snapshots on the available nodes, beginning with its own node."""
+    for node in (volume.node, *sorted(inputs.state.nodes)):
+        report = live_report(inputs, node, volume)
+        for info in report.snapshots if report else ():
+            yield node, info
 
 
 def _find_snapshot(inputs: ReconcileInput, volume: Volume, name: str) -> tuple[NodeId, SnapshotInfo] | None:
     """Return an available node that has a snapshot, preferring the volume's own, and its report on the snapshot."""
-    for node in (volume.node, *sorted(inputs.state.nodes)):
-        report = live_report(inputs, node, volume)
-        for info in report.snapshots if report else ():
-            if info.name == name:
-                return node, info
+    return next(((node, info) for node, info in _list_reported_snapshots(inputs, volume) if info.name == name), None)
+
+
+def _find_away_holder(inputs: ReconcileInput, volume: Volume, name: str, nodes: Sequence[NodeId]) -> NodeId | None:
+    """Return a member that is not up, and that may have a snapshot. `nodes` are where it was taken, if known."""
+    for node in sorted(inputs.state.nodes):
+        if is_available(inputs, node):
+            continue
+        last_report = inputs.observed.copy_report(node, volume.id)
+        if last_report is None and node in (nodes or (volume.node,)):
+            return node
+        if last_report is not None and any(info.name == name for info in last_report.snapshots):
+            return node
     return None
 
 
-def _describe_missing_snapshot(inputs: ReconcileInput, volume: Volume) -> str:
-    if not is_available(inputs, volume.node):
-        return f"The snapshot of {volume.name} is on {node_name(inputs.state, volume.node)}, which is not up."
-    return f"No available node has the snapshot of {volume.name}. It has expired, or was lost with its node."
-
-
-def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: _History) -> Iterator[RestorePoint]:
+def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: History) -> Iterator[RestorePoint]:
     """Yield the periodic snapshots that exist for every volume of the deployment that ran then."""
     state = inputs.state
     # Find a node for each time and volume, preferring the volume's own.
@@ -322,25 +498,27 @@ def _list_points_in_time(inputs: ReconcileInput, stack: StackName, history: _His
             for time in report.points if report else ():
                 holders_by_time[time].setdefault(volume.name, node)
 
-    volumes_by_deployment = dict[int, list[Volume]]()
+    volumes_by_release = dict[float, list[Volume]]()  # by the time of its creation, since numbers are reused
     for time, holders in holders_by_time.items():
-        deployment = history.find_at(time)
-        if deployment is None:
+        deployment = history.find_at(time) or history.find_recorded_at(time)
+        release = deployment or history.latest
+        if release is None:
             continue
-        if deployment.number not in volumes_by_deployment:
-            volumes_by_deployment[deployment.number] = list_stack_volumes(apply_deployment(state, deployment), stack)
+        if release.created_at not in volumes_by_release:
+            volumes_by_release[release.created_at] = list_stack_volumes(apply_deployment(state, release), stack)
         names = []
-        for volume in volumes_by_deployment[deployment.number]:
+        for volume in volumes_by_release[release.created_at]:
             has_existed = volume.created_at <= time or _had_predecessor(state, volume, time)
             if volume.options.has_snapshots and has_existed:
                 names.append(volume.name)
-        if not names or not holders.keys() >= set(names) or _has_lost_volume(state, history, deployment):
+        if not names or not holders.keys() >= set(names) or _has_lost_volume(state, history, time):
             continue
 
         snapshot = f"{POINT_SNAPSHOT_PREFIX}{time}"
         volumes = {name: SavedVolume(snapshot, holders[name]) for name in names}
         status = _find_status(deployment, time)
-        yield RestorePoint(snapshot, stack, RestorePointKind.POINT, time, volumes, deployment, status)
+        point = RestorePoint(snapshot, stack, RestorePointKind.POINT, time, volumes, deployment, status)
+        yield point if deployment else _with_present_code(point, history)
 
 
 def _had_predecessor(state: ClusterState, volume: Volume, at: float) -> bool:
@@ -350,9 +528,9 @@ def _had_predecessor(state: ClusterState, volume: Volume, at: float) -> bool:
     return any(backup.volume_id != volume.id and backup.created_at <= at for backup in backups)
 
 
-def _has_lost_volume(state: ClusterState, history: _History, deployment: Deployment) -> bool:
-    """Return whether a volume of an earlier deployment was removed, according to the snapshot that followed it."""
-    successor = next((later for later in history.started if later.position > deployment.position), None)
+def _has_lost_volume(state: ClusterState, history: History, at: float) -> bool:
+    """Return whether a volume of a Unix time was removed, according to the snapshot that followed it."""
+    successor = next((later for later in history.started if later.started_at > at), None)
     for name, ref in successor.snapshots.items() if successor else ():
         if name not in state.volumes or state.volumes[name].value.id != ref.volume:
             return True
@@ -360,7 +538,7 @@ def _has_lost_volume(state: ClusterState, history: _History, deployment: Deploym
 
 
 def _describe_backup_set(
-    inputs: ReconcileInput, backup_set: BackupSet, history: _History, saved_history: _History | None
+    inputs: ReconcileInput, backup_set: BackupSet, history: History, saved_history: History | None
 ) -> RestorePoint:
     """Return the restore point of a set of backups, with the deployment from a saved state if this cluster lacks it."""
     names = backup_set.backups.keys()
@@ -379,7 +557,12 @@ def _describe_backup_set(
         status=_find_status(deployment, backup_set.taken_at),
         is_from_repository=is_from_repository,
         unavailable=_find_backup_problem(inputs, backup_set),
+        is_out_of_reach=any(_is_on_away_member(inputs, backup) for backup in backup_set.backups.values()),
     )
+
+
+def _is_on_away_member(inputs: ReconcileInput, backup: Backup) -> bool:
+    return not list_readable_nodes(inputs, backup) and any(node in inputs.state.nodes for node in backup.nodes)
 
 
 def _is_of_own_volumes(state: ClusterState, backup_set: BackupSet) -> bool:

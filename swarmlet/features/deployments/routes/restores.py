@@ -23,6 +23,7 @@ from swarmlet.features.deployments.core.timeline import (
     Selector,
     choose_restore_point,
     find_repository,
+    is_in_history,
     list_restore_points,
 )
 from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
@@ -36,6 +37,7 @@ from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.quantities import format_time
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
@@ -59,8 +61,9 @@ def get_timeline(snapshot: ClusterSnapshot, call: Call[None, TimelineQuery]) -> 
     inputs = snapshot.reconcile_input
     query = call.query
     if query.before is not None or query.at is not None:
-        return [_build_view(choose_restore_point(inputs, stack, Selector(query.before, query.at)))]
-    return [_build_view(point) for point in list_restore_points(inputs, stack)]
+        selector = Selector(query.before, query.at, force=query.force)
+        return [_build_view(inputs.state, choose_restore_point(inputs, stack, selector))]
+    return [_build_view(inputs.state, point) for point in list_restore_points(inputs, stack)]
 
 
 @routes.handle(endpoints.RESTORE_STACK)
@@ -87,7 +90,7 @@ class _Restore:
         self._call = call
         self._stack = stack
         self._request = request = call.body
-        selector = Selector(request.before, request.at, request.id, request.at_words, request.repository)
+        selector = Selector(request.before, request.at, request.id, request.at_words, request.repository, request.force)
         self._intent = RestoreIntent(stack, selector, StackName(request.name), request.again)
         self._key: StateKey | None = None
         self._saved: SavedStack | None = None
@@ -159,7 +162,7 @@ class _Restore:
         repository = self._request.repository
         if not repository and self._stack not in inputs.state.stacks:
             # The repository may have backups that this cluster does not know, as those of another cluster.
-            known_points = [point for point in points if point.id == self._request.id] or points
+            known_points = [point for point in points if self._is_named(point)] or points
             repository = find_repository(known_points[0]) if known_points else DEFAULT_REPOSITORY
             if not points and not (is_admin and repository in repositories_of(inputs.state)):
                 require_stack(inputs.state, self._stack)
@@ -178,6 +181,11 @@ class _Restore:
             raise web.HTTPForbidden(text=f"{cause}, which needs the permission 'administer': ask an admin")
         return repository
 
+    def _is_named(self, point: RestorePoint) -> bool:
+        if self._request.id:
+            return self._request.id in (point.id, point.permanent_id)
+        return point.before_deployment == self._request.before
+
     def _resolve(self, snapshot: ClusterSnapshot) -> RestorePoint | Deployment:
         saved = self._saved
         history = None
@@ -191,8 +199,8 @@ class _Restore:
         # The restore point may be gone by now, so the record is all that is certain to be known of it.
         view = RestorePointView(id=record.point, kind=record.kind, taken_at=record.taken_at, deployment=0, volumes={})
         for point in list_restore_points(inputs, self._stack):
-            if point.id == record.point:
-                view = _build_view(point)
+            if record.point in (point.id, point.permanent_id):
+                view = _build_view(inputs.state, point)
 
         data = f"the data of {format_time(record.taken_at, 'second')}"
         if self._request.name:
@@ -227,7 +235,7 @@ class _Restore:
         variables, variable_notes = self._import_variables(inputs)
         plan = restores.plan_point_restore(inputs, point, call.principal.name, self._intent.selector.words, imported)
 
-        summary = f"{self._stack} goes back to {_describe_point(point)}."
+        summary = f"{self._stack} goes back to {_describe_point(inputs.state, point)}."
         if kept_data := restores.describe_kept_data(inputs, plan):
             summary += f" {kept_data}"
         reply = RestoreReply(
@@ -242,7 +250,7 @@ class _Restore:
                 *self._describe_outdated_state(point),
                 *(saved_services.warnings if saved_services else ()),
             ],
-            point=_build_view(point),
+            point=_build_view(inputs.state, point),
             losses=plan.losses,
             replaces_lost_data=restores.replaces_lost_data(inputs, plan),
         )
@@ -299,10 +307,10 @@ class _Restore:
             revision=0,
             stack=name,
             number=first.number,
-            to=0 if point.is_from_repository else target.number,
-            summary=f"The clone {name} gets {_describe_point(point)}. {self._stack} stays as it is.",
+            to=_find_number(inputs.state, point),
+            summary=f"The clone {name} gets {_describe_point(inputs.state, point)}. {self._stack} stays as it is.",
             notes=self._describe_outdated_state(point),
-            point=_build_view(point),
+            point=_build_view(inputs.state, point),
             losses=[*losses.describe_flaws(after, point), *(f"{warning}." for warning in warnings)],
         )
         return Decision(reply, builder.build(snapshot, earlier=earlier) if is_built else NOTHING)
@@ -336,27 +344,40 @@ class _Restore:
         return [f"The code is as of {saved_at}, the last time that the cluster's state was saved before this backup."]
 
 
-def _describe_point(point: RestorePoint) -> str:
+def _describe_point(state: ClusterState, point: RestorePoint) -> str:
     """Name a restore point with its time and its code."""
+    successor = f"deployment {point.before_deployment}" if point.before_deployment else ""
     names = {
-        RestorePointKind.SNAPSHOT: f"the snapshot before deployment {point.before_deployment}",
-        RestorePointKind.REPLACED: f"the data that deployment {point.before_deployment} has replaced",
+        RestorePointKind.SNAPSHOT: f"the snapshot before {successor or 'an earlier deployment'}",
+        RestorePointKind.REPLACED: f"the data that {successor or 'an earlier restore'} has replaced",
         RestorePointKind.POINT: "a point in time",
         RestorePointKind.BACKUP: "a backup",
     }
-    number = restores.require_deployment_of(point).number
-    code = "the code that ran then" if point.is_from_repository else f"the code of deployment {number}"
+    if point.has_present_code:
+        code = "the present code"
+    elif number := _find_number(state, point):
+        code = f"the code of deployment {number}"
+    else:
+        code = "the code that ran then"
     return f"{names[point.kind]}, as of {format_time(point.taken_at, 'second')}, with {code}"
 
 
-def _build_view(point: RestorePoint) -> RestorePointView:
-    is_in_history = point.deployment is not None and not point.is_from_repository
+def _find_number(state: ClusterState, point: RestorePoint) -> int:
+    """Return the number of the deployment that a restore point runs, or 0 if the history lacks it."""
+    deployment = point.deployment
+    if deployment is None or point.is_from_repository:
+        return 0
+    return deployment.number if is_in_history(state, deployment) else 0
+
+
+def _build_view(state: ClusterState, point: RestorePoint) -> RestorePointView:
     return RestorePointView(
         id=point.id,
         kind=point.kind,
         taken_at=point.taken_at,
-        deployment=point.deployment.number if point.deployment and is_in_history else 0,
+        deployment=_find_number(state, point),
         before_deployment=point.before_deployment,
+        permanent_id=point.permanent_id,
         volumes={name: part.source for name, part in point.volumes.items()},
         unavailable=point.unavailable,
     )

@@ -21,7 +21,7 @@ from swarmlet.features.images.catalog.queries import (
     walk_manifests,
 )
 from swarmlet.model import objects
-from swarmlet.model.deployments import DEPLOYMENTS
+from swarmlet.model.deployments import DEPLOYMENTS, SAVED_DATA
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import (
     IMAGE_BLOBS,
@@ -47,6 +47,7 @@ _KINDS_READ_BY_MARKING = (
     IMAGE_TAGS,
     HISTORY,
     DEPLOYMENTS,
+    SAVED_DATA,
     SECRET_VALUES,
     objects.SERVICES,
     objects.TASKS,

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.errors import escape_unprintable, quote_for_message
 from swarmlet.features.images.catalog.errors import CatalogError, ErrorCode
-from swarmlet.model.deployments import DEPLOYMENTS
+from swarmlet.model.deployments import DEPLOYMENTS, SAVED_DATA
 from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, IMAGE_MANIFESTS, ImageManifest, is_pushed, owning_stack
@@ -238,8 +238,11 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
             references.add((image, "", service))
             for pulled_digest in entry.value.image_digests.values():
                 references.add((image, pulled_digest, service))
-    for stored in state.tables[DEPLOYMENTS].objects.values():
-        deployment = stored.value
+    deployments = [stored.value for stored in state.tables[DEPLOYMENTS].objects.values()]
+    deployments += [
+        stored.value.release for stored in state.tables[SAVED_DATA].objects.values() if stored.value.release
+    ]
+    for deployment in deployments:
         for name, spec in deployment.services.items():
             references.add((spec.template.image, "", service_id(deployment.stack, name)))
 

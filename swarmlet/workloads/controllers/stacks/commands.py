@@ -395,6 +395,8 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
     deployment_keys = [stored.key for stored in history.values()]
     input_keys = [stored.key for stored in waiting_inputs.values()]
     operations += map(Delete, [*deployment_keys, *input_keys, STACKS + stack, *settings_keys])
+    if keeps_secrets and not state.is_copy(stack):
+        operations += deployments.build_last_release(state, stack).operations
     operations += remember_removed_images(state, stack, [stored.value.spec for stored in services.values()])
 
     # A deployment that begins to wait meanwhile would outlive the stack, or leave its stored secrets behind. So require

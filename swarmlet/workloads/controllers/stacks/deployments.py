@@ -8,7 +8,17 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.model.deployments import DEPLOYMENT_INPUTS, Deployment, DeploymentStatus, Origin, RiskKind
+from swarmlet.model.deployments import (
+    DEPLOYMENT_INPUTS,
+    LAST_RELEASE_ID,
+    SAVED_DATA,
+    SAVED_DATA_LEVEL,
+    Deployment,
+    DeploymentStatus,
+    Origin,
+    RiskKind,
+    SavedData,
+)
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
@@ -249,6 +259,19 @@ def build_input_deletion(state: ClusterState, deployment: Deployment) -> Transac
     stack_inputs = state.tables[DEPLOYMENT_INPUTS].by["stack"].get(deployment.stack, {})
     own_inputs = [stored for stored in stack_inputs.values() if stored.value.number == deployment.number]
     return merge_all(stored.build_delete() for stored in own_inputs)
+
+
+def build_last_release(state: ClusterState, stack: StackName) -> Transaction:
+    """Return the write that remembers which release has last run on the volumes of a stack that is being removed."""
+    started = [deployment for deployment in state.list_activated_deployments(stack) if deployment.started_at]
+    if not started or state.active_feature_level < SAVED_DATA_LEVEL:
+        return Transaction((), ())
+    stored_stack = state.stacks[stack]
+    release = started[-1]
+    if release.number == stored_stack.value.deployment:
+        release = refresh_deployment(state, release, release.started_at)
+    record = SavedData(stack=stack, id=LAST_RELEASE_ID, stack_created=stored_stack.created, release=release)
+    return build_write(record, state.tables[SAVED_DATA].objects.get(f"{stack}/{LAST_RELEASE_ID}"))
 
 
 def prune_attempts(state: ClusterState, stack: StackName) -> Iterator[Transaction]:
