@@ -333,6 +333,8 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     """The services in `changed` whose rollout an earlier deployment began but did not complete."""
     adjusted: tuple[PublicName, ...] = ()
     """The other services that must become healthy: those that it scales, starts, reconfigures or retries."""
+    image_ids: dict[PublicLocation, tuple[PublicName, ...]] = Field(default_factory=dict)
+    """What the names of its images without a digest stood for when it became healthy."""
     database_servers: tuple[PublicName, ...] = ()
     """The services that are named like a database server. Only an examination shows that they are one."""
     completed: tuple[PublicName, ...] = ()

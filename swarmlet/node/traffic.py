@@ -44,8 +44,8 @@ class _Watch(Struct):
     gap: str = ""
     has_had_session: bool = False
     logs: list[tuple[ServiceId, PeerLog]] = field(default_factory=list)
-    unrecorded_runs: dict[TaskId, ServiceId] = field(default_factory=dict)
-    """The tasks whose latest run has no log, or none yet."""
+    recorded_starts: set[TaskId] = field(default_factory=set)
+    """The tasks whose latest start has got a log."""
     own_addresses: set[str] = field(default_factory=set)
     foreign_addresses: set[str] = field(default_factory=set)
 
@@ -77,8 +77,9 @@ class TrafficWatches:
         for runner in list(self._tasks.runners.values()):
             state = runner.task_state
             if state.task is not None and state.task.service in services and state.is_active:
-                watch.unrecorded_runs[state.task_id] = state.task.service
-                if state.container is not None:
+                if state.container is None:
+                    watch.gap = _describe_unrecorded_run(state.task.service)
+                else:
                     await self._record(watch, state.task, state.container)
 
     async def end(self, stack: StackName) -> None:
@@ -101,15 +102,19 @@ class TrafficWatches:
                 except ContainerRuntimeError as error:
                     return TrafficReport(gap=f"the record of {service} cannot be read: {error}")
         own_addresses = sorted(watch.own_addresses - watch.foreign_addresses)
-        return TrafficReport(self._find_gap(watch), watch.has_had_session, peers, own_addresses)
+        return TrafficReport(watch.gap, watch.has_had_session, peers, own_addresses)
 
-    def before_start(self, task: Task) -> None:
-        """Note that a container is being started. Its run counts as a gap until `before_program` has seen it."""
+    @contextmanager
+    def starting(self, task: Task) -> Iterator[None]:
+        """Mark the start of a container. One that ends without `before_program` leaves a gap."""
         watch = self._watches.get(stack_of(task.service))
         if watch is not None:
-            if task.id in watch.unrecorded_runs:
+            watch.recorded_starts.discard(task.id)
+        try:
+            yield
+        finally:
+            if watch is not None and task.id not in watch.recorded_starts:
                 watch.gap = watch.gap or _describe_unrecorded_run(task.service)
-            watch.unrecorded_runs[task.id] = task.service
 
     async def before_program(self, task: Task, container: ContainerId, address: str) -> None:
         """Begin to record a container that has its network, and whose program has not run yet."""
@@ -129,10 +134,6 @@ class TrafficWatches:
         finally:
             # Subtracting a Counter also removes the stack's key when its count reaches zero.
             self._open_sessions -= Counter([stack])
-
-    def _find_gap(self, watch: _Watch) -> str:
-        unrecorded_services = list(watch.unrecorded_runs.values())
-        return watch.gap or (_describe_unrecorded_run(unrecorded_services[0]) if unrecorded_services else "")
 
     def _note_address(self, service: ServiceId, address: str) -> None:
         for stack, watch in self._watches.items() if address else ():
@@ -158,7 +159,7 @@ class TrafficWatches:
             except ContainerRuntimeError as error:
                 watch.gap = f"{_describe_unrecorded_run(task.service)}: {error}"
             else:
-                watch.unrecorded_runs.pop(task.id, None)
+                watch.recorded_starts.add(task.id)
 
 
 def _describe_unrecorded_run(service: ServiceId) -> str:

@@ -100,6 +100,18 @@ SCENARIOS = [
         True,
         {"name": "bank_copied", "replace": True},
     ),
+    Scenario(
+        "restore --volume ledger --from monday --detach",
+        "POST volumes/ledger/restore",
+        "kept only as a snapshot",
+        body={"snapshot": "monday"},
+    ),
+    Scenario(
+        f"restore --volume ledger --from {BACKUP} --detach",
+        "POST volume-backups/ledger/restore",
+        "gets the data of",
+        body={},
+    ),
     Scenario(f"backup rm bank {BACKUP}", f"DELETE stack-backups/bank/{BACKUP}", "No later backup", True),
     Scenario("backup repository rm foreign", "DELETE backup-repositories/foreign", "forgets repository foreign"),
     Scenario("backup repository take-over foreign", "POST backup-repositories/foreign/take-over", "expired backups"),

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
+from swarmlet.cli.losses import NotConfirmed
 from swarmlet.cli.output import format_time
-from swarmlet.errors import ActionFailed, SwarmletError
+from swarmlet.errors import SwarmletError
 from swarmlet.main.cli import app
 from swarmlet.model.deployments import Origin
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
@@ -29,7 +30,13 @@ def a_point(id_: str, kind: str, **fields: object) -> dict[str, Any]:
 
 SNAPSHOT = a_point("snapshot-5", "snapshot", before_deployment=5)
 REPLY = {"revision": 3, "stack": "shop", "number": 6, "to": 4, "summary": "It goes back."}
-RESTORE_REPLY = REPLY | {"point": SNAPSHOT, "losses": [LOSS], "summary": "It goes back, with the code of deployment 4."}
+LOST = [{"kind": "writes", "subject": "shop", "text": LOSS}]
+RESTORE_REPLY = REPLY | {
+    "point": SNAPSHOT,
+    "lost": LOST,
+    "losses": [LOSS],
+    "summary": "It goes back, with the code of deployment 4.",
+}
 HEALTHY = {
     "stack": "shop", "number": 6, "status": "healthy", "is_current": True, "origin": Origin.GIT, "created_at": 1,
     "activated_at": 2, "ended_at": 3, "snapshots": ["shop_data"],
@@ -115,8 +122,8 @@ def test_restore_states_the_losses_and_needs_yes_without_a_terminal(agent: Agent
     result = run("restore shop --before 5")
 
     assert format_time(TAKEN_AT, "second") in result.stderr
-    assert "with the code of deployment 4" in result.stderr and LOSS in result.stderr
-    assert isinstance(result.exception, ActionFailed) and result.exception.kind == "NotConfirmed"
+    assert "with the code of deployment 4" in result.stderr
+    assert isinstance(result.exception, NotConfirmed) and [loss.text for loss in result.exception.losses] == [LOSS]
     assert list(agent.bodies) == [DRY_RESTORE]
 
 
@@ -126,7 +133,7 @@ def test_request_names_the_confirmed_point_and_the_users_words(agent: Agent, wor
 
     sent = agent.bodies[RESTORE]
     assert (sent["id"], sent["at"], sent["at_words"]) == ("snapshot-5", None, words)
-    assert result.exit_code == 0 and "'swarmlet restore shop --before 6' brings it back" in result.stderr
+    assert result.exit_code == 0 and "'swarmlet restore shop --from before-6-1' brings it back" in result.stderr
 
 
 def test_data_that_was_lost_with_its_node_is_not_said_to_be_kept(agent: Agent) -> None:
@@ -202,7 +209,7 @@ def test_both_commands_default_to_the_stack_of_the_directory(
     monkeypatch.chdir(tmp_path)
 
     assert run("rollback").stdout.startswith("shop: back to deployment 4, healthy")
-    assert run("restore --before 5 --yes").stdout.startswith("shop: restored to")
+    assert run("restore --before 5 --yes").stdout.splitlines()[-1].startswith("shop: restored to")
 
 
 def test_rollback_of_a_service_names_it_without_its_stack(agent: Agent) -> None:

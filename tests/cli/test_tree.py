@@ -73,7 +73,7 @@ LOSES_NOTHING = {
 DESTROYING = {
     *(name for name in COMMANDS if re.search(r"\brm\b|revoke| cancel|unset|unmap|prune|disconnect", name)),
     "machine drain", "cluster backup recipients", "cluster ca rotate", "kubernetes unlock", "volume import",
-    "volume promote", "backup repository take-over", "env set", "git connect", "secret rotate", "uninstall",
+    "volume promote", "backup repository take-over", "env set", "git connect", "secret rotate", "restore", "uninstall",
     "volume move", "cluster rebalance", "restart",
 }  # fmt: skip
 """The commands that can lose something. Each has a scenario in `test_losses.py`."""
@@ -144,7 +144,7 @@ def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> Non
 
 
 def test_every_command_that_asks_is_destructive_or_has_a_reason() -> None:
-    assert having("--yes") - DESTROYING - LOSES_NOTHING.keys() == {"restore"}
+    assert having("--yes") - DESTROYING - LOSES_NOTHING.keys() == set()
 
 
 def test_prompt_names_the_context_and_yes_skips_it(answering: Callable[[str], int]) -> None:

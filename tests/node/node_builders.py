@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -322,7 +323,7 @@ def a_reconciler(
     plain = TaskHooks(
         network=lambda _service: ENGINE_DEFAULT_NETWORK,
         wait_for_network=lambda _task: asyncio.sleep(0),
-        before_start=lambda _task: None,
+        starting=lambda _task: nullcontext(),
         before_program=lambda _task, _container, _address: asyncio.sleep(0),
         volumes=None,
         is_proven=lambda _task: False,

@@ -1,6 +1,7 @@
 """The cluster's own restore happens if real traffic and real databases show that it loses nothing, and only then."""
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -112,3 +113,22 @@ def test_only_probes_may_have_reached_a_task_that_never_becomes_ready(shop: Stac
     is_restored = contact == "a probe"
     assert (RESTORED if is_restored else OFFER) in notes, notes
     assert shop.shell("shop", "ls /data") == ("" if is_restored else "row")
+
+
+def test_data_outlasts_the_removal_of_its_stack(shop: Stack) -> None:
+    def read() -> str:
+        return shop.shell("app", "echo $VERSION $(cat /data/f)")
+
+    shop.deploy({"app": an_app("sleep 3600", environment={"VERSION": "1"})}, data={})
+    shop.shell("app", "echo first >/data/f")
+    shop.remove()
+    shop.deploy({"app": an_app("sleep 3600", environment={"VERSION": "2"})}, data={})
+    shop.shell("app", "echo second >/data/f")
+
+    restored = shop.cli("restore", "shop", "--before", "1", "--yes")
+    assert read() == "1 first"
+
+    (command,) = re.findall(r"'swarmlet (restore [^']*)' brings it back", output(restored))
+    shop.remove()
+    shop.cli(*command.split(), "--yes")
+    assert read() == "2 second"

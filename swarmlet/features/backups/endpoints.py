@@ -33,6 +33,7 @@ RESTORE_BACKUP = Endpoint(
     in_stack(Permission.DEPLOY),
     body=BackupRestoreRequest,
     reply=BackupRestoreReply,
+    destroys=True,
     dry_run=DryRun.PLAN,
     shown_by="swarmlet backup ls",
 )

@@ -22,6 +22,7 @@ from swarmlet.features.backups.core.access import STATE_PATH, derive_password_id
 from swarmlet.features.backups.core.losses import (
     describe_repository_loss,
     list_backup_losses,
+    list_backup_restore_losses,
     require_exported_password,
 )
 from swarmlet.features.backups.core.methods import BackupFailed
@@ -166,6 +167,7 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
         repeat = find_repeated_restore(inputs, request.name or name, backup.id, again=request.again)
         if repeat is not None and repeat.stack == record.stack:
             replies.append(BackupRestoreReply(revision=0, operation=repeat.id, backup=backup.id, is_repeat=True))
+            call.declare_losses([])
             return Transaction((), ())
         if request.name:
             restore = build_restore_as(inputs, name, backup.id, request.name, node)
@@ -173,8 +175,12 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
             # Names with `~` are reserved for the volumes that a deploy generates, such as anonymous ones.
             if "~" in request.name or not may_create_volume(state, call.principal, stack, request.name):
                 raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
+            call.declare_losses([])
         else:
-            restore = build_backup_restore(inputs, name, backup.id, node, force=request.force)
+            # Data on a node that is away is an only copy, which `declare_losses` gives up only by force.
+            restore = build_backup_restore(inputs, name, backup.id, node, force=True)
+            losses = list_backup_restore_losses(inputs, record, backup, restore.operation)
+            call.declare_losses(losses, is_forced=request.force)
         replies.append(BackupRestoreReply(revision=0, operation=restore.operation.id, backup=backup.id))
         return restore.transaction
 

@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.model.backups import RepositoryAccess
 
@@ -143,7 +143,7 @@ class BackupDownloadRequest(RequestModel):
     """Relative to the volume's root. Empty is everything."""
 
 
-class BackupRestoreReply(ApiModel):
+class BackupRestoreReply(LossReport):
     """The operation that restores a backup."""
 
     revision: int

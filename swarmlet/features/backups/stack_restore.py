@@ -51,13 +51,17 @@ from swarmlet.features.secrets.changes import SecretWrites
 from swarmlet.features.volumes.protection.records import find_state_nodes, records_of
 from swarmlet.model.backups import VolumeBackups
 from swarmlet.model.deployments import Deployment
-from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.ids import NodeId, StackName, service_id
 from swarmlet.model.images import ImageManifest
+from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretKind, StateKey
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
+from swarmlet.workloads.admission.policies.enforcement import PolicyChecker
+from swarmlet.workloads.admission.policies.requirements import REGISTRIES, SIGNATURE
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import admit_stack
 from swarmlet.workloads.encryption.sources import decrypt_source, encrypt_source
@@ -80,6 +84,16 @@ class SavedStack(NamedTuple):
     location: StateLocation
     records: list[VolumeBackups]
     """The stack's backups: those in the repository, and those that this cluster knows."""
+
+    def build_backups_import(self, state: ClusterState, volumes: Collection[str], now: float) -> Transaction:
+        """Return the transaction that adds the backups of these volumes to the ones that a cluster knows."""
+        records = [record for record in self.records if record.volume_name in volumes]
+        imports = [build_backups_import(state, record, now) for record in records]
+        return merge_all(imports, f"prepare the restore of stack {self.name}")
+
+    def lacks_images(self, state: ClusterState, specs: Iterable[ServiceSpec]) -> bool:
+        """Return whether saved services have a pushed image or an uploaded file that a cluster must fetch first."""
+        return bool(_find_lacking_files(state, _list_backed_up_manifests(self.cluster.state, specs)))
 
     def import_source(self, state: ClusterState, vault: Vault, key: StateKey, deployment: Deployment) -> str:
         """Return a saved deployment's source, encrypted for this cluster; empty if it is unknown or unreadable."""
@@ -108,14 +122,31 @@ class SavedServices:
         """The problems with their images that `pin_images` has found."""
         return self._images.warnings
 
-    async def pin_images(self) -> None:
+    @property
+    def specs(self) -> Mapping[str, ServiceSpec]:
+        """The decrypted specs, with the images that `pin_images` has found."""
+        return self._spec.services
+
+    def check_origins(self, state: ClusterState, now: float) -> None:
+        """Refuse images that the stack's policy does not trust. Admission checks no policy for a copy."""
+        checker = PolicyChecker(state, replace(self._agent.admission_context(), unverified=self._images.unverified))
+        refusals = []
+        for name, spec in self._spec.services.items():
+            id_ = service_id(self._saved.name, name)
+            for finding in checker.findings(id_, spec):
+                if finding.rule in (SIGNATURE, REGISTRIES) and not finding.is_allowed(now):
+                    refusals.append(AdmissionRefusal(finding.rule, SERVICES + id_, f"{id_}: {finding.message}"))
+        if refusals:
+            raise AdmissionError(*refusals)
+
+    async def pin_images(self, *, is_dry_run: bool) -> None:
         """Look the images up, and verify their signatures with this cluster's keys instead of trusting the other's."""
-        self._spec = await self._images.pin_stack(self._spec, is_dry_run=False, digests={})
+        self._spec = await self._images.pin_stack(self._spec, is_dry_run=is_dry_run, digests={})
 
     def build_import(self, inputs: ReconcileInput, key: StateKey | None) -> tuple[dict[str, ServiceSpec], Transaction]:
         """Return the specs with this cluster's secrets and keys, and the transaction that stores those secrets.
 
-        Without a key, as in a dry run, private fields stay plaintext and the services are not admitted.
+        Without a key, as in a dry run, private fields stay plaintext.
         """
         state = inputs.state
         vault = self._agent.vault
@@ -123,9 +154,6 @@ class SavedServices:
         services = {name: self._import_secrets(state, writes, spec) for name, spec in self._spec.services.items()}
         spec = encrypt_templates(state, vault, key, self._spec.model_copy(update={"services": services}))
         imports = writes.merge_into(Transaction((), ()))
-        if key is None:
-            return dict(spec.services), imports
-
         context = replace(self._agent.admission_context(), unverified=self._images.unverified)
         admitted, _guards = admit_stack(state.after(imports), spec, inputs.now, context)
         return {service.name: service for service in admitted.values()}, imports
@@ -215,13 +243,7 @@ class SavedStackReader:
 
     async def import_backups(self, saved: SavedStack, volumes: Collection[str]) -> None:
         """Add the backups of these volumes to the ones that this cluster knows."""
-
-        def build(state: ClusterState) -> Transaction:
-            records = [record for record in saved.records if record.volume_name in volumes]
-            imports = [build_backups_import(state, record, self._call.now()) for record in records]
-            return merge_all(imports, f"prepare the restore of stack {self._stack}")
-
-        await self._call.commit(build)
+        await self._call.commit(lambda state: saved.build_backups_import(state, volumes, self._call.now()))
 
     async def import_images(self, saved: SavedStack, specs: Iterable[ServiceSpec]) -> None:
         """Restore the images and uploaded files of these saved services, unless the registry has them."""

@@ -237,6 +237,8 @@ class RestorePointView(ApiModel):
     """The name of the snapshot, or the id of the backup, by volume."""
     unavailable: str = ""
     """Why it cannot be restored now, as a sentence. Empty if it can."""
+    mismatch: str = ""
+    """Names the secrets and images that have changed since, and that are not restored. A restore then needs `force`."""
 
 
 class TimelineQuery(Query):
@@ -264,7 +266,7 @@ class RestoreRequest(RequestModel):
     again: bool = False
     """Restore even if the stack's current deployment is this same restore, which loses the writes since."""
     force: bool = False
-    """Give up the data on a node that is not responding. Make sure first that the node is off."""
+    """Give up the data on a node that is not responding, which must be off, and accept a point's `mismatch`."""
     repository: str = Field(default="", max_length=64)
     """Use only the backups in this repository, as for a stack from another cluster."""
 
@@ -282,7 +284,7 @@ class RestoreReply(UndoReply):
     point: RestorePointView
     """The restored data. To restore exactly what a dry run has shown, send its `id` with `before` or `at_words`."""
     losses: list[str] = Field(default_factory=list)
-    """Sentences about everything that is lost or not restored. Show them before asking for a confirmation."""
+    """The texts of `lost`: everything that is lost or not restored. Show them before asking for a confirmation."""
     replaces_lost_data: bool = False
     """The present data of a volume is out of reach, so another restore cannot bring it back."""
 
@@ -346,6 +348,7 @@ RESTORE_STACK = Endpoint(
     reply=RestoreReply,
     dry_run=DryRun.REPLY,
     timeout_s=3600,
+    destroys=True,
 )
 """With `name`, it also needs `exec` on the stack and `deploy` on the new name.
 

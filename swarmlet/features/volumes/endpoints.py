@@ -68,6 +68,7 @@ RESTORE_VOLUME = Endpoint(
     "POST /v1/volumes/{volume}/restore",
     in_stack(Permission.DEPLOY),
     body=VolumeRestoreRequest,
+    destroys=True,
     reply=VolumeOperationView,
     dry_run=DryRun.PLAN,
     shown_by="swarmlet volume ls",

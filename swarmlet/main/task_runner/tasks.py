@@ -131,7 +131,7 @@ class TasksComponent(AgentComponent):
                 lambda: cluster.state,
                 cluster.consensus.replica.changed,
             ),
-            before_start=self._watches.before_start,
+            starting=self._watches.starting,
             before_program=self._watches.before_program,
             volumes=self.mounter,
             # A task that wakes a service from zero runs a revision that has served before. It therefore skips the

@@ -87,6 +87,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "Manifest.unlogged_table_count": VersionedFeature(2, "unlogged tables", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.duration_s": VersionedFeature(2, "hourly backups", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.obstacle": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
+    "Deployment.image_ids": VersionedFeature(2, "the ids of unpinned images", instead=DowngradeAction.DEFAULT),
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "ServiceSpec.host_mode_ports": VersionedFeature(2, "a port with 'mode: host'"),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),

@@ -10,7 +10,7 @@ the state. Meanwhile the last status stays published, with the error as its mess
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import partial
 from typing import Protocol, assert_never
 
@@ -82,8 +82,8 @@ class TaskHooks(Struct, frozen=True):
     """Returns the network settings for a service's new containers."""
     wait_for_network: Callable[[Task], Awaitable[None]]
     """Waits, within a deadline of its own, until DNS and the network policy know the address in a task's status."""
-    before_start: Callable[[Task], None]
-    """Called before each start of a task's container."""
+    starting: Callable[[Task], AbstractContextManager[None]]
+    """Encloses each start of a task's container."""
     before_program: Callable[[Task, ContainerId, str], Awaitable[None]]
     """Awaited with the address of a starting container, if it has one of its own, before its program runs."""
     volumes: TaskVolumes | None
@@ -429,9 +429,9 @@ class TaskRunner:
                         await self._context.hooks.volumes.check(self.task)
                 on_address = partial(self._announce_address, operation.container)
                 async with self._stage_host_paths(self.task) as staged_paths:
-                    if self.task_state.task is not None:
-                        self._context.hooks.before_start(self.task_state.task)
-                    running = await runtime.start(operation.container, staged_paths.keys(), on_address)
+                    task = self.task_state.task
+                    with self._context.hooks.starting(task) if task else nullcontext():
+                        running = await runtime.start(operation.container, staged_paths.keys(), on_address)
                 return events.OperationSucceeded(running)
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)

@@ -22,7 +22,8 @@ from swarmlet.features.volumes.protection.records import records_of
 from swarmlet.model.backups import Backup, BackupMethod, BackupRepository, Manifest, VolumeBackups
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, VolumeId
-from swarmlet.model.observed import Liveness
+from swarmlet.model.objects import Task
+from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.spec import DependencyCondition, Mount, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import build_write
@@ -44,6 +45,11 @@ class RestoringCluster(Releases):
     """By volume and name, each with its node."""
     points: dict[str, list[int]] = field(default_factory=dict)
     failing_volume: str = ""
+    image_id: str = ""
+    """The id of every image that a task starts from now."""
+
+    def publish(self, task: Task, phase: Phase, *arguments: object, **more: object) -> None:  # type: ignore[override]
+        super().publish(task, phase, *arguments, image_id=self.image_id, **more)  # type: ignore[arg-type]
 
     def run(self, rounds: int = 10) -> None:
         for _ in range(rounds):
@@ -168,6 +174,10 @@ def cluster() -> RestoringCluster:
     return cluster
 
 
+def list_texts(plan: RestorePlan) -> list[str]:
+    return [loss.text for loss in plan.losses]
+
+
 def count_migrations(cluster: RestoringCluster) -> int:
     return sum(stored.value.template.image.startswith("migrate") for stored in cluster.state.tasks.values())
 
@@ -223,7 +233,7 @@ def test_data_from_the_middle_of_a_rollout_is_used_only_by_its_id(cluster: Resto
 
     assert cluster.choose(cluster.just_now()).id == "before-2"
     plan = cluster.plan(Selector(id=f"point-{half_migrated}"))
-    assert "may be half migrated" in " ".join(plan.losses) and plan.deployment.completed == ()
+    assert "may be half migrated" in " ".join(list_texts(plan)) and plan.deployment.completed == ()
 
 
 def test_dependency_that_was_shut_down_runs_again_after_a_restore(cluster: RestoringCluster) -> None:
@@ -247,7 +257,9 @@ def test_part_of_a_set_is_never_chosen(cluster: RestoringCluster) -> None:
     cluster.snapshots[DB].clear()
     cluster.run(1)
 
-    assert cluster.choose(Selector(before=2)).id == whole
+    assert cluster.choose(cluster.just_now()).id == whole
+    with pytest.raises(AdmissionError, match=f"snapshot of web_db.*'swarmlet restore web --from {whole}'"):
+        cluster.choose(Selector(before=2))
     with pytest.raises(AdmissionError, match="No available node has the snapshot of web_db"):
         cluster.choose(Selector(id="before-2"))
 
@@ -375,7 +387,7 @@ def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
 
     assert {stored.value.node for stored in cluster.state.volumes.values()} == {"n2"}
     assert cluster.outcomes()[-1] == ("healthy", 2)
-    assert "These volumes were not saved, and start EMPTY: web_extra." in plan.losses
+    assert "These volumes were not saved, and start EMPTY: web_extra." in list_texts(plan)
     assert any("The present data on n1 is out of reach" in loss for loss in plan.losses)
 
 
@@ -453,6 +465,8 @@ def test_earlier_saved_state_does_not_offer_the_backups_that_a_later_one_has_rul
     cluster.ship(*release("2"))
     cluster.back_up(DATA, DB)
     records = save_state(cluster).records
+    cluster.snapshots.clear()
+    cluster.report_volumes()
     assert cluster.commit(build_stack_removal(cluster.state, STACK))
 
     saved = earlier._replace(records=records, valid_until=earlier.saved_at)
@@ -472,7 +486,7 @@ def test_dry_run_names_everything_that_is_lost(cluster: RestoringCluster) -> Non
     cluster.ship(*release("3", mount(EXTRA)), redis, service("worker:3"))
     cluster.now = point + 600
 
-    first, *others = cluster.plan(Selector(id=f"point-{point}")).losses
+    first, *others = list_texts(cluster.plan(Selector(id=f"point-{point}")))
 
     assert first.startswith("Everything written since ") and first.endswith("That is 10 min of writes.")
     assert others == [
@@ -491,14 +505,14 @@ def test_image_that_may_have_moved_is_named(cluster: RestoringCluster, version: 
     cluster.ship(*release(version, migration="2"))
     cluster.ship(*release(version, migration="3"))
 
-    losses = " ".join(cluster.plan(Selector(before=3)).losses)
+    losses = " ".join(list_texts(cluster.plan(Selector(before=3))))
 
     assert ("app:latest" in losses) == is_named
 
 
 def test_replaced_data_is_promised_only_if_it_can_be_restored(cluster: RestoringCluster) -> None:
     cluster.back_up(DATA, DB)
-    assert "--before 2" in describe_kept_data(cluster.inputs, cluster.plan(cluster.just_now()))
+    assert "will list it" in describe_kept_data(cluster.inputs, cluster.plan(cluster.just_now()))
 
     cluster.set_liveness("n1", Liveness.DEAD)
     cluster.run()
@@ -509,7 +523,7 @@ def test_replaced_data_is_promised_only_if_it_can_be_restored(cluster: Restoring
 def test_suspect_dump_is_named_and_keeps_unlogged_tables(cluster: RestoringCluster) -> None:
     cluster.back_up(DB, method=BackupMethod.POSTGRES, warning="it is much smaller than the last one")
 
-    losses = " ".join(cluster.plan(cluster.just_now()).losses)
+    losses = " ".join(list_texts(cluster.plan(cluster.just_now())))
 
     assert "of web_db is suspect: it is much smaller" in losses and "unlogged" not in losses
 
@@ -520,7 +534,7 @@ def test_renamed_volume_is_restored_under_its_old_name(cluster: RestoringCluster
     plan = cluster.restore(Selector(before=2))
 
     assert cluster.epochs() == {DATA: 2, DB: 2, EXTRA: 1}
-    assert plan.losses[-1].startswith("The newer volume web_extra is detached")
+    assert plan.losses[-1].text.startswith("The newer volume web_extra is detached")
 
 
 # Repeating

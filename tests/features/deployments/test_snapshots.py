@@ -417,7 +417,7 @@ def test_restore_says_that_a_database_has_failed_to_save_its_writes(cluster: Sta
 
     plan = plan_restore(cluster.inputs, STACK, before=2, author="ada")
 
-    assert any("web_data may lack writes" in loss for loss in plan.losses)
+    assert any("web_data may lack writes" in loss.text for loss in plan.losses)
 
 
 @pytest.mark.parametrize(("version", "warning_count"), [("bad", 1), ("3", 0)])

@@ -100,7 +100,16 @@ async def test_dry_run_of_a_restore_states_its_data_and_losses(api: GuardedApi) 
 
     assert (reply["to"], reply["point"]["id"], reply["point"]["volumes"]) == (1, "0000000b", {"shop_data": "0000000a"})
     assert reply["losses"][0].startswith("Everything written since")
+    assert reply["losses"] == [loss["text"] for loss in reply["lost"]]
     assert reply["plan"]["changes"] and list_numbers(api) == [1, 2]
+
+
+async def test_dry_run_refuses_the_name_of_an_existing_stack_like_the_real_request(api: GuardedApi) -> None:
+    await succeed(api, "PUT /v1/stacks/staging", {"compose": "services: {web: {image: 'web:1'}}"})
+
+    for line in ("POST /v1/dry-run/stacks/shop/restore", RESTORE):
+        status, text = await api.ask(TOKEN, line, json=NOW | {"name": "staging"})
+        assert status == 409 and "stack staging or its volumes exist" in text
 
 
 async def test_concurrent_restores_are_one_deployment(api: GuardedApi) -> None:

@@ -234,7 +234,8 @@ def test_a_lost_node_is_reported_with_the_next_command() -> None:
     assert view_of(cluster).state == "unavailable"
     assert diagnosed(cluster) == ["node-down: the other nodes cannot reach it", f"volume-unavailable: {summary}"]
     unavailable, unprotected = volume_problems(snapshot_of(cluster), ADMIN)
-    assert unavailable == f"{summary}: bring n2 back, or restore it with 'swarmlet restore --volume web_data'"
+    remedy = "make sure that n2 is off and restore it with 'swarmlet restore --volume web_data --force'"
+    assert unavailable == f"{summary}: bring n2 back, or {remedy}"
     assert unprotected.startswith("Nothing is backed up")
 
 

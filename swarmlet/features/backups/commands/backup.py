@@ -67,8 +67,6 @@ from swarmlet.features.volumes.backup_schema import BackupView, RestoreTestView
 from swarmlet.features.volumes.commands.operations import (
     ByteCounter,
     VolumeArgument,
-    confirm_data_loss,
-    describe_replacement,
     finish_operation,
     print_repeated_restore,
 )
@@ -353,41 +351,14 @@ def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest
     """Confirm and restore one of a volume's backups, for `restore --volume`."""
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
     backup = _find_backup(view, request.backup)
-    if not request.name:  # a restore under a new name replaces nothing
-        confirm_data_loss(_describe_restore(client, view, backup), f"Restore the backup {backup.set_id}?", yes)
-    reply = client.call(RESTORE_BACKUP, volume, body=request.model_copy(update={"backup": backup.id}))
+    restore = Destruction(RESTORE_BACKUP, volume, body=request.model_copy(update={"backup": backup.id}))
+    question = f"Restore the backup {backup.set_id}?"
+    reply = destroy(client, restore, question, yes=yes, force=request.force, asks_if_lossless=False)
     started = client.latest.call(GET_VOLUME_OPERATION, reply.operation)
     if reply.is_repeat and started.is_finished:
         print_repeated_restore(started)
         return
     finish_operation(client, started, f"backup {backup.set_id} restored on {started.target}", detach=detach)
-
-
-def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: BackupView) -> list[str]:
-    """Return the lines of the confirmation prompt: where a backup comes from, and which data it will replace."""
-    volume = view.volume
-    # `view.unrelated` lists the backups of earlier, removed volumes that had the same name.
-    origin = f"{'the REMOVED ' if backup.id in view.unrelated else ''}volume {volume} (id {backup.volume_id})"
-    lines = [
-        f"Backup {backup.set_id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."
-    ]
-    if view.unrelated and backup.id not in view.unrelated:
-        lines.append(f"A removed volume of this name has other backups: see 'swarmlet backup ls {view.stack}'.")
-    if backup.warning:
-        lines.append(f"It is suspect: {backup.warning}.")
-    if backup.test and backup.test.error:
-        lines.append(f"Its test restore failed: {backup.test.error}.")
-    if view.state == "removed":
-        return lines
-
-    # The volumes that share a service with this volume are restored together with it.
-    for name in view.group:
-        member = client.latest.call(GET_VOLUME_BACKUPS, name)
-        if any(other.set_id == backup.set_id for other in member.backups):
-            lines.append(describe_replacement(client.latest.call(GET_VOLUME, member.volume)))
-        else:
-            lines.append(f"{member.volume} is not part of this backup, and keeps its present content.")
-    return lines
 
 
 @repository_app.command("ls")

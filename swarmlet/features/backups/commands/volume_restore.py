@@ -3,13 +3,11 @@
 from http import HTTPStatus
 
 from swarmlet.cli.arguments import build_validated_request
-from swarmlet.cli.output import format_time
+from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.features.backups.commands import backup
 from swarmlet.features.backups.schema import BackupRestoreRequest
 from swarmlet.features.volumes.commands.operations import (
-    confirm_data_loss,
-    describe_replacement,
     finish_operation,
     print_repeated_restore,
 )
@@ -50,7 +48,6 @@ def restore_volume_snapshot(
     client: ApiClient,
     volume: str,
     snapshot: str,
-    taken_at: float,
     *,
     node: str,
     again: bool,
@@ -60,14 +57,9 @@ def restore_volume_snapshot(
 ) -> None:
     """Confirm and restore a snapshot or a point in time."""
     request = VolumeRestoreRequest(snapshot=snapshot, node=node, again=again, force=force)
-    # Only the cluster knows which other volumes are restored together with this one.
-    plan = client.plan(RESTORE_VOLUME, volume, body=request)
-    losses = [f"The snapshot {snapshot} was taken at {format_time(taken_at, 'second')}."]
-    for change in plan.volumes:
-        if change.action == "restore":
-            losses.append(describe_replacement(client.latest.call(GET_VOLUME, change.name)))
-    confirm_data_loss(losses, f"Restore the snapshot {snapshot}?", yes)
-    started = client.call(RESTORE_VOLUME, volume, body=request)
+    question = f"Restore the snapshot {snapshot}?"
+    restore = Destruction(RESTORE_VOLUME, volume, body=request)
+    started = destroy(client, restore, question, yes=yes, force=force, asks_if_lossless=False)
     if started.is_finished:  # a new operation cannot be
         print_repeated_restore(started)
         return

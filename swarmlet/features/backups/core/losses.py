@@ -2,13 +2,17 @@
 
 from collections.abc import Iterator
 
+from swarmlet.features.backups.core.methods import list_restored_together
 from swarmlet.features.backups.core.requests import refuse
+from swarmlet.features.volumes.protection.losses import list_restore_losses
 from swarmlet.features.volumes.protection.records import find_set, has_backups, records_of
-from swarmlet.model.backups import BackupRepository
+from swarmlet.model.backups import Backup, BackupRepository, VolumeBackups
 from swarmlet.model.ids import StackName
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_time
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volumes import VolumeOperation
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
 def list_backup_losses(state: ClusterState, stack: StackName, set_id: str) -> Iterator[Loss]:
@@ -41,3 +45,25 @@ def describe_repository_loss(repository: BackupRepository) -> Loss:
         "Its files are not deleted."
     )
     return Loss(kind=LossKind.BACKUP, subject=repository.name, text=text)
+
+
+def list_backup_restore_losses(
+    inputs: ReconcileInput, record: VolumeBackups, backup: Backup, restore: VolumeOperation
+) -> Iterator[Loss]:
+    """Yield what is lost by restoring one volume's backup in place, with the rest of its placement group."""
+    yield from list_restore_losses(inputs, restore, backup.created_at)
+    if backup.doubt:
+        text = f"Backup {backup.set_id} is suspect: {backup.doubt.rstrip('.')}."
+        yield Loss(kind=LossKind.BACKUP, subject=backup.set_id, text=text)
+    stored = inputs.state.volumes.get(record.volume_name)
+    if stored is None:
+        return
+    volume = stored.value
+    if record.owner_of(backup) != volume.id:
+        text = f"Backup {backup.set_id} is not of this data, but of a REMOVED volume that was also named {volume.name}."
+        yield Loss(kind=LossKind.VOLUME, subject=volume.name, text=text)
+    restored_names = {ref.name for ref in restore.volumes}
+    for member in list_restored_together(inputs.state, volume):
+        if member.name not in restored_names:
+            text = f"{member.name} is not part of this backup, and keeps its present content."
+            yield Loss(kind=LossKind.FILES, subject=member.name, text=text)

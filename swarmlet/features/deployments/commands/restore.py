@@ -11,12 +11,14 @@ from typing import Annotated, NamedTuple, NoReturn
 import typer
 
 from swarmlet.api.common_endpoints import LIST_STACKS
+from swarmlet.api.queries import LossQuery
 from swarmlet.cli.arguments import build_validated_request, parse_timestamp
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import summarize_health
+from swarmlet.cli.losses import confirm_losses
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
-from swarmlet.cli.output import ProgressPrinter, format_time, print_result
+from swarmlet.cli.output import ProgressPrinter, format_losses, format_time, print_result
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
@@ -45,9 +47,10 @@ from swarmlet.features.deployments.endpoints import (
 from swarmlet.features.projects.commands.names import require_project
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
-from swarmlet.features.volumes.commands.operations import LostNodeOption, NodeOption, confirm_data_loss
+from swarmlet.features.volumes.commands.operations import NodeOption
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, name_saved_data
+from swarmlet.model.losses import fingerprint_losses
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX
 
 NOW = "now"
@@ -69,8 +72,6 @@ class _VolumeSource(NamedTuple):
 
     name: str
     is_backup: bool
-    taken_at: float = 0.0
-    """Known only for a snapshot."""
 
 
 @app.command()
@@ -107,7 +108,10 @@ def restore(
         str, typer.Option(metavar="NAME", show_default=False, help="Use only the backups in this repository.")
     ] = "",
     again: Annotated[bool, typer.Option("--again", help="Repeat a restore, and lose the writes since.")] = False,
-    force: LostNodeOption = False,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Give up the data on a node that is off, or accept a changed secret or image."),
+    ] = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     yes: YesOption = False,
@@ -133,7 +137,7 @@ def restore(
     if volume:
         client = connect()
         if not choice_count:
-            _list_volume_choices(client, volume)
+            _list_volume_choices(client, volume, force=force)
         is_moving_choice = id_ == LATEST or _is_relative_time(at)
         if is_moving_choice and not (again or name):
             _refuse_possible_repeat(client, volume)
@@ -202,24 +206,25 @@ def _list_stack_choices(client: ApiClient, stack: str) -> NoReturn:
 def _request_restore(client: ApiClient, stack: str, request: RestoreRequest, *, yes: bool) -> RestoreReply:
     """Show what a restore would do, ask, and start it. With `--dry-run`, exit before the question."""
 
-    def send(body: RestoreRequest, *, dry_run: bool) -> RestoreReply:
-        call = partial(client.call, RESTORE_STACK, stack, body=body, dry_run=dry_run)
+    def send(body: RestoreRequest, *, dry_run: bool, consent: LossQuery | None = None) -> RestoreReply:
+        call = partial(client.call, RESTORE_STACK, stack, body=body, dry_run=dry_run, consent=consent)
         return retry_after_remedies(client, request.name or stack, call)
 
     preview = send(request, dry_run=True)
     if DRY_RUN.get():
-        print_dry_run(preview, _describe_restore(preview))
+        print_dry_run(preview, [*_describe_restore(preview), *format_losses(preview.lost)])
         raise typer.Exit
     print_remarks(_describe_restore(preview))
     if preview.is_repeat:
         return preview
-    if not request.name:  # a copy replaces nothing
-        confirm_data_loss([], f"Restore {stack}?", yes)
+    is_copy = bool(request.name)  # which replaces nothing
+    confirm_losses(preview.lost, f"Restore {stack}?", yes=yes or is_copy, force=request.force)
 
     # `before` and `at_words` stay. They identify a repeat even after this restore point has expired.
-    confirmed = request.model_copy(update={"at": None, "id": preview.point.id})
+    confirmed = request.model_copy(update={"at": None, "id": preview.point.permanent_id or preview.point.id})
+    consent = None if yes or is_copy else LossQuery(confirmed=fingerprint_losses(preview.lost))
     try:
-        reply = send(confirmed, dry_run=False)
+        reply = send(confirmed, dry_run=False, consent=consent)
     except KeyboardInterrupt:
         print_remarks(["", f"swarmlet: The restore may have begun. See 'swarmlet history {preview.stack}'."])
         raise
@@ -233,8 +238,7 @@ def _describe_restore(reply: RestoreReply) -> list[str]:
         return [reply.summary]
     # The cluster's sentences have times in UTC, since only the CLI knows the reader's time zone.
     local_time = f"The data is from {format_time(reply.point.taken_at, 'second')} in your time zone."
-    losses = [f"  - {loss}" for loss in reply.losses]
-    return [reply.summary, local_time, *losses, *format_notes(reply)]
+    return [reply.summary, local_time, *format_notes(reply)]
 
 
 def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | None, *, is_copy: bool) -> None:
@@ -271,7 +275,7 @@ def _watch_restore(client: ApiClient, reply: RestoreReply, timeout_s: float | No
     print_result(reply, lines)
 
 
-def _list_volume_choices(client: ApiClient, volume: str) -> NoReturn:
+def _list_volume_choices(client: ApiClient, volume: str, *, force: bool) -> NoReturn:
     """List a volume's own snapshots and backups. A timeline lacks those that cover only a part of the stack."""
     entries = []
     for snapshot in volume_restore.fetch_snapshots(client, volume):
@@ -282,7 +286,8 @@ def _list_volume_choices(client: ApiClient, volume: str) -> NoReturn:
     if not entries:
         raise NothingChosen(f"{volume} has no available snapshot or backup. For a point in time, pass --at.")
     for taken_at, kind, id_ in sorted(entries, reverse=True):
-        print_remarks([f"{format_time(taken_at, 'second')}  {kind:8}  swarmlet restore --volume {volume} --from {id_}"])
+        command = f"swarmlet restore --volume {volume} --from {id_}{' --force' if force else ''}"
+        print_remarks([f"{format_time(taken_at, 'second')}  {kind:8}  {command}"])
     raise NothingChosen("Choose the data with one of these commands, or with --at.")
 
 
@@ -293,7 +298,7 @@ def _find_volume_source(
     if id_:
         for snapshot in volume_restore.fetch_snapshots(client, volume):
             if snapshot.name == id_:
-                return _VolumeSource(id_, is_backup=False, taken_at=snapshot.created_at)
+                return _VolumeSource(id_, is_backup=False)
     backups = client.latest.call(GET_VOLUME_BACKUPS, volume)
     if id_ == LATEST or any(id_ in (backup.id, backup.set_id) for backup in backups.backups):
         return _VolumeSource(id_, is_backup=True)
@@ -301,7 +306,7 @@ def _find_volume_source(
     points = client.latest.call(GET_TIMELINE, stack or backups.stack, query=query)
     for point in points:
         if volume in point.volumes and (not id_ or id_ in (point.id, point.permanent_id)):
-            return _VolumeSource(point.volumes[volume], point.kind is RestorePointKind.BACKUP, point.taken_at)
+            return _VolumeSource(point.volumes[volume], point.kind is RestorePointKind.BACKUP)
     remedy = f"'swarmlet restore --volume {volume}' lists the choices, each with its command"
     raise ActionFailed("NoSource", f"{volume} has no such snapshot or backup. {remedy}.")
 
@@ -329,15 +334,7 @@ def _restore_volume(
             )
         else:
             volume_restore.restore_volume_snapshot(
-                client,
-                volume,
-                source.name,
-                source.taken_at,
-                node=node,
-                again=again,
-                force=force,
-                detach=detach,
-                yes=yes,
+                client, volume, source.name, node=node, again=again, force=force, detach=detach, yes=yes
             )
     except KeyboardInterrupt:
         print_remarks(["", "swarmlet: A restore that was confirmed continues. Watch it with 'swarmlet volume ls'."])

@@ -1,19 +1,28 @@
 """Say what a restore loses and what it leaves as it is, so that the user knows both before confirming it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from swarmlet.features.deployments.core.timeline import RestorePoint
-from swarmlet.features.volumes.core.cluster import is_data_lost, node_name
+from swarmlet.features.deployments.core.traffic import Examination
+from swarmlet.features.volumes.core.cluster import is_data_lost
+from swarmlet.features.volumes.protection.losses import describe_replacement_loss
 from swarmlet.model.databases import DatabaseKind, identify_image
 from swarmlet.model.deployments import DeploymentStatus, RestorePointKind
+from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration, format_name_list, format_time
 from swarmlet.model.revision_links import is_init_service
+from swarmlet.model.secrets import SECRETS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+
+Examinations = Mapping[ServiceId, Examination]
+"""What the database servers that run now have said about themselves."""
 
 
 class UncoveredData(NamedTuple):
@@ -69,98 +78,179 @@ def find_uncovered_data(inputs: ReconcileInput, after: ClusterState, point: Rest
     return uncovered
 
 
-def describe_losses(
-    inputs: ReconcileInput, after: ClusterState, point: RestorePoint, uncovered: UncoveredData
-) -> Iterator[str]:
+def list_losses(
+    inputs: ReconcileInput,
+    after: ClusterState,
+    point: RestorePoint,
+    uncovered: UncoveredData,
+    examinations: Examinations,
+) -> Iterator[Loss]:
     """Yield everything that a restore in place loses or does not restore."""
     state = inputs.state
+    stack = point.stack
     age = format_duration(inputs.now - point.taken_at)
-    yield f"Everything written since {format_time(point.taken_at, 'second')} is lost. That is {age} of writes."
-    yield from _describe_replaced_volumes(inputs, point)
-    yield from describe_flaws(after, point)
-
-    if uncovered.unchanged:
-        names = ", ".join(uncovered.unchanged)
-        yield f"This data is NOT restored, and may not fit the restored data: {names}."
-    for volume in uncovered.later:
-        yield f"The volume {volume.name} did not exist then. It stays mounted at {volume.target}, with what it has now."
-    if empty_names := [*uncovered.absent, *(volume.name for volume in uncovered.emptied)]:
-        yield f"These volumes were not saved, and start EMPTY: {', '.join(empty_names)}."
-    for volume in uncovered.lost:
-        yield (
-            f"The volume {volume.name} was not saved, and its data is lost, so its services will wait. "
-            f"See 'swarmlet volume inspect {volume.name}'."
-        )
+    text = f"Everything written since {format_time(point.taken_at, 'second')} is lost. That is {age} of writes."
+    yield Loss(kind=LossKind.WRITES, subject=stack, text=text)
+    yield from _list_replacement_losses(inputs, point)
+    yield from list_flaws(after, point, examinations)
+    yield from _list_uncovered_losses(stack, uncovered)
 
     # Without a digest, a release under the same name replaces the earlier image, as a build in a node's Podman does.
     reused_images = _list_images(after, point) & _list_images(state, point)
     if unpinned := sorted(image for image in reused_images if "@" not in image):
-        yield f"These images are not pinned to a digest, so they may be NEWER than the data: {', '.join(unpinned)}."
+        text = f"These images are not pinned to a digest, so they may be NEWER than the data: {', '.join(unpinned)}."
+        yield Loss(kind=LossKind.IMAGE, subject=stack, text=text)
+    if mismatch := find_code_mismatch(inputs, point):
+        yield Loss(kind=LossKind.SETTING, subject=stack, text=mismatch)
 
-    restored_names = {service.spec.name for service in list_services(after, point.stack)}
-    present_names = {service.spec.name for service in list_services(state, point.stack)}
+    restored_names = {service.spec.name for service in list_services(after, stack)}
+    present_names = {service.spec.name for service in list_services(state, stack)}
     if removed_names := sorted(present_names - restored_names):
-        yield f"These services are removed: {', '.join(removed_names)}."
+        yield Loss(kind=LossKind.STACK, subject=stack, text=f"These services are removed: {', '.join(removed_names)}.")
 
     usage = VolumeUsage(after)
-    for volume in list_stack_volumes(state, point.stack):
+    for volume in list_stack_volumes(state, stack):
         if volume.name not in point.volumes and not usage.services_of(volume):
-            yield (
+            text = (
                 f"The newer volume {volume.name} is detached and keeps its present data. A deploy that mounts it again "
                 f"finds that data, unless you run 'swarmlet volume rm {volume.name}' first."
             )
+            yield Loss(kind=LossKind.VOLUME, subject=volume.name, text=text)
 
 
-def describe_flaws(after: ClusterState, point: RestorePoint) -> Iterator[str]:
+def list_flaws(after: ClusterState, point: RestorePoint, examinations: Examinations) -> Iterator[Loss]:
     """Yield the ways in which a restore point differs from the data that its services saw. They affect a copy too."""
-    assert point.deployment is not None
-    number = point.deployment.number
-    if point.is_mid_rollout:
-        yield f"Deployment {number} had not finished its rollout then, so the data may be half migrated."
-    elif point.status is DeploymentStatus.FAILED:
-        yield f"Deployment {number} had failed by then, so it may fail again, and the data may be half migrated."
+    if text := _describe_code_flaw(point):
+        yield Loss(kind=LossKind.WORK, subject=point.stack, text=text)
 
     for name, part in point.volumes.items():
         if part.backup and part.backup.doubt:
-            yield f"The backup {part.source} of {name} is suspect: {part.backup.doubt.rstrip('.')}."
+            text = f"The backup {part.source} of {name} is suspect: {part.backup.doubt.rstrip('.')}."
+            yield Loss(kind=LossKind.WRITES, subject=name, text=text)
         if part.may_lack_writes:
-            yield f"The snapshot of {name} may lack writes, since a database had failed to save them to disk."
+            text = f"The snapshot of {name} may lack writes, since a database had failed to save them to disk."
+            yield Loss(kind=LossKind.WRITES, subject=name, text=text)
 
     dumped_names = [name for name, part in point.volumes.items() if part.backup and part.backup.method.is_dump]
     if dumped_names and len(point.volumes) > 1:
-        yield f"The dump of {format_name_list(dumped_names)} is older than the other volumes, and lacks later writes."
+        text = f"The dump of {format_name_list(dumped_names)} is older than the other volumes, and lacks later writes."
+        yield Loss(kind=LossKind.WRITES, subject=dumped_names[0], text=text)
 
     # A dump has everything, and replaced data is from stopped services. All else is like the disk after a power cut.
-    if point.kind is RestorePointKind.REPLACED:
-        return
-    copied_names = point.volumes.keys() - dumped_names
+    copied_names = set() if point.kind is RestorePointKind.REPLACED else point.volumes.keys() - dumped_names
     for service in list_services(after, point.stack):
-        if is_init_service(service.spec) or copied_names.isdisjoint(list_written_volumes(after, service)):
-            continue
-        kind = identify_image(service.spec.template.image)
-        if kind is DatabaseKind.POSTGRES:
-            yield f"{service.spec.name} recovers as after a power cut, which EMPTIES any unlogged tables."
-        # Redis is asked to save before a snapshot or a backup, but not before each point in time.
-        elif kind is DatabaseKind.REDIS and point.kind is RestorePointKind.POINT:
-            yield f"{service.spec.name} gets only the keys that it had saved to disk by then."
+        is_copied = not copied_names.isdisjoint(list_written_volumes(after, service))
+        text = _describe_recovery(service, point, examinations.get(service.id))
+        if text and is_copied and not is_init_service(service.spec):
+            yield Loss(kind=LossKind.WRITES, subject=service.id, text=text)
 
 
-def _describe_replaced_volumes(inputs: ReconcileInput, point: RestorePoint) -> Iterator[str]:
+def find_code_mismatch(inputs: ReconcileInput, point: RestorePoint) -> str:
+    """Return sentences that name what the restored data depends on, and what a restore cannot bring back.
+
+    An external secret may have been revoked, and an image without a digest is gone once its name has moved.
+    """
+    state = inputs.state
+    deployment = point.deployment
+    if deployment is None or point.has_present_code:
+        return ""
+    changed_secrets = set[str]()
+    for spec in deployment.services.values():
+        # A database keeps the password that it was initialized with, and an application encrypts with its key.
+        for file in spec.template.files if spec.template.writes_data else ():
+            stored = state.tables[SECRETS].objects.get(file.secret_id) if file.is_external and file.secret else None
+            if stored is not None and stored.value.current != file.value:
+                changed_secrets.add(file.source)
+
+    rebuilt_images = []
+    for image, present_ids in list_unpinned_image_ids(inputs, point.stack).items():
+        if image in deployment.image_ids and not set(present_ids) <= set(deployment.image_ids[image]):
+            rebuilt_images.append(image)
+
+    sentences = []
+    if changed_secrets:
+        names = format_name_list(sorted(changed_secrets))
+        sentences.append(f"The data may still expect the earlier value of the secret {names}, which is not restored.")
+    if rebuilt_images:
+        names = format_name_list(sorted(rebuilt_images))
+        sentences.append(f"The image {names} was replaced under the same name, so NEWER code would run on the data.")
+    return " ".join(sentences)
+
+
+def list_unpinned_image_ids(inputs: ReconcileInput, stack: StackName) -> dict[str, tuple[str, ...]]:
+    """Return the ids that the nodes report for the images without a digest that a stack's tasks are to run."""
+    ids_by_image = dict[str, set[str]]()
+    for service in list_services(inputs.state, stack):
+        for task in (stored.value for stored in inputs.state.tasks_of(service.id)):
+            status = inputs.observed.status_of(task)
+            if task.may_start and status and status.image_id and "@" not in task.template.image:
+                ids_by_image.setdefault(task.template.image, set()).add(status.image_id)
+    return {image: tuple(sorted(ids)) for image, ids in ids_by_image.items()}
+
+
+def _describe_code_flaw(point: RestorePoint) -> str:
+    assert point.deployment is not None
+    number = point.deployment.number
+    if point.has_present_code:
+        return "The code that ran on this data is not known. It gets the present code, whose migrations run again."
+    if point.is_mid_rollout:
+        return f"Deployment {number} had not finished its rollout then, so the data may be half migrated."
+    if point.status is DeploymentStatus.FAILED:
+        return f"Deployment {number} had failed by then, so it may fail again, and the data may be half migrated."
+    return ""
+
+
+def _describe_recovery(service: Service, point: RestorePoint, examination: Examination | None) -> str:
+    """Say what a server lacks when it starts on a copy of its files; empty if that is nothing."""
+    name = service.spec.name
+    if examination is not None and examination.volatile:
+        return f"{name} recovers as after a power cut, and LOSES {', '.join(examination.volatile)}."
+    kind = identify_image(service.spec.template.image)
+    # The server has been asked about its present tables, which need not be those of that time.
+    if kind is DatabaseKind.POSTGRES:
+        is_clean = examination is not None and not examination.error
+        finding = " It has none with rows now." if is_clean else ""
+        return f"{name} recovers as after a power cut, which EMPTIES any unlogged tables.{finding}"
+    # Redis is asked to save before a snapshot or a backup, but not before each point in time.
+    if kind is DatabaseKind.REDIS and point.kind is RestorePointKind.POINT:
+        return f"{name} gets only the keys that it had saved to disk by then."
+    return ""
+
+
+def _list_uncovered_losses(stack: StackName, uncovered: UncoveredData) -> Iterator[Loss]:
+    if uncovered.unchanged:
+        text = f"This data is NOT restored, and may not fit the restored data: {', '.join(uncovered.unchanged)}."
+        yield Loss(kind=LossKind.FILES, subject=stack, text=text)
+    for volume in uncovered.later:
+        text = (
+            f"The volume {volume.name} did not exist then. It stays mounted at {volume.target}, with what it has now."
+        )
+        yield Loss(kind=LossKind.VOLUME, subject=volume.name, text=text)
+    if empty_names := [*uncovered.absent, *(volume.name for volume in uncovered.emptied)]:
+        text = f"These volumes were not saved, and start EMPTY: {', '.join(empty_names)}."
+        yield Loss(kind=LossKind.VOLUME, subject=", ".join(empty_names), text=text)
+    for volume in uncovered.lost:
+        text = (
+            f"The volume {volume.name} was not saved, and its data is lost, so its services will wait. "
+            f"See 'swarmlet volume inspect {volume.name}'."
+        )
+        yield Loss(kind=LossKind.VOLUME, subject=volume.name, text=text)
+
+
+def _list_replacement_losses(inputs: ReconcileInput, point: RestorePoint) -> Iterator[Loss]:
     """Yield what the replacement means for a node that is away, and for other stacks that mount the volumes."""
     state = inputs.state
     usage = VolumeUsage(state)
-    lost_nodes = set[str]()
     for name in point.volumes:
         if name not in state.volumes:
             continue
         volume = state.volumes[name].value
         if is_data_lost(inputs, volume):
-            lost_nodes.add(node_name(state, volume.node))
+            yield describe_replacement_loss(inputs, volume)
         other_services = [service.id for service in usage.services_of(volume) if service.stack != point.stack]
         if other_services:
-            yield f"The volume {name} is also replaced for {format_name_list(other_services)}, whose code stays."
-    for node in sorted(lost_nodes):
-        yield f"The present data on {node} is out of reach, and is given up. Make sure that nothing still runs there."
+            text = f"The volume {name} is also replaced for {format_name_list(other_services)}, whose code stays."
+            yield Loss(kind=LossKind.VOLUME, subject=name, text=text)
 
 
 def _list_images(state: ClusterState, point: RestorePoint) -> set[str]:

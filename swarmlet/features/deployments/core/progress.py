@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from swarmlet.features.deployments.core import conversions, overlap, quiescence
+from swarmlet.features.deployments.core import conversions, losses, overlap, quiescence
 from swarmlet.features.deployments.core.restores import build_restore_start, plan_restore
 from swarmlet.features.deployments.core.saved_data import maintain_saved_data
 from swarmlet.features.volumes.core.cluster import is_data_lost
@@ -192,6 +192,8 @@ def _judge(inputs: ReconcileInput, stored: Versioned[Deployment], observed: Verd
     can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal(deployment.stack)
     status = DeploymentStatus.ROLLING_BACK if verdict.needs_rollback and can_roll_back else verdict.status
     judged = deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled)
+    if status is DeploymentStatus.HEALTHY:
+        judged = judged.model_copy(update={"image_ids": losses.list_unpinned_image_ids(inputs, deployment.stack)})
     if not deployment.is_rollback:
         notes = _describe_data_changes(inputs, deployment) if status is DeploymentStatus.FAILED else ()
         judged = judged.model_copy(update={"notes": notes})

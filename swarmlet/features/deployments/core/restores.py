@@ -26,6 +26,7 @@ from swarmlet.features.volumes.core.requests import build_restore, new_volume
 from swarmlet.model.clones import CloneStep
 from swarmlet.model.deployments import Deployment, DeploymentStatus, RestoreRecord, find_undone
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list, format_time
 from swarmlet.model.revision_links import is_init_service
@@ -56,7 +57,7 @@ class RestorePlan(NamedTuple):
     after: ClusterState
     """The state with the restored services, and with the records of the volumes that must be created again."""
     emptied: list[Volume]
-    losses: list[str]
+    losses: list[Loss]
     notes: list[str]
 
 
@@ -108,7 +109,12 @@ def plan_restore(inputs: ReconcileInput, stack: StackName, *, before: int, autho
 
 
 def plan_point_restore(
-    inputs: ReconcileInput, point: RestorePoint, author: str, words: str, imported: ImportedStack | None = None
+    inputs: ReconcileInput,
+    point: RestorePoint,
+    author: str,
+    words: str,
+    imported: ImportedStack | None = None,
+    examinations: losses.Examinations | None = None,
 ) -> RestorePlan:
     """Plan a restore in place. `imported` is needed for a point from a repository."""
     state = inputs.state
@@ -131,9 +137,9 @@ def plan_point_restore(
 
     uncovered = losses.find_uncovered_data(inputs, after, point)
     emptied_names = [volume.name for volume in uncovered.emptied]
-    loss_texts = list(losses.describe_losses(inputs, after, point, uncovered))
-    if author:
-        loss_texts += describe_git_pause(state, stack)
+    lost = list(losses.list_losses(inputs, after, point, uncovered, examinations or {}))
+    for text in describe_git_pause(state, stack) if author else ():
+        lost.append(Loss(kind=LossKind.SETTING, subject=f"{stack} git", text=text))
     notes = list(deployment.notes)
     if deployment.rollback_to in find_undone(state.list_activated_deployments(stack)):
         notes.append(f"This returns to deployment {deployment.rollback_to}, which was undone.")
@@ -144,7 +150,7 @@ def plan_point_restore(
         "restore": describe_request(point, words),
         "notes": tuple(notes),
     }
-    return RestorePlan(deployment.model_copy(update=fields), point, after, uncovered.emptied, loss_texts, notes)
+    return RestorePlan(deployment.model_copy(update=fields), point, after, uncovered.emptied, lost, notes)
 
 
 def describe_kept_data(inputs: ReconcileInput, plan: RestorePlan) -> str:
@@ -236,10 +242,12 @@ def list_completed(after: ClusterState, point: RestorePoint, empty_volumes: Coll
 def build_restore_start(inputs: ReconcileInput, plan: RestorePlan, *, force: bool = False) -> Transaction:
     """Return the transaction that begins a restore. The services stay as they are until all volumes are restored.
 
-    `force` gives up the data on nodes that are not responding.
+    `force` gives up the data on nodes that are not responding, and accepts code that may not fit the data.
     """
     state = inputs.state
     stack = plan.deployment.stack
+    if not force and (mismatch := losses.find_code_mismatch(inputs, plan.point)):
+        raise rollback.refuse(stack, f"was not restored. {mismatch} To restore the data all the same, pass --force")
     restores = list(_build_operations(inputs, plan, force=force))
     ids = tuple(restore.operation.id for restore in restores)
     pending = plan.deployment.with_status(DeploymentStatus.RESTORING, inputs.now, operations=ids)

@@ -4,7 +4,10 @@ from collections.abc import Mapping
 from math import inf
 
 from aiohttp import web
+from msgspec.structs import replace
 
+from swarmlet._util.channel import run_all
+from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
@@ -29,11 +32,15 @@ from swarmlet.features.deployments.core.timeline import (
 from swarmlet.features.deployments.endpoints import RestorePointView, RestoreReply, RestoreRequest, TimelineQuery
 from swarmlet.features.deployments.routes.rollbacks import check_clone_is_complete
 from swarmlet.features.deployments.routes.undoing import NOTHING, Decision, carry_out
+from swarmlet.features.deployments.witnesses import examine_server
+from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.access import Permission
 from swarmlet.model.backups import DEFAULT_REPOSITORY
+from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import Deployment, RestorePointKind
 from swarmlet.model.ids import StackName, is_rehearsal
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_time
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
@@ -42,7 +49,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks.deployments import create_deployment
+from swarmlet.workloads.controllers.stacks.deployments import create_deployment, list_services
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.encryption.variables import build_variables_restore
@@ -62,8 +69,8 @@ def get_timeline(snapshot: ClusterSnapshot, call: Call[None, TimelineQuery]) -> 
     query = call.query
     if query.before is not None or query.at is not None:
         selector = Selector(query.before, query.at, force=query.force)
-        return [_build_view(inputs.state, choose_restore_point(inputs, stack, selector))]
-    return [_build_view(inputs.state, point) for point in list_restore_points(inputs, stack)]
+        return [_build_view(inputs, choose_restore_point(inputs, stack, selector))]
+    return [_build_view(inputs, point) for point in list_restore_points(inputs, stack)]
 
 
 @routes.handle(endpoints.RESTORE_STACK)
@@ -97,6 +104,7 @@ class _Restore:
         """The saved cluster state, if this cluster alone does not know enough."""
         self._saved_valid_until = inf
         self._saved_services: SavedServices | None = None
+        self._examinations: losses.Examinations = {}
 
     async def prepare(self) -> None:
         """Do what precedes the transaction: read the backup repository if necessary, and fetch the stack's images."""
@@ -106,6 +114,7 @@ class _Restore:
         repository = await call.run_in_thread(self._choose_repository)
         if (repository or self._request.name) and not call.is_dry_run:
             self._key = await ensure_state_key(agent.consensus, agent.vault)
+        self._examinations = await self._examine_servers()
         if not repository:
             return
 
@@ -129,12 +138,14 @@ class _Restore:
         if point.is_from_repository:
             self._saved_services = SavedServices(call, self._saved, deployment.services)
         if call.is_dry_run:
+            # An image that only the repository has cannot be looked up before the real request has fetched it.
+            if self._saved_services and not self._saved.lacks_images(call.state, deployment.services.values()):
+                await self._saved_services.pin_images(is_dry_run=True)
             return
         await reader.import_backups(self._saved, point.volumes)
         if self._saved_services is not None:
             await reader.import_images(self._saved, deployment.services.values())
-            if not self._request.name:
-                await self._saved_services.pin_images()
+            await self._saved_services.pin_images(is_dry_run=False)
         elif lacks_images(call.state, deployment.services.values()):
             # The newest state may have been saved after the images were lost.
             saved_with_backup = await reader.read_after_set(point.id, self._saved)
@@ -146,10 +157,33 @@ class _Restore:
         check_clone_is_complete(inputs.state, self._stack)
         point = self._resolve(snapshot)
         if isinstance(point, Deployment):
+            self._call.declare_losses([])
             return self._decide_repeat(inputs, point)
+
+        # A dry run makes the same checks, on the state that the real request has once it has recorded the backups.
+        imports = NOTHING
+        if self._saved is not None and self._call.is_dry_run:
+            imports = self._saved.build_backups_import(inputs.state, point.volumes, inputs.now)
+            snapshot = replace(snapshot, state=inputs.state.after(imports))
         if self._request.name:
-            return self._decide_copy(snapshot, point)
-        return self._decide_in_place(inputs, point)
+            decision = self._decide_copy(snapshot, point)
+        else:
+            decision = self._decide_in_place(snapshot.reconcile_input, point)
+        self._call.declare_losses(decision.reply.lost, is_forced=self._request.force)
+        # Its writes would not apply to the cluster's own state.
+        return Decision(decision.reply, NOTHING) if imports.operations else decision
+
+    async def _examine_servers(self) -> losses.Examinations:
+        """Ask the stack's running database servers what they hold only in memory."""
+        snapshot = self._call.agent.take_snapshot()
+        tasks = {}
+        for service in list_services(snapshot.state, self._stack):
+            for stored in snapshot.state.tasks_of(service.id) if looks_like_database(service.spec) else ():
+                if snapshot.is_ready(stored.value) and is_available(snapshot.reconcile_input, stored.value.node):
+                    tasks[service.id] = stored.value
+        app = self._call.request.app
+        examinations = await run_all(*(examine_server(app[NETWORK], task) for task in tasks.values()))
+        return dict(zip(tasks, examinations, strict=True))
 
     def _choose_repository(self, snapshot: ClusterSnapshot) -> str:
         """Return the repository whose saved cluster states the request needs; empty if it needs none."""
@@ -200,7 +234,7 @@ class _Restore:
         view = RestorePointView(id=record.point, kind=record.kind, taken_at=record.taken_at, deployment=0, volumes={})
         for point in list_restore_points(inputs, self._stack):
             if record.point in (point.id, point.permanent_id):
-                view = _build_view(inputs.state, point)
+                view = _build_view(inputs, point)
 
         data = f"the data of {format_time(record.taken_at, 'second')}"
         if self._request.name:
@@ -233,7 +267,8 @@ class _Restore:
             services, imports = saved_services.build_import(inputs, self._key)
             imported = self._describe_import(services)._replace(source=self._import_source(inputs, point))
         variables, variable_notes = self._import_variables(inputs)
-        plan = restores.plan_point_restore(inputs, point, call.principal.name, self._intent.selector.words, imported)
+        words = self._intent.selector.words
+        plan = restores.plan_point_restore(inputs, point, call.principal.name, words, imported, self._examinations)
 
         summary = f"{self._stack} goes back to {_describe_point(inputs.state, point)}."
         if kept_data := restores.describe_kept_data(inputs, plan):
@@ -250,23 +285,21 @@ class _Restore:
                 *self._describe_outdated_state(point),
                 *(saved_services.warnings if saved_services else ()),
             ],
-            point=_build_view(inputs.state, point),
-            losses=plan.losses,
+            point=_build_view(inputs, point),
+            lost=plan.losses,
+            losses=[loss.text for loss in plan.losses],
             replaces_lost_data=restores.replaces_lost_data(inputs, plan),
         )
-        # A dry run has not fetched the images and recorded the backups, without which nothing can be admitted.
-        if self._saved is not None and call.is_dry_run:
-            return Decision(reply, NOTHING)
 
         # The services change only once the data is restored, but are admitted now, as the caller's own change. They may
         # use a network or a volume that the stack has lost since.
         activation = build_rollback(state.after(imports), plan.deployment, inputs.now)
         check_tenant_isolation(state, call.principal, activation)
         start = restores.build_restore_start(inputs, plan, force=self._call.body.force).merge(variables)
-        if saved_services is not None:
+        if saved_services is not None and not call.is_dry_run:
             start = saved_services.merge_into(state, start)
         start = start.merge(build_restore_memory(state.after(start), call.agent.vault, plan.deployment))
-        return Decision(reply, start, start.merge(activation))
+        return Decision(reply, start, None if saved_services else start.merge(activation))
 
     def _decide_copy(self, snapshot: ClusterSnapshot, point: RestorePoint) -> Decision[RestoreReply]:
         call = self._call
@@ -277,9 +310,10 @@ class _Restore:
         source = None
         imported = None
         if point.is_from_repository:
-            assert self._saved is not None
+            assert self._saved is not None and self._saved_services is not None
             source = self._saved.cluster
-            specs = source.decrypt_services(self._stack, specs)
+            self._saved_services.check_origins(inputs.state, inputs.now)
+            specs = dict(self._saved_services.specs)
             imported = self._describe_import(specs)
         parent = create_deployment(inputs.state, self._stack, "", inputs.now).model_copy(update={"services": specs})
         after = restores.apply_restore(inputs, point, parent, imported)
@@ -301,8 +335,8 @@ class _Restore:
         request = CloneRequest(name=name, has_routes=self._stack in inputs.state.stacks)
         builder = CloneBuilder(call.agent, self._key, call.principal, self._stack, request)
         warnings = builder.list_warnings(snapshot, earlier)
-        # A dry run has not fetched the images and recorded the backups, without which nothing can be admitted.
-        is_built = self._saved is None or not call.is_dry_run
+        lost = list(losses.list_flaws(after, point, self._examinations))
+        lost += [Loss(kind=LossKind.VOLUME, subject=name, text=f"{warning}.") for warning in warnings]
         reply = RestoreReply(
             revision=0,
             stack=name,
@@ -310,10 +344,11 @@ class _Restore:
             to=_find_number(inputs.state, point),
             summary=f"The clone {name} gets {_describe_point(inputs.state, point)}. {self._stack} stays as it is.",
             notes=self._describe_outdated_state(point),
-            point=_build_view(inputs.state, point),
-            losses=[*losses.describe_flaws(after, point), *(f"{warning}." for warning in warnings)],
+            point=_build_view(inputs, point),
+            lost=lost,
+            losses=[loss.text for loss in lost],
         )
-        return Decision(reply, builder.build(snapshot, earlier=earlier) if is_built else NOTHING)
+        return Decision(reply, builder.build(snapshot, earlier=earlier))
 
     def _describe_import(self, services: Mapping[str, ServiceSpec]) -> ImportedStack:
         assert self._saved is not None
@@ -370,14 +405,15 @@ def _find_number(state: ClusterState, point: RestorePoint) -> int:
     return deployment.number if is_in_history(state, deployment) else 0
 
 
-def _build_view(state: ClusterState, point: RestorePoint) -> RestorePointView:
+def _build_view(inputs: ReconcileInput, point: RestorePoint) -> RestorePointView:
     return RestorePointView(
         id=point.id,
         kind=point.kind,
         taken_at=point.taken_at,
-        deployment=_find_number(state, point),
+        deployment=_find_number(inputs.state, point),
         before_deployment=point.before_deployment,
         permanent_id=point.permanent_id,
         volumes={name: part.source for name, part in point.volumes.items()},
         unavailable=point.unavailable,
+        mismatch=losses.find_code_mismatch(inputs, point),
     )

@@ -123,22 +123,6 @@ def confirm_data_loss(losses: Iterable[str], question: str, yes: bool) -> None:
     confirm(question, yes)
 
 
-def describe_data(volume: VolumeView) -> str:
-    """Describe a volume's data, such as `shop_data (1.5 GiB on node1)`."""
-    size = "" if volume.used_bytes is None else f"{format_size(volume.used_bytes)} "
-    return f"{volume.name} ({size}on {volume.node})" if volume.node else volume.name
-
-
-def describe_replacement(volume: VolumeView) -> str:
-    """Describe what happens to a volume's content and services when it is restored or imported into."""
-    users = f" The tasks of {', '.join(volume.used_by)} restart." if volume.used_by else ""
-    if volume.state == "unavailable":
-        return (
-            f"{describe_data(volume)} is unavailable. Its data there will not be used again, even if it returns.{users}"
-        )
-    return f"The content of {describe_data(volume)} is replaced, and kept only as a snapshot.{users}"
-
-
 def remove_volumes(
     client: ApiClient, volumes: Sequence[VolumeView], question: str, *, yes: bool, force: bool, prune: bool = False
 ) -> list[VolumeOperationView]:

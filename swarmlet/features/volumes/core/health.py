@@ -213,7 +213,11 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
             remedies.append(f"use another copy with 'swarmlet volume promote {name}'")
             break
     if volume.volume_class is not VolumeClass.HOST:
-        remedies.append(f"restore it with 'swarmlet restore --volume {name}'")
+        # A member may only be cut off, so a restore needs the user's word that it is off.
+        condition, option = (
+            (f"make sure that {node} is off and ", " --force") if is_member and is_node_away else ("", "")
+        )
+        remedies.append(f"{condition}restore it with 'swarmlet restore --volume {name}{option}'")
 
     if is_node_away and inputs.state.is_rebooting(volume.node):
         yield VolumeFault(

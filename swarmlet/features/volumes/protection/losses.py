@@ -102,6 +102,16 @@ def describe_replacement_loss(inputs: ReconcileInput, volume: Volume) -> Loss:
     return Loss(kind=LossKind.WRITES, subject=volume.name, text=text, is_only_copy=may_return)
 
 
+def list_restore_losses(inputs: ReconcileInput, restore: VolumeOperation, taken_at: float) -> Iterator[Loss]:
+    """Yield what the volumes of a restore lose by going back to the data of a Unix time."""
+    for ref in restore.volumes:
+        stored = inputs.state.volumes.get(ref.name)
+        if stored is not None and stored.value.is_provisioned:
+            loss = describe_replacement_loss(inputs, stored.value)
+            text = f"{loss.text} It gets the data of {format_time(taken_at, 'second')}, and its tasks restart."
+            yield loss.model_copy(update={"text": text})
+
+
 def find_lost_writes_start(observed: ObservedState, volume: Volume, failover: VolumeOperation) -> float | None:
     """Return the Unix time from which a failover loses a volume's writes, or None if it loses none."""
     adopted_epoch = failover.adopted.get(volume.name)

@@ -27,7 +27,11 @@ from swarmlet.features.volumes.core.cluster import live_report
 from swarmlet.features.volumes.core.operations import CANCELLED, NewOperation, describe_operation
 from swarmlet.features.volumes.endpoints import VolumeRemovalQuery
 from swarmlet.features.volumes.measurements import Measurements
-from swarmlet.features.volumes.protection.losses import describe_snapshot_loss, list_failover_losses
+from swarmlet.features.volumes.protection.losses import (
+    describe_snapshot_loss,
+    list_failover_losses,
+    list_restore_losses,
+)
 from swarmlet.features.volumes.schema import (
     VolumeCreateRequest,
     VolumeLockRequest,
@@ -180,9 +184,13 @@ async def restore_volume(call: Call[VolumeRestoreRequest]) -> VolumeOperationVie
             inputs, volume.name, request.snapshot, again=request.again, taken_at=taken_at
         )
         if repeat is not None:
+            call.declare_losses([])
             return NewOperation(repeat, Transaction((), ()))
         node = resolve_node(inputs, request.node)
-        return builders.build_snapshot_restore(inputs, volume.name, request.snapshot, node, force=request.force)
+        # Data on a node that is away is an only copy, which `declare_losses` gives up only by force.
+        restore = builders.build_snapshot_restore(inputs, volume.name, request.snapshot, node, force=True)
+        call.declare_losses(list_restore_losses(inputs, restore.operation, taken_at), is_forced=request.force)
+        return restore
 
     return await start_operation(call, build)
 

@@ -165,11 +165,13 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
     volume = volumes[0]
     node = view.nodes.get(volume.node)
     if node is None:
-        return _describe_last_resorts(volume)  # the node was removed from the cluster
+        return _describe_last_resorts(volume, is_member=False)  # the node was removed from the cluster
     if node.node.reboot_step.refuses_tasks:
         return "wait until it has rebooted"
     if not node.is_alive:
-        return f"bring the node back; only if its host is gone for good, {_describe_last_resorts(volume)}"
+        return (
+            f"bring the node back; only if its host is gone for good, {_describe_last_resorts(volume, is_member=True)}"
+        )
 
     node_name = view.node_name(volume.node)
     if node.node.cordoned:
@@ -181,12 +183,13 @@ def _next_step(view: ClusterView, volumes: Sequence[Volume]) -> str:
     return f"{step}, or move the data with 'swarmlet volume move {volume.name}'"
 
 
-def _describe_last_resorts(volume: Volume) -> str:
+def _describe_last_resorts(volume: Volume, *, is_member: bool) -> str:
     """List the ways to go on without a volume's node, starting with the least loss of data."""
     options = []
     if volume.volume_class in MANAGED_CLASSES:
         if volume.replica_nodes:
             options.append(f"run 'swarmlet volume promote {volume.name}'")
-        options.append(f"restore a backup with 'swarmlet restore --volume {volume.name} --from ID'")
+        force = " --force" if is_member else ""  # a member may only be cut off
+        options.append(f"restore a backup with 'swarmlet restore --volume {volume.name} --from ID{force}'")
     options.append(f"give up the data with 'swarmlet volume rm {volume.name}' (remove the service, or pass --force)")
     return ", or ".join(options)

@@ -1,0 +1,205 @@
+"""A restore gets the data that it names or is refused, and saved data outlasts the history."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.features.deployments.core.restores import build_restore_start, plan_point_restore
+from swarmlet.features.deployments.core.timeline import RestorePoint, Selector, list_restore_points
+from swarmlet.features.deployments.core.traffic import Examination
+from swarmlet.features.volumes.core import requests
+from swarmlet.model.deployments import SAVED_DATA, RestorePointKind
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import Liveness
+from swarmlet.model.releases.versions import FIRST_LEVEL
+from swarmlet.model.volumes import CopyReport, CopyRole
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
+from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
+from tests.features.deployments.deployment_builders import STACK
+from tests.features.deployments.test_restores import (
+    DATA,
+    DB,
+    RestoringCluster,
+    list_texts,
+    mount,
+    mounting,
+    release,
+    restore_from_saved_state,
+    save_state,
+)
+
+
+@pytest.fixture
+def cluster() -> RestoringCluster:
+    cluster = RestoringCluster.of("n1")
+    cluster.ship(*release("1"))
+    return cluster
+
+
+def remove_stack(cluster: RestoringCluster) -> None:
+    assert cluster.commit(build_stack_removal(cluster.state, STACK))
+    cluster.run(5)
+
+
+def push_out_of_history(cluster: RestoringCluster, version: str) -> None:
+    """Activate deployments that take no snapshot, until the history has none of the earlier ones."""
+    for count in range(ACTIVATED_KEPT_MAX):
+        cluster.activate(*release(version, priority=count + 1))
+        cluster.await_outcome()
+
+
+def list_points(cluster: RestoringCluster) -> list[RestorePoint]:
+    return list_restore_points(cluster.inputs, STACK)
+
+
+def list_records(cluster: RestoringCluster) -> list[str]:
+    return list(cluster.state.tables[SAVED_DATA].objects)
+
+
+def test_snapshot_after_a_removal_is_restored_with_the_code_of_the_removed_stack(cluster: RestoringCluster) -> None:
+    cluster.back_up(DATA, DB)
+    remove_stack(cluster)
+    cluster.ship(*release("2"))
+
+    plan = cluster.restore(Selector(before=1))
+
+    assert plan.point.kind is RestorePointKind.SNAPSHOT and not plan.point.has_present_code
+    assert (cluster.outcomes()[-1], cluster.images()) == (("healthy", 0), {"app:1", "postgres:17"})
+
+
+def test_data_that_the_restore_of_a_removed_stack_has_replaced_comes_back(cluster: RestoringCluster) -> None:
+    cluster.back_up(DATA, DB)
+    saved = save_state(cluster)
+    cluster.activate(*release("2"))
+    cluster.await_outcome()
+    remove_stack(cluster)
+    restore_from_saved_state(cluster, saved)
+
+    plan = cluster.restore(Selector(before=1))
+
+    assert (plan.point.kind, cluster.images()) == (RestorePointKind.REPLACED, {"app:2", "postgres:17"})
+
+
+@pytest.mark.parametrize("event", ["pruning", "removal", "removal and a new deploy"])
+def test_permanent_id_brings_replaced_data_back_with_its_code(cluster: RestoringCluster, event: str) -> None:
+    cluster.ship(*release("2"))
+    cluster.restore(Selector(before=2))
+    permanent_id = cluster.stored(3).value.saved_data_id
+    if event == "pruning":
+        push_out_of_history(cluster, "1")
+    else:
+        remove_stack(cluster)
+    if event == "removal and a new deploy":
+        for version in "789":
+            cluster.ship(*release(version))
+
+    # Its number stands for it until another deployment gets that number.
+    is_same = cluster.choose(Selector(before=3)).permanent_id == permanent_id
+    plan = cluster.restore(Selector(id=permanent_id))
+
+    assert is_same == (event != "removal and a new deploy")
+    assert {part.source for part in plan.point.volumes.values()} == {"before-epoch-2"}
+    assert (cluster.statuses()[-1], cluster.images()) == ("healthy", {"app:2", "postgres:17"})
+
+
+def test_records_go_with_the_snapshots_and_the_volumes(cluster: RestoringCluster) -> None:
+    cluster.ship(*release("2"))
+    remove_stack(cluster)
+    assert len(list_records(cluster)) == 2
+
+    cluster.snapshots.clear()
+    cluster.run(2)
+    assert list_records(cluster) == ["web/removed"]
+
+    for name in (DATA, DB):
+        assert cluster.commit(requests.build_delete(cluster.inputs, name).transaction)
+    cluster.run(2)
+    assert list_records(cluster) == []
+
+
+def test_record_stays_while_its_node_is_away(cluster: RestoringCluster) -> None:
+    cluster.ship(*release("2"))
+    remove_stack(cluster)
+
+    cluster.snapshots.clear()
+    cluster.set_liveness("n1", Liveness.DEAD)
+    cluster.run(3)
+
+    assert len(list_records(cluster)) == 2
+
+
+def test_snapshot_without_a_record_is_listed_and_gets_the_present_code() -> None:
+    cluster = RestoringCluster.of("n1")
+    cluster.level = FIRST_LEVEL
+    cluster.ship(*release("1"))
+    backup = cluster.back_up(DATA, DB)
+    cluster.ship(*release("2"))
+    push_out_of_history(cluster, "2")
+    snapshot, _backup = list_points(cluster)
+
+    with pytest.raises(AdmissionError, match=f"code of that time is not known.*--from {snapshot.id}.*--from {backup}"):
+        cluster.choose(cluster.just_now())
+    plan = cluster.restore(Selector(id=snapshot.id))
+
+    assert any("It gets the present code" in text for text in list_texts(plan))
+    assert (cluster.epochs(), cluster.images()) == ({DATA: 2, DB: 2}, {"app:2", "postgres:17"})
+
+
+def test_deployment_without_a_snapshot_is_refused_with_the_command_for_older_data(cluster: RestoringCluster) -> None:
+    backup = cluster.back_up(DATA, DB)
+    cluster.activate(*release("2"))
+    cluster.await_outcome()
+
+    with pytest.raises(AdmissionError, match="has taken no snapshot") as refusal:
+        cluster.choose(Selector(before=2))
+
+    (id_,) = re.findall(r"'swarmlet restore web --from (\S+)'", str(refusal.value))
+    assert cluster.choose(Selector(id=id_)).id == backup
+
+
+@pytest.mark.parametrize("selector", [Selector(before=2), Selector(at=2e9)], ids=["before", "at"])
+def test_snapshot_on_a_node_that_is_away_is_not_replaced_by_older_data(selector: Selector) -> None:
+    cluster = RestoringCluster.of("n1")
+    cluster.ship(*release("1"))
+    backup = cluster.back_up(DATA, DB)
+    cluster.ship(*release("2"))
+    # The volumes have moved from n2, and their snapshots have stayed there.
+    cluster.add_node("n2")
+    cluster.run(2)
+    reports = {}
+    for name in (DATA, DB):
+        snapshots = tuple(info for _node, info in cluster.snapshots.pop(name).values())
+        reports[cluster.state.volumes[name].value.id] = CopyReport(role=CopyRole.STALE, snapshots=snapshots)
+    cluster.report_volumes()
+    cluster.nodes[NodeId("n2")] = replace(cluster.nodes[NodeId("n2")], volumes=reports)
+    assert cluster.choose(selector).id == "before-2"
+
+    cluster.set_liveness("n2", Liveness.DEAD)
+
+    with pytest.raises(AdmissionError, match=f"is on n2, which is not up.*--from {backup}"):
+        cluster.choose(selector)
+    assert cluster.choose(Selector(at=2e9, force=True)).id == backup
+
+
+def test_image_that_was_rebuilt_under_its_name_needs_force() -> None:
+    cluster = RestoringCluster.of("n1")
+    for build in ("aaaa", "bbbb"):
+        template = mounting("app:latest", mount(DATA)).template.model_copy(update={"working_dir": f"/{build}"})
+        cluster.image_id = build
+        cluster.ship(mounting("app:latest").model_copy(update={"template": template}))
+    plan = cluster.plan(Selector(before=2))
+
+    with pytest.raises(AdmissionError, match=r"app:latest was replaced under the same name.*--force"):
+        build_restore_start(cluster.inputs, plan)
+    assert cluster.commit(build_restore_start(cluster.inputs, plan, force=True))
+
+
+def test_unlogged_tables_are_named(cluster: RestoringCluster) -> None:
+    cluster.ship(*release("2"))
+    examinations = {ServiceId("web.postgres"): Examination(volatile=["the unlogged table shop.carts"])}
+
+    plan = plan_point_restore(cluster.inputs, cluster.choose(Selector(before=2)), "ada", "", None, examinations)
+
+    assert "postgres recovers as after a power cut, and LOSES the unlogged table shop.carts." in list_texts(plan)
