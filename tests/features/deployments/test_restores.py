@@ -388,7 +388,7 @@ def test_backup_is_restored_on_another_node_without_a_cache_or_empty_volume(
     assert {stored.value.node for stored in cluster.state.volumes.values()} == {"n2"}
     assert cluster.outcomes()[-1] == ("healthy", 2)
     assert "These volumes were not saved, and start EMPTY: web_extra." in list_texts(plan)
-    assert any("The present data on n1 is out of reach" in loss for loss in plan.losses)
+    assert any("Its data on n1 will not be used again" in text for text in list_texts(plan))
 
 
 @pytest.mark.parametrize("liveness", [Liveness.DEAD, Liveness.LEFT])

@@ -124,7 +124,9 @@ def plan_point_restore(
     if imported is not None:
         deployment = _plan_imported_deployment(inputs, target, author, imported)
     elif stack not in state.stacks:
-        services = {name: rollback._with_current_secrets(state, spec) for name, spec in target.services.items()}
+        services = {}
+        for name, spec in target.services.items():
+            services[name] = rollback.with_current_secrets(state, stack, spec, is_restore=True)
         deployment = _plan_imported_deployment(inputs, target, author, ImportedStack(services, {}, target.source))
     elif is_in_history(state, target):
         deployment = rollback.plan_rollback(state, inputs.observed, target, inputs.now, author, point.volumes)

@@ -141,7 +141,7 @@ def plan_rollback(
     services = {}
     notes: list[str] = []
     for name, old_spec in target.services.items():
-        spec = _with_current_secrets(state, target.stack, old_spec, is_restore=bool(restored_volumes))
+        spec = with_current_secrets(state, target.stack, old_spec, is_restore=bool(restored_volumes))
         if spec != old_spec:
             notes.append(f"{name} keeps the present values of its rotated secrets and configs")
         upgraded_spec = _find_upgraded_database(state, observed, target, old_spec, later_deployments, restored_volumes)
@@ -360,7 +360,7 @@ def _find_original_deploy(state: ClusterState, deployment: Deployment) -> Deploy
     return deployment
 
 
-def _with_current_secrets(state: ClusterState, stack: StackName, spec: ServiceSpec, *, is_restore: bool) -> ServiceSpec:
+def with_current_secrets(state: ClusterState, stack: StackName, spec: ServiceSpec, *, is_restore: bool) -> ServiceSpec:
     """Return a spec with the present values of its rotated secrets. The former ones may have been revoked."""
     secrets = state.tables[SECRETS].objects
     files = []
