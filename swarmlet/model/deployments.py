@@ -144,6 +144,8 @@ class RiskKind(StrEnum):
     """Its files belong to another project that has the same name."""
     CHANGES_PASSWORD = "changes-password"
     """A database is already initialized, and so ignores the new password that its clients may get."""
+    LOSES_WRITES = "loses-writes"
+    """A failover would lose the writes that a replicated service keeps in memory."""
     STARTS_EMPTY = "starts-empty"
     """A new volume has the name of a removed one that has backups."""
 

@@ -48,7 +48,9 @@ def test_acknowledged_writes_are_restored(shop: Stack, name: str, layout: str, r
     database, declared = DATABASES[name], {"x-swarmlet": {"replicas": replicas}}
     if (name, layout) == ("sqlite", "misplaced"):  # without a policy, a volume that was always empty is no problem
         declared["x-swarmlet"]["backup"] = True
-    shop.deploy(build_services(database, layout), data=declared, **({"second": declared} if layout == "two" else {}))
+    options = ["--accept-risk=loses-writes:shop.db"] if name == "redis" and replicas > 1 else []
+    volumes = {"data": declared, "second": declared} if layout == "two" else {"data": declared}
+    shop.deploy(build_services(database, layout), *options, **volumes)
 
     with writing(shop, "db", database) as acknowledged:
         if layout == "shared":

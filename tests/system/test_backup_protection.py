@@ -177,8 +177,8 @@ def test_redis_is_flushed_through_its_socket_unless_it_is_only_a_cache(shop: Sta
 def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stack) -> None:
     (shop.directory / "redis.conf").write_text('requirepass "secret"\n')
     mounts = ["data:/data", "./redis.conf:/etc/redis.conf:ro"]
-    deployed = shop.deploy({"db": REDIS.service | {"command": ["/etc/redis.conf"], "volumes": mounts}}, data=REPLICATED)
-    assert "without '--appendonly yes'" in output(deployed)
+    services = {"db": REDIS.service | {"command": ["/etc/redis.conf"], "volumes": mounts}}
+    shop.deploy(services, "--accept-risk=loses-writes:shop.db", data=REPLICATED)
     wait_for_first_backup(shop)
     run_client(shop, "db", REDIS, "write(1)")
     shop.cli("backup", "shop")

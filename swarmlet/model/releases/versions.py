@@ -105,6 +105,7 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "RiskKind.repeats-undone": VersionedFeature(2, "a deploy that repeats an undone release"),
     "RiskKind.replaces-edit": VersionedFeature(2, "a deploy that replaces an edit"),
     "RiskKind.reverts-secret": VersionedFeature(2, "a deploy that reverts a rotated secret"),
+    "RiskKind.loses-writes": VersionedFeature(2, "a replicated Redis without an append-only file"),
     "RiskKind.starts-empty": VersionedFeature(2, "a new volume with the name of one that has backups"),
     "RiskKind.supersedes": VersionedFeature(2, "a deploy that supersedes another's waiting deployment"),
     "RiskKind.changes-password": VersionedFeature(2, "a deploy that changes a database's password"),

@@ -19,8 +19,10 @@ from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.settings import Setting
+from swarmlet.model.spec import Mount, MountKind
 from swarmlet.model.transaction import build_write
-from swarmlet.model.volumes import VolumeOptions
+from swarmlet.model.volume_claims import claims_of
+from swarmlet.model.volumes import VolumeClass, VolumeOptions
 from tests.features.backups.support import (
     DATA,
     DAY_S,
@@ -40,7 +42,7 @@ from tests.features.backups.support import (
     status_lines,
     upgrade,
 )
-from tests.features.volumes.core.simulation import STACK, Simulation
+from tests.features.volumes.core.simulation import SERVICE, STACK, Simulation
 
 GIB = 1 << 30
 HOUR_S = 3600
@@ -339,3 +341,18 @@ def test_status_names_the_unlogged_tables_that_a_backup_lacks() -> None:
     sim.commit(records_of(sim.state)[DATA].build_update(backups=(backup.model_copy(update={"manifest": manifest}),)))
 
     assert f"lack the rows of PostgreSQL's unlogged tables in {DATA}" in status_lines(sim)[0]
+
+
+@pytest.mark.parametrize("policy", [None, BackupPolicy()])
+def test_status_names_a_host_path_that_declared_backups_lack(policy: BackupPolicy | None) -> None:
+    sim = automatic_cluster()
+    sim.commit(sim.state.volumes[DATA].build_update(options=VolumeOptions(backup=policy)))
+    service = sim.state.services[SERVICE]
+    mounts = (*service.value.spec.template.mounts, Mount(kind=MountKind.BIND, source="/srv/b", target="/b"))
+    sim.commit(service.build_update(spec=service.value.spec.with_mounts(mounts)))
+    for claim in claims_of(sim.state, sim.state.services[SERVICE].value, 1, A):
+        if claim.host_path:
+            fields = {"name": claim.name, "id": "host", "volume_class": VolumeClass.HOST, "options": VolumeOptions()}
+            sim.state = sim.state.after(build_write(sim.volume().model_copy(update=fields), None))
+
+    assert ("do not include /b of shop.db (a host path)" in " ".join(status_lines(sim))) == (policy is not None)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from swarmlet.features.volumes.protection.warnings import find_protection_warnings
 from swarmlet.model.access import AccessGrant, AccessRole
 from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName
 from swarmlet.model.objects import Service, Stack
@@ -102,38 +101,3 @@ def test_no_stack_pattern_grants_access_to_a_test_restore() -> None:
 
     assert not AccessGrant(role=AccessRole.DEPLOYER, stacks=("*test*",)).covers_stack(name)
     assert AccessGrant(role=AccessRole.DEPLOYER).covers_stack(name)
-
-
-@pytest.mark.parametrize(
-    ("service", "volumes", "warning"),
-    [
-        ("image: postgres:17", "", ""),
-        ("image: mariadb, volumes: [a:/a]", "a: {x-swarmlet: {backup: false}}", ""),
-        ("image: redis, volumes: [a:/data]", "a: {x-swarmlet: {replicas: 2, backup: {}}}", "--appendonly yes"),
-        (
-            "image: redis, command: [sh, -c, 'redis-server --appendonly yes'], volumes: [a:/data]",
-            "a: {x-swarmlet: {replicas: 2, backup: {}}}",
-            "",
-        ),
-        ("image: app, volumes: [a:/a, b:/b]", "a: {x-swarmlet: {replicas: 2}}, b: {}", "CANNOT FAIL OVER"),
-        ("image: app, volumes: [a:/a, b:/b:ro, /anonymous]", "a: {x-swarmlet: {replicas: 2}}, b: {}", ""),
-        ("image: app, volumes: [a:/a, /srv/b:/b]", "a: {x-swarmlet: {backup: {}}}", "do NOT include /b"),
-        (
-            "image: app, volumes: [a:/a], deploy: {placement: {constraints: [node.hostname==a]}}",
-            "a: {x-swarmlet: {replicas: 2}}",
-            "NO REPLICA",
-        ),
-        ("image: app, volumes: [a:/a]", "a: {x-swarmlet: {backup: {repository: nas}}}", "until you add"),
-        (
-            "image: app, volumes: [a:/a], deploy: {placement: {constraints: [node.hostname==a]}}",
-            "a: {x-swarmlet: {backup: {}}}",
-            "gets NO BACKUPS, because no other node",
-        ),
-    ],
-)
-def test_a_deploy_warns_about_gaps_in_the_protection(service: str, volumes: str, warning: str) -> None:
-    inputs, specs = deploy(f"services: {{db: {{{service}}}}}\nvolumes: {{{volumes}}}")
-
-    warnings = find_protection_warnings(inputs, SHOP, specs)
-
-    assert [warning in found for found in warnings] == [True] * bool(warning), warnings

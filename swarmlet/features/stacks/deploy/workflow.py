@@ -50,6 +50,7 @@ from swarmlet.features.stacks.deploy.release import (
 )
 from swarmlet.features.stacks.deploy.remembered import find_precedents
 from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
+from swarmlet.features.stacks.deploy.replicated_memory import find_unlogged_replication
 from swarmlet.features.stacks.deploy.risks import (
     find_downgrades,
     find_file_deletions,
@@ -61,12 +62,11 @@ from swarmlet.features.stacks.deploy.risks import (
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes, refresh_sizes
 from swarmlet.features.volumes.snapshot_estimates import estimate_snapshot
 from swarmlet.model.access import Permission, Principal
-from swarmlet.model.databases import identify_image
 from swarmlet.model.deployments import Deployment, Risk
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import SERVICES, Task
 from swarmlet.model.secrets import StateKey
-from swarmlet.model.spec import StackSpec
+from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.network.routing.default_middlewares import collect_shared_middlewares
@@ -83,7 +83,7 @@ from swarmlet.workloads.controllers.stacks.deployments import find_blocking_depl
 from swarmlet.workloads.controllers.stacks.detached_data import find_detached_data
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.encryption.state_keys import current_state_key
-from swarmlet.workloads.encryption.templates import encrypt_templates, ensure_state_key
+from swarmlet.workloads.encryption.templates import decrypt_spec, encrypt_templates, ensure_state_key
 from swarmlet.workloads.encryption.variables import decrypt_variables
 
 if TYPE_CHECKING:
@@ -343,10 +343,9 @@ class StackUpdate:
         previous = state.current_deployment(self._stack)
         is_unchanged = previous is not None and previous.value.number == current.value.number
         activated = None if is_unchanged else current.value
-        warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, after)]
         precedents = find_precedents(state, after, vault, deployment, self._request, self.parsed)
         self._breaks_old_code = precedents.breaks_old_code
-        warnings += precedents.notices
+        warnings = [*clone_warnings, *precedents.notices]
         if activated is not None:
             transaction = transaction.merge(precedents.memory_write)
         risks = [*self._find_risks(state, after), *precedents.risks]
@@ -379,6 +378,7 @@ class StackUpdate:
         yield from find_file_deletions(self.bundles.sent)
         yield from find_downgrades(before, after, self._stack)
         yield from self._conversions.risks
+        yield from find_unlogged_replication(self._stack, self.parsed.services, partial(self._decrypt_present, before))
         detachments = [*find_detached_data(before, after, self._stack)]
         detachments += find_moved_databases(before, after, self._agent.vault, self._stack)
         detached_volumes = {risk.subject for risk in detachments}
@@ -393,14 +393,9 @@ class StackUpdate:
         if self._request.snapshot is not False:
             yield from find_unsaved_upgrades(before, after, self._agent.vault, self._stack)
 
-    def _find_protection_warnings(self, snapshot: ClusterSnapshot, after: ClusterState) -> list[str]:
-        services = self.parsed.services
-        if not any(spec.volume_options or identify_image(spec.template.image) for spec in services.values()):
-            return []
-        from swarmlet.features.volumes.protection.warnings import find_protection_warnings
-
-        inputs = replace(snapshot.reconcile_input, state=after)
-        return find_protection_warnings(inputs, self._stack, services)
+    def _decrypt_present(self, state: ClusterState, id_: ServiceId) -> ServiceSpec | None:
+        stored = state.services.get(id_)
+        return decrypt_spec(state, self._agent.vault, id_, stored.value.spec) if stored else None
 
     def _encrypt_secrets(
         self, state: ClusterState, spec: StackSpec, key: StateKey | None, secrets: Mapping[str, SecretEnvelope]

@@ -1,1 +1,1 @@
-"""The backup records of volumes, and the problems and warnings that follow from them. Pure."""
+"""The backup records of volumes, and the problems and losses that follow from them. Pure."""
