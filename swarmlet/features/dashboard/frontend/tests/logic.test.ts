@@ -18,7 +18,14 @@ import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/f
 import { nodeHealth, shouldServe, toneOf } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { judgeSet, listDestinationKinds } from "../src/logic/backups";
-import { advisesAgainst, describeStatus, appendLines, countDropped, hasChangedRisk, listStages } from "../src/logic/deployments";
+import {
+  advisesAgainst,
+  describeStatus,
+  appendLines,
+  countDropped,
+  hasChangedRisk,
+  listStages,
+} from "../src/logic/deployments";
 import { addRoute } from "../src/logic/compose";
 import { buildGitChange, fillGitForm, widensTokenScope } from "../src/logic/git";
 import { describeFiles, isSamePlan } from "../src/logic/plans";
@@ -127,7 +134,11 @@ test("a rehearsal advises against a deploy if it has failed or has found a risk"
 test("a rehearsal that has found a risk does not look like one that has passed", () => {
   const describe = (status: string, ...kinds: string[]) =>
     describeStatus({ status, risks: kinds.map((kind) => ({ kind })) } as DeploymentView);
-  const words = [describe("rehearsed"), describe("rehearsed", "long-lock", "loses-data"), describe("rehearsed", "long-lock")];
+  const words = [
+    describe("rehearsed"),
+    describe("rehearsed", "long-lock", "loses-data"),
+    describe("rehearsed", "long-lock"),
+  ];
   deepEqual(words, ["rehearsed", "loses data", "has risks"]);
   deepEqual(words.map(toneOf), ["neutral", "bad", "bad"]);
   deepEqual(describe("healthy", "loses-data"), "healthy");

@@ -203,7 +203,8 @@ export const rotateSecret = (stack: string, kind: api.SecretKind, name: string):
   ],
   build(value, risks) {
     const riskIds = risks.match(/\S+/g) ?? [];
-    const options = formatFlag("--config", kind === "config") + riskIds.map((id) => ` --accept-risk ${quote(id)}`).join("");
+    const options =
+      formatFlag("--config", kind === "config") + riskIds.map((id) => ` --accept-risk ${quote(id)}`).join("");
     return {
       method: "POST",
       path: `/v1/${kind}s/${encodeURIComponent(name)}/rotate`,

@@ -8,7 +8,14 @@ import { rollBackStack } from "../actions/undo";
 import type { DeploymentView, LogLine } from "../api/schema";
 import { Card, Facts, Loaded, Notice } from "../components/layout";
 import { Badge, Elapsed, now, Time } from "../components/values";
-import { countDropped, deploymentUrl, describeDeployment, describeRequester, describeStatus, listStages } from "../logic/deployments";
+import {
+  countDropped,
+  deploymentUrl,
+  describeDeployment,
+  describeRequester,
+  describeStatus,
+  listStages,
+} from "../logic/deployments";
 import { formatClock, formatCount, formatDuration } from "../logic/format";
 import { toneOf } from "../logic/health";
 import { stripEscapes } from "../logic/text";
