@@ -65,7 +65,7 @@ LOSES_NOTHING = {
     "machine init": "it refuses a host that belongs to a cluster",
     "machine add": "it refuses a host that belongs to a cluster",
     "machine restore": "it refuses a host that belongs to a cluster",
-    "machine reboot": "the data stays",
+    "machine reboot": "volumes stay, and its route refuses to lose other files without force",
     "cluster upgrade": "the data stays",
     "cluster recover": "it sets the old log aside, and without --yes it only tells",
 }

@@ -1,11 +1,14 @@
 """Routes for rolling reboots."""
 
 import secrets
+from collections.abc import Collection
+from itertools import chain
 
 from aiohttp import web
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
+from swarmlet.api.container_losses import measure_container_losses
 from swarmlet.api.routes import Routes
 from swarmlet.features.machines import endpoints
 from swarmlet.features.machines.reboot.core import abort, build_reboot_write, plan_node
@@ -13,7 +16,9 @@ from swarmlet.features.machines.reboot.impact import RebootImpact
 from swarmlet.features.machines.schema.reboots import RebootNodeView, RebootPlanView, RebootRequest, RebootView
 from swarmlet.features.machines.upgrade.core import NO_REPORT
 from swarmlet.features.machines.upgrade.driver import UpgradeDriver
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.losses import Loss, check_losses
+from swarmlet.model.objects import Task
 from swarmlet.model.reboots import Reboot
 from swarmlet.model.releases.upgrades import UPGRADE_KEY
 from swarmlet.model.state import ClusterState
@@ -52,7 +57,21 @@ async def plan_reboot(call: Call) -> RebootPlanView:
             nodes.append(view)
         return RebootPlanView(nodes=nodes)
 
-    return await call.run_in_thread(build)
+    view = await call.run_in_thread(build)
+    for node_view in view.nodes:
+        node_view.lost = await _measure_losses(call, {NodeId(node_view.id)})
+    return view
+
+
+async def _measure_losses(call: Call, nodes: Collection[NodeId]) -> list[Loss]:
+    """Return the files outside volumes that are lost when tasks move off these nodes before their reboots."""
+
+    def list_moving_tasks(snapshot: ClusterSnapshot) -> list[Task]:
+        impact = RebootImpact(snapshot.reconcile_input)
+        active_tasks = chain.from_iterable(map(impact.list_active_tasks, nodes))
+        return [task for task in active_tasks if impact.can_move(task)]
+
+    return await measure_container_losses(call.agent, await call.run_in_thread(list_moving_tasks))
 
 
 @routes.handle(endpoints.START_REBOOT)
@@ -61,6 +80,8 @@ async def start_reboot(call: Call[RebootRequest]) -> RebootView:
     request = call.body
     await call.agent.consensus.read_barrier()
     survey = await call.agent.get(UpgradeDriver).survey()
+    requested_nodes = {find_stored_node(call.state, name).value.id for name in request.nodes}
+    check_losses(await _measure_losses(call, requested_nodes), is_forced=request.force)
 
     def build(snapshot: ClusterSnapshot) -> Transaction:
         state = snapshot.state
@@ -68,7 +89,6 @@ async def start_reboot(call: Call[RebootRequest]) -> RebootView:
             raise web.HTTPConflict(text="a reboot is in progress: follow it with 'swarmlet machine reboot'")
         if state.upgrade and state.upgrade.value.is_active:
             raise web.HTTPConflict(text="an upgrade is in progress: see 'swarmlet cluster upgrade --status'")
-        requested_nodes = {find_stored_node(state, name).value.id for name in request.nodes}
         if not requested_nodes <= survey.members.keys():
             raise web.HTTPConflict(text="a node has only just joined: try again")
 

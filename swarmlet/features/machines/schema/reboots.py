@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from swarmlet.api.schema import ApiModel, RequestModel
+from swarmlet.api.schema import ApiModel, LossReport, RequestModel
 
 NAMES_MAX = 10_000
 
@@ -16,6 +16,8 @@ class RebootRequest(RequestModel):
     """The services that may be down while a host is away."""
     accepts_quorum_loss: bool = False
     """Whether a voter may reboot although the cluster has fewer than three."""
+    force: bool = Field(default=False, exclude_if=lambda force: not force)
+    """Whether the tasks that move may lose their files outside volumes."""
     health_timeout_s: float = Field(default=600.0, ge=10, le=86_400)
     """The time limit for preparing each host, for its return, and for its recovery."""
 
@@ -35,7 +37,7 @@ class RebootView(ApiModel):
     problem: str = ""
 
 
-class RebootNodeView(ApiModel):
+class RebootNodeView(LossReport):
     """A node, and the consequences of rebooting it now."""
 
     id: str

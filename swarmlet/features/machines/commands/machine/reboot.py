@@ -2,6 +2,7 @@
 
 import time
 from functools import partial
+from itertools import chain
 from typing import Annotated
 
 import typer
@@ -10,6 +11,7 @@ from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.losses import ForceOption, print_losses
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
@@ -23,6 +25,7 @@ from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.machines.endpoints import ABORT_REBOOT, GET_REBOOT, PLAN_REBOOT, START_REBOOT
 from swarmlet.features.machines.schema.reboots import RebootPlanView, RebootRequest, RebootView
 from swarmlet.features.nodes.endpoints import GET_NODE
+from swarmlet.model.losses import check_losses
 from swarmlet.model.quantities import format_duration
 
 POLL_PAUSE_S = 0.8
@@ -47,12 +50,13 @@ def reboot(
     abort: Annotated[bool, typer.Option("--abort", help="Reboot no further host, or dismiss a failure.")] = False,
     detach: DetachOption = False,
     yes: YesOption = False,
+    force: ForceOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Reboot hosts one at a time, and stop if one does not recover.
 
-    Stateless tasks move first. Volumes stay, and their services wait for the host. The cluster drives the reboot, so
-    it continues if this command is interrupted. Run the command again to follow it.
+    Tasks without volumes move first, which needs --force if they have files of their own. Volumes stay, and their
+    services wait for the host. The reboot continues if this command is interrupted. Run it again to follow it.
     """
     if [bool(nodes), all_nodes, abort].count(True) > 1:
         raise ActionFailed("ConflictingOptions", "NODE, --all and --abort are mutually exclusive")
@@ -72,9 +76,12 @@ def reboot(
         if not plan.nodes:
             print_result(plan, "No host needs a reboot. To reboot one anyway, name it or pass --all.")
             return
-        request = _build_request(plan, timeout_s)
+        request = _build_request(plan, timeout_s, force=force)
         if not is_machine_readable():
             print_text("\n".join(_describe_plan(plan)))
+        losses = list(chain.from_iterable(node.lost for node in plan.nodes))
+        check_losses(losses, is_forced=force)
+        print_losses(losses)
         if dry_run:
             print_result(plan, "dry run: nothing was changed")
             return
@@ -108,7 +115,7 @@ def _plan(client: ApiClient, names: list[str], all_nodes: bool) -> RebootPlanVie
     return RebootPlanView(nodes=chosen_nodes)
 
 
-def _build_request(plan: RebootPlanView, health_timeout_s: float) -> RebootRequest:
+def _build_request(plan: RebootPlanView, health_timeout_s: float, *, force: bool) -> RebootRequest:
     """Return the request that accepts exactly the consequences that the plan states."""
     downtime: set[str] = set()
     for node in plan.nodes:
@@ -118,6 +125,7 @@ def _build_request(plan: RebootPlanView, health_timeout_s: float) -> RebootReque
             nodes=[node.id for node in plan.nodes],
             accepted_downtime=sorted(downtime),
             accepts_quorum_loss=any(node.loses_quorum for node in plan.nodes),
+            force=force,
             health_timeout_s=health_timeout_s,
         )
 

@@ -27,7 +27,7 @@ interface Props {
 }
 
 const fetchPlan = (stack: string, body: Partial<DeployRequest>) =>
-  request<PlanView>("PUT", fillPath("/v1/dry-run/stacks/{stack}", { stack }), { ...body, reveals: true });
+  request<PlanView>("PUT", fillPath("/v1/dry-run/stacks/{stack}", { stack }), body);
 
 export function Release(props: Props) {
   const { stack, draft, onRemarks } = props;
