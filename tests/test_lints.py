@@ -65,6 +65,9 @@ LENIENT_FUNCTIONS = {
 }
 STRICT_PATHS = "swarmlet._util.strict_paths."
 
+OWN_DECODING = re.compile(r"\.read_text\(|sys\.stdin\.read\(|utf-8-sig")
+OWN_DECODING_REASON = re.compile(r"Not a user's file: \w+ \w+")
+
 WIRING_PACKAGES = ("agent", "features", "main")
 LATE_ASSIGNMENT_REASON = re.compile(r"Set later: \w+ \w+")
 
@@ -288,6 +291,21 @@ def test_code_that_keeps_data_does_not_take_an_error_for_an_absent_file() -> Non
     assert not places, (
         f"{', '.join(places)}: this check returns False after an I/O error. Use `swarmlet._util.strict_paths`, "
         "or explain the exception in a comment `# Lenient check: REASON`."
+    )
+
+
+def test_commands_read_text_files_with_the_bounded_reader() -> None:
+    places = []
+    for module in list_modules(("features", "cli")):
+        name = module.relative_to(PACKAGE)
+        if not {"commands", "cli"}.isdisjoint(name.with_suffix("").parts):
+            source = module.read_text()
+            lines = {number for number, line in enumerate(source.splitlines(), 1) if OWN_DECODING.search(line)}
+            places += [f"{name}:{line}" for line in select_unexplained(source, lines, OWN_DECODING_REASON)]
+
+    assert not places, (
+        f"{', '.join(places)}: this has no limit, and ignores a byte order mark. Use `swarmlet._util.text_files`, "
+        "or explain the exception in a comment `# Not a user's file: REASON`."
     )
 
 

@@ -35,6 +35,8 @@ _CADDY_LABELS_ERROR = (
     "Caddy labels are not supported. Replace them with routes in 'x-swarmlet: ingress', and repeat every access rule "
     "there ('basic_auth', 'forward_auth', 'allow_from')"
 )
+LABELLED_ROUTES_MAX = 2_000
+"""Each route from labels is compared with every other. A router counts once for each host, path and entry point."""
 
 
 def add_ingress_routes(
@@ -216,6 +218,11 @@ class _RouteCollector:
             else:
                 candidates.append(replace(route, problem=f"the service {blockers[route.service]}"))
 
+        if len(candidates) > LABELLED_ROUTES_MAX:
+            first_label = next(iter(labels_by_service.values()))[0]
+            message = f"the labels of this stack have more than {LABELLED_ROUTES_MAX:,} routes, split the stack"
+            self._context.report_error(first_label.node, message)
+            return
         for route in resolve_precedence(candidates, warn):
             self._add_labelled_route(route, route.service, services[route.service])
         for name, labels in labels_by_service.items():

@@ -394,7 +394,8 @@ def test_odd_files_fail_their_commit_with_a_cause_and_not_the_duty(shop: Shop) -
         ({"compose.yaml": compose(env_file="a\0b")}, "compose.yaml:1 is invalid"),
         ({"compose.yaml": compose(env_file="loop"), "loop": Path("loop")}, "the commit has no"),
         ({"compose.yaml": "[" * 100_000}, "is invalid"),
-        ({"compose.yaml": compose(), ".env": "COMPOSE_ENV_FILES=a\0b"}, "cannot be processed"),
+        ({"compose.yaml": compose(), ".env": "COMPOSE_ENV_FILES=a\0b"}, "has a NUL byte"),
+        ({"compose.yaml": compose(), ".env": r'COMPOSE_ENV_FILES="a\0000b"'}, "cannot be processed"),
     ]
     for files, expected in attempts:
         view = shop.wait_for(shop.push(files), "failed")

@@ -47,6 +47,7 @@ from swarmlet.compose.yaml_nodes import (
     map_at_path,
     map_children,
     trees_equal,
+    walk_tree,
 )
 from swarmlet.errors import quote_for_message
 
@@ -60,6 +61,8 @@ SERVICES_MAX = 1_000
 """Maximum number of declared services. `STACK_BYTES_MAX` lets about half as many be active, but is checked last."""
 FILE_TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of the included and extended files and their env files, in characters."""
+DOLLAR_SIGNS_MAX = 50_000
+"""Maximum number of dollar signs in a stack's values once aliases are expanded, which bounds the interpolation."""
 _REMOTE_MARKERS = ("://", "git@")
 
 
@@ -93,6 +96,7 @@ class StackAssembler:
         self._file_budget = ParseBudget(
             FILES_MAX, "more than {limit} files in one stack, include fewer or write fewer 'extends'"
         )
+        self._reference_budget = ParseBudget(DOLLAR_SIGNS_MAX, "more than {limit} dollar signs, write fewer variables")
         self._file_text_budget = ParseBudget(
             FILE_TEXT_LENGTH_MAX, "more than {limit} characters in included files, include fewer or shorter ones"
         )
@@ -140,6 +144,9 @@ class StackAssembler:
         tree = parse_yaml_tree(source.text, source.filename)
         _require_few_services(tree)
         tree = self._alias_expander.expand(tree)
+        for node in walk_tree(tree):
+            if isinstance(node, Scalar):
+                self._reference_budget.consume(node.text.count("$"), node.place, node.path)
         variables = CachingLookup(project.variables.get)
         interpolated = interpolate(tree, variables, self._context.diagnostics, self._text_budget)
         self.substituted.update(variables.items())

@@ -31,8 +31,10 @@ from swarmlet.errors import quote_for_message
 
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of one file's values after interpolation, in characters."""
-REFERENCES_MAX = 100_000
-"""Maximum number of references to other lines in one file, counting the references of those lines too."""
+REFERENCES_MAX = 50_000
+"""Maximum number of dollar signs in one file's values. A reference to a line also counts that line's references."""
+VARIABLES_MAX = 10_000
+"""Maximum number of assignments in one file. The settings of a service have room for fewer."""
 
 _SPACES = " \t\v\f\r\x85\xa0"
 _TRAILING_SPACES = _SPACES + "\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
@@ -98,18 +100,21 @@ def evaluate_env_file(
     lines: dict[str, EnvValue] = {}
     budget = ParseBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
     reference_budget = ParseBudget(REFERENCES_MAX, "more than {limit} references between variables, write fewer")
+    assignment_budget = ParseBudget(VARIABLES_MAX, "more than {limit} variables, check that it is the right file")
 
     def find_line(name: str) -> EnvValue | None:
         line = None if name in variables else lines.get(name) or earlier.get(name)
         if line is not None:
-            reference_budget.consume(1 + len(line.references), line.place, name)
+            reference_budget.consume(len(line.references), line.place, name)
         return line
 
     for name, place, template in _parse_assignments(text, filename):
+        assignment_budget.consume(1, place, name)
         if template is None and name not in variables:
             continue
         line = EnvValue(variables[name] if template is None else template, place)
         if template is not None and "$" in template:
+            reference_budget.consume(template.count("$"), place, name)
             line = _evaluate_line(name, place, template, variables, find_line)
         budget.consume(len(line.value), place, name)
         lines[name] = line

@@ -9,6 +9,7 @@ from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.api.call import Call, DryRunEnded
 from swarmlet.api.problems import NotFound
 from swarmlet.api.schema.stacks import StackRemovalReply
+from swarmlet.features.stacks.deploy.lost_values import list_supplied_names
 from swarmlet.features.stacks.endpoints import StackRemovalQuery
 from swarmlet.features.volumes.core.requests import build_delete
 from swarmlet.features.volumes.measurements import Measurements
@@ -25,7 +26,7 @@ from swarmlet.model.volume_claims import users_of
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
 from swarmlet.network.routing.default_middlewares import find_lost_defaults
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
-from swarmlet.workloads.encryption.variables import list_variable_losses, list_variable_names
+from swarmlet.workloads.encryption.variables import build_names_record, list_variable_losses, list_variable_names
 
 STOP_WAIT_S = 540.0
 """How long a removal waits to delete the volumes. The client gives up on a response after ten minutes."""
@@ -63,7 +64,7 @@ class StackRemoval:
         return StackRemovalReply(
             revision=call.revision,
             kept_volumes=kept_volumes,
-            keeps_variables=bool(kept_volumes) and bool(self._list_secret_deletions(call.state)),
+            keeps_variables=bool(kept_volumes) and self._has_secrets(call.state),
             volume_operations=operations,
         )
 
@@ -78,6 +79,11 @@ class StackRemoval:
         removal = build_stack_removal(state, stack)
         call.declare_losses([*self._list_losses(state), *_list_lost_protection(state, removal)])
         entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
+        if stack not in state.clones and len(state.volumes_of_stack(stack)) > len(self._deleted_volumes):
+            # The next deploy gets this data, and so must not get a default in place of its password.
+            removal = removal.merge(
+                build_names_record(state, stack, list_supplied_names(state, call.agent.vault, stack))
+            )
         return removal.merge(entry)
 
     def _select_volumes(self, state: ClusterState) -> list[Volume]:
@@ -125,12 +131,15 @@ class StackRemoval:
             deletions = [build_delete(inputs, volume.name) for volume in volumes if volume.id in confirmed_ids]
             operation_ids[:] = [deletion.operation.id for deletion in deletions]
             steps = [deletion.transaction for deletion in deletions]
-            if len(deletions) == len(volumes) and self._has_declared_secrets():
+            if len(deletions) == len(volumes) and (self._has_declared_secrets() or not self._has_secrets(state)):
                 steps += self._list_secret_deletions(state)
             return merge_all(steps, f"remove {self._stack} with its volumes")
 
         await call.commit(build)
         return operation_ids
+
+    def _has_secrets(self, state: ClusterState) -> bool:
+        return bool(list_variable_names(state, self._stack)) or self._stack in state.tables[GIT_KEYS].objects
 
     def _has_declared_secrets(self) -> bool:
         return any(loss.kind in (LossKind.VARIABLE, LossKind.KEY) for loss in self._call.get_declared_losses())

@@ -52,6 +52,18 @@ def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> di
     return values
 
 
+def build_names_record(state: ClusterState, stack: StackName, names: Collection[str]) -> Transaction:
+    """Return the transaction that remembers which variables had a value, for a stack whose history is deleted."""
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    if not names and not (stored and stored.value.waivers):
+        return Transaction((), ())
+    variables = stored.value if stored else StackVariables(stack=stack, changed_at=0.0)
+    unset_names = tuple(dict.fromkeys((*variables.unset_names, *sorted(names))))
+    # The numbers of deployments start again, so a waiver could apply to another one.
+    update = {"unset_names": unset_names[-VARIABLES_MAX:], "waivers": {}}
+    return build_write(variables.model_copy(update=update), stored)
+
+
 def build_variables_copy(state: ClusterState, vault: Vault, parent: StackName, clone: StackName) -> Transaction:
     """Return the transaction that gives a new clone its parent's variables, except those that were set for it.
 

@@ -9,6 +9,7 @@ from http import HTTPStatus
 from itertools import islice
 from typing import Literal
 
+from swarmlet._util.text_files import UnreadableFile
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.compose import ComposeError
 from swarmlet.errors import ActionFailed, SwarmletError
@@ -118,6 +119,8 @@ def summarize_error(error: SwarmletError) -> str:
         return "a build has failed"
     if isinstance(error, ComposeError):
         return f"{error.place.filename}:{error.place.line} is invalid"
+    if isinstance(error, UnreadableFile):
+        return f"one of its files cannot be used ({error.problem})"
     if isinstance(error, ApiError):
         rules = sorted({refusal.rule for refusal in error.problem.refusals or ()})
         return f"the cluster has refused it ({', '.join(rules) or error.problem.title})"

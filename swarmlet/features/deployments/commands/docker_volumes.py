@@ -121,6 +121,7 @@ def _read_path_setting(name: str, files: Iterable[Path], errors: list[OSError]) 
     paths = []
     for file in files:
         with _collect(errors):
+            # Not a user's file: Docker reads it, and a file with any bytes may name its directory.
             for setting in re.finditer(name + PATH_VALUE, file.read_text(errors="replace")):
                 paths.append(ROOT / (setting["quoted"] or setting["bare"]))
     return paths

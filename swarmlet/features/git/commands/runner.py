@@ -159,7 +159,7 @@ def main() -> None:
     # The leader reads the standard output. Point the standard error there too, and keep that stream for the result.
     os.dup2(1, 2)
     to_leader = sys.stderr
-    run = Run(RunRequest.model_validate_json(Path(PRIVATE, "request").read_text()))
+    run = Run(RunRequest.model_validate_json(Path(PRIVATE, "request").read_bytes()))
 
     # All other output is redacted and sent to the deployment's log. One buffer keeps the lines in order.
     sys.stdout = run.output

@@ -58,6 +58,16 @@ def require_variables(state: ClusterState, vault: Vault, request: DeployRequest,
         raise AdmissionError(*refusals)
 
 
+def list_supplied_names(state: ClusterState, vault: Vault, stack: StackName) -> set[str]:
+    """Return the variables to which the request of the current deployment has given a value."""
+    current = state.current_deployment(stack)
+    return _list_supplied_names(_load_source(state, vault, current.value if current else None))
+
+
+def _list_supplied_names(source: StackSource) -> set[str]:
+    return _list_names_with_values(source.variables).union(source.project.indirect_variables)
+
+
 class _Comparison:
     """The variables of a request, and those of the stack's current deployment."""
 
@@ -74,9 +84,8 @@ class _Comparison:
         self._values = self._stored | request.variables
         # A source omits the stored variables. Of those that were unset since, only the names are known.
         self._names_with_earlier_value = {
-            *_list_names_with_values(self._source.variables),
+            *_list_supplied_names(self._source),
             *_list_names_with_values(self._stored),
-            *self._source.project.indirect_variables,
             *list_unset_names(state, self._stack),
         }
 

@@ -155,6 +155,8 @@ LARGE_INPUTS: dict[str, tuple[str, Callable[[], dict[str, str | int]], str]] = {
     "dump": (CONFIG, lambda: {"compose.yaml": DUMP_BYTES}, "larger than 1 MiB"),
     "dump as env_file": (CONFIG, lambda: {"compose.yaml": WEB + "    env_file: a", "a": DUMP_BYTES}, "larger than 1"),
     "dump as .env": (CONFIG, lambda: {"compose.yaml": WEB, ".env": DUMP_BYTES}, "larger than 1 MiB"),
+    "references": (CONFIG, lambda: {"compose.yaml": f"x-a: {'$a' * 400_000}\n{WEB}"}, "50,000 dollar signs"),
+    "lines": (CONFIG, lambda: {"compose.yaml": WEB, ".env": "A=\n" * 300_000}, "10,000 variables"),
     "nested arrays": (AGENT, lambda: {"node.toml": "a = " + "[" * 5000 + "]" * 5000}, "nested too deeply"),
     "long key": (AGENT, lambda: {"node.toml": "a." * 100_000 + "a = 1"}, "more than 32 parts"),
 }

@@ -93,7 +93,7 @@ async def deploy_files(cluster: Cluster, files: dict[str, str]) -> None:
 
 async def test_kept_secret_reaches_neither_a_plan_nor_the_source(cluster: Cluster) -> None:
     request = await deploy_project(cluster)
-    probe = request | {"compose": COMPOSE.replace("${A:?}", "$TOKEN")}
+    probe = request | {"compose": COMPOSE.replace("${A:?}", "${TOKEN:-}")}
 
     plan = await (await cluster.api.put("/v1/dry-run/stacks/shop", json=probe)).text()
     reply = await edit(cluster, "[from_file, from_variable]", "[]")

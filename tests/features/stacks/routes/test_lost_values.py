@@ -7,6 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.ids import StackName
+from swarmlet.model.transaction import build_write
+from swarmlet.model.volumes import Volume
+from swarmlet.workloads.admission import AdmissionError
+from tests.api.api_builders import NODE
+from tests.features.deployments.deployment_builders import plan_again
 from tests.features.stacks.routes.test_variables import Cluster, cluster
 
 __all__ = ["cluster"]
@@ -167,6 +174,35 @@ async def test_stored_value_is_not_lost_by_unset_or_by_an_empty_line(cluster: Cl
     await cluster.run("env set KEY=")
     await deploy(cluster)
     assert cluster.environment == {"A": "changeme"}
+
+
+async def test_removed_stack_needs_its_values_again_while_its_volumes_exist(cluster: Cluster) -> None:
+    keys = "volumes: ['data:/data']\n    environment: {A: '${KEY:-changeme}'}"
+    write({"compose.yaml": a_stack(keys, "volumes: {data: {x-swarmlet: {snapshot: false}}}")})
+    await deploy(cluster, KEY=VALUE)
+    volume = Volume(name="shop_data", id="data", stack="shop", node=NODE, created_at=0, is_provisioned=True)
+    await cluster.submit(build_write(volume, None))
+    assert "variables" not in await cluster.run("rm shop --yes")
+
+    assert "would lose the values of KEY," in await cluster.run(DEPLOY)
+    await deploy(cluster, KEY=VALUE)
+
+
+async def test_held_deployment_does_not_lose_a_variable_that_is_unset_meanwhile(cluster: Cluster) -> None:
+    compose = a_stack("environment: {A: '${KEY:-changeme}'}")
+    await cluster.run(f"env set --stack shop KEY={VALUE}")
+    await cluster.api.put("/v1/stacks/shop", json={"compose": compose + "  db: {image: 'db:1'}"})
+    await cluster.api.put("/v1/stacks/shop", json={"compose": compose})
+    deployments = cluster.state.deployments[StackName("shop")]
+    risks = [risk.id for risk in deployments[2].value.unapproved_risks]
+    assert deployments[2].value.status is DeploymentStatus.HELD
+    await cluster.run("env unset --stack shop KEY --yes")
+
+    await cluster.api.post("/v1/stacks/shop/deployments/2/approvals", json={"risks": risks})
+    with pytest.raises(AdmissionError, match="would lose the values of KEY,"):
+        await plan_again(cluster.agent, cluster.state.deployments[StackName("shop")][2].value)
+
+    assert cluster.environment == {"A": VALUE}
 
 
 async def test_harmless_changes_need_no_request(cluster: Cluster) -> None:

@@ -244,7 +244,6 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
     (folder / "db").mkdir()
     (folder / "db/password.txt").write_text("hush-hush")
     (folder / "compose.yaml").write_text(path.read_text())
-    (folder / ".env").write_text("PLEX_MEDIA_PATH=/srv/media\n")
     variables = {"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"}
     given = ComposeInputs(
         sources=(ComposeSource("compose.yaml", path.read_text()),),
@@ -253,7 +252,10 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
         contents={"db/password.txt": "aHVzaC1odXNo"},
         **a_project_without_content(),
     )
-    builds = parse_stack("real", given).builds
+    incomplete = parse_stack("real", given)
+    blank_lines = [f"{blank.name}=" for blank in incomplete.variable_use.blanks]
+    (folder / ".env").write_text("\n".join(["PLEX_MEDIA_PATH=/srv/media", *blank_lines]))
+    builds = incomplete.builds
     parsed = parse_stack("real", replace(given, built=dict.fromkeys(builds, UNBUILT_DIGEST)))
     for dockerfile in (folder / build.context / (build.dockerfile or "Dockerfile") for build in builds.values()):
         dockerfile.parent.mkdir(parents=True, exist_ok=True)
