@@ -214,7 +214,7 @@ def test_both_commands_default_to_the_stack_of_the_directory(
 
 def test_rollback_of_a_service_names_it_without_its_stack(agent: Agent) -> None:
     assert run("rollback shop.php.8 --to 4").exit_code == 0
-    assert agent.bodies == {"POST /v1/stacks/shop/rollback": {"to": 4, "service": "php.8"}}
+    assert agent.bodies == {"POST /v1/stacks/shop/rollback": {"to": 4, "service": "php.8", "accepted_risks": []}}
 
 
 def test_history_shows_the_deployments_whose_earlier_data_can_be_restored(agent: Agent) -> None:

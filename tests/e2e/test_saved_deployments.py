@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Agent, cluster, eventually
+from lab.signing import public_pem
 from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
 
 pytestmark = pytest.mark.full
@@ -63,8 +64,20 @@ def test_backup_is_restored_with_a_deployment_that_has_left_the_history(tmp_path
         assert "Nothing changes" in voter.cli("restore", "shop", "--from", monday, "--yes").stderr
 
         voter.cli("rm", "shop", "--volumes", "--yes", "--force")
+        voter.cli("restore", "shop", "--at", "now", "--as", "drill", "--dry-run", timeout_s=180)
         voter.cli("restore", "shop", "--at", "now", "--as", "drill", timeout_s=180)
         assert read_stack(voter, "drill", tmp_path) == (str(ACTIVATED_KEPT_MAX + 2), b"tuesday")
+
+        # A dry run that reads the repository makes the checks of the real request.
+        taken = voter.cli("restore", "shop", "--from", monday, "--as", "drill", "--dry-run", check=False, timeout_s=180)
+        assert taken.returncode == 1 and "drill" in taken.stderr, taken.stderr
+        (tmp_path / "cosign.pub").write_text(public_pem())
+        voter.cli("policy", "add-signer", "ci", "--key", str(tmp_path / "cosign.pub"))
+        for options in (["--dry-run"], []):
+            unsigned = voter.cli(
+                "restore", "shop", "--at", "now", "--as", "other", *options, check=False, timeout_s=180
+            )
+            assert unsigned.returncode == 1 and "shop.db: " in unsigned.stderr, unsigned.stderr
 
 
 def test_a_removed_stack_is_restored_with_its_variables_and_source(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from lab.cluster import Cluster, cluster, eventually
 from lab.ledger import DATA, IMAGE
-from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, image_store, output
+from tests.system.databases import IDLE, MARIADB, MARIADB_CLIENT, WITHIN_S, Stack, a_stack, image_store, output
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
@@ -61,6 +61,20 @@ def test_failed_migration_is_undone_unless_that_would_empty_a_table(
         assert "postgres.carts" in output(shop.cli("restore", "shop", "--before", "2", "--dry-run"))
     else:
         assert counts == "1|0" and RESTORED in output(failed), failed.stderr[-1000:]
+
+
+def test_servers_that_keep_everything_on_disk_allow_the_restore(shop: Stack) -> None:
+    servers = {
+        "db": {**MARIADB, "volumes": ["db:/var/lib/mysql"]},
+        "queue": {"image": "redis:7-alpine", "volumes": ["queue:/data"]},
+    }
+    shop.deploy({"app": an_app("sleep 3600"), **servers}, data={}, db={}, queue={})
+    shop.shell("db", f"{MARIADB_CLIENT} 'CREATE TABLE IF NOT EXISTS orders (id int)'")
+    shop.shell("queue", "redis-cli set job 1")
+
+    failed = shop.deploy({"app": an_app("exit 1"), **servers}, data={}, db={}, queue={}, check=False)
+
+    assert RESTORED in output(failed) and shop.shell("queue", "redis-cli get job") == "1", failed.stderr[-1000:]
 
 
 def test_redis_that_never_saves_keeps_its_keys(shop: Stack) -> None:

@@ -222,6 +222,8 @@ def test_an_update_that_cannot_be_undone_raises_an_alert_with_the_command_that_r
     keys = {"init": True, "deploy": {"update_config": {"monitor": "10s", "failure_action": "rollback"}}}
     lab.deploy("fragile", "fragile:1.0", **keys, **{"x-swarmlet": {"auto_update": "minor"}})
 
+    # Without a client, the cluster would restore the data by itself.
+    eventually("the update serves a client", lambda: lab.fetch() == "fragile:1.1", WITHIN_S, 0.2)
     assert lab.wait_for_update("fragile", 2)["status"] == "failed"
 
     alerts = eventually("an alert", lambda: lab.list_notifications("fragile", "deployment-failed"), 120)

@@ -57,8 +57,8 @@ async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
         yield guarded
 
 
-async def deploy(api: GuardedApi, version: int) -> None:
-    await succeed(api, "PUT /v1/stacks/shop", {"compose": COMPOSE % version, "snapshot": False})
+async def deploy(api: GuardedApi, version: int, compose: str = COMPOSE) -> None:
+    await succeed(api, "PUT /v1/stacks/shop", {"compose": compose % version, "snapshot": False})
     stored = api.agent.consensus.replica.state.deployments[STACK][version]
     healthy = stored.value.with_status(DeploymentStatus.HEALTHY, api.agent.clocks.now())
     web = api.agent.consensus.replica.state.services["shop.web"].value
@@ -172,3 +172,24 @@ async def test_repeated_restore_of_one_backup_gets_the_first_operation(api: Guar
     second = await succeed(api, "POST /v1/volume-backups/shop_data/restore", {})
 
     assert (second["operation"], second["is_repeat"]) == (first["operation"], True)
+
+
+@pytest.mark.parametrize("is_rotated", [False, True])
+async def test_external_secret_that_has_changed_since_the_data_needs_force(api: GuardedApi, is_rotated: bool) -> None:
+    consensus = api.agent.consensus
+    await succeed(api, "POST /v1/secrets/password", {"value": "b2xk", "stacks": ["shop"]})
+    compose = (
+        COMPOSE.replace("volumes: [", "secrets: [password], volumes: [") + "\nsecrets: {password: {external: true}}"
+    )
+    await deploy(api, 3, compose)
+    stored = records_of(consensus.replica.state)["shop_data"]
+    backup = stored.value.backups[0].model_copy(update={"created_at": api.agent.clocks.now()})
+    await consensus.submit(stored.build_update(backups=(backup,)))
+    await deploy(api, 4, compose)
+    if is_rotated:
+        await succeed(api, "POST /v1/secrets/password/rotate", {"value": "bmV3"})
+
+    for line in ("POST /v1/dry-run/stacks/shop/restore", RESTORE):
+        status, text = await api.ask(TOKEN, line, json=NOW)
+        assert (status, "earlier value of the secret password" in text) == ((409, True) if is_rotated else (200, False))
+    await succeed(api, RESTORE, NOW | {"force": True})

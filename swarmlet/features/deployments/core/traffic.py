@@ -98,8 +98,8 @@ def _judge_reports(
     """Yield each sign that the stack has been in contact with anything outside it."""
     state = inputs.state
     own_addresses = {state.service_ip_of(service.id) for service in list_services(state, deployment.stack)}
-    for report in reports.values():
-        own_addresses.update(report.own_addresses)
+    for present_report in reports.values():
+        own_addresses.update(present_report.own_addresses)
 
     for node in nodes:
         report = reports.get(node)

@@ -142,6 +142,7 @@ class _Restore:
             if self._saved_services and not self._saved.lacks_images(call.state, deployment.services.values()):
                 await self._saved_services.pin_images(is_dry_run=True)
             return
+        call.losses = []  # the imports only add, and `decide` declares what the restore itself loses
         await reader.import_backups(self._saved, point.volumes)
         if self._saved_services is not None:
             await reader.import_images(self._saved, deployment.services.values())

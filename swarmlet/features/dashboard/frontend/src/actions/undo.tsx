@@ -113,14 +113,28 @@ export const restore = (stack: string, point: api.RestorePointView, context: Res
       kind: "checkbox",
       isShown: () => context.silentNodes.length > 0,
     },
+    {
+      label: "Restore although the code may not fit the data",
+      hint: point.mismatch,
+      kind: "checkbox",
+      isShown: () => !!point.mismatch,
+    },
   ],
   preview: RESTORE,
-  build: (again, force) => ({
-    method: "POST",
-    path: pathOf(stack, "/restore"),
-    body: { id: point.id, again: !!again, force: !!force } satisfies Partial<api.RestoreRequest>,
-    command: `${formatRestore(stack, point)}${again ? " --again" : ""}${force ? " --force" : ""}`,
-  }),
+  build: (again, givesUpNodes, acceptsMismatch) => {
+    // One flag covers both, so it is sent only once each that applies is accepted.
+    const answers = [
+      ...(context.silentNodes.length ? [givesUpNodes] : []),
+      ...(point.mismatch ? [acceptsMismatch] : []),
+    ];
+    const force = answers.length > 0 && answers.every(Boolean);
+    return {
+      method: "POST",
+      path: pathOf(stack, "/restore"),
+      body: { id: point.permanent_id || point.id, again: !!again, force } satisfies Partial<api.RestoreRequest>,
+      command: `${formatRestore(stack, point)}${again ? " --again" : ""}${force ? " --force" : ""}`,
+    };
+  },
   onDone: showDeployment,
 });
 
@@ -137,7 +151,7 @@ export const restoreBeside = (stack: string, point: api.RestorePointView): Actio
     method: "POST",
     path: pathOf(stack, "/restore"),
     // An empty name would mean a restore in place, so it is replaced by an invalid one.
-    body: { id: point.id, name: name || "-" } satisfies Partial<api.RestoreRequest>,
+    body: { id: point.permanent_id || point.id, name: name || "-" } satisfies Partial<api.RestoreRequest>,
     command: `${formatRestore(stack, point)} --as ${quote(name || "NAME")}`,
   }),
   onDone: (reply: api.RestoreReply) => void (location.hash = pageUrl("stacks", reply.stack)),

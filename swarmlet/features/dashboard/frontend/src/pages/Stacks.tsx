@@ -223,6 +223,9 @@ export function StackPage({ id }: { id: string }) {
   useEffect(() => void (isDraftApplied && setDraft(id)), [id, isDraftApplied]);
   // Until it is known that a new stack has no deployments, its first tab must not be the editor.
   const hasDeployments = !!stack || deployments.status !== 404;
+  // A removed stack has no history, but its saved data can still be restored.
+  const saved = useApi(!hasDeployments && "/v1/stacks/{stack}/timeline", { stack: id });
+  const timeline = hasDeployments ? deployments : !!saved.data?.items.length && { data: { items: [] } };
 
   const tabs = (
     // Without the list of follows, a stack that follows Git would look editable.
@@ -230,8 +233,8 @@ export function StackPage({ id }: { id: string }) {
       {({ items }) => (
         <Tabs
           tabs={{
-            Deployments: hasDeployments && (
-              <Deployments {...props} deployments={deployments}>
+            Deployments: timeline && (
+              <Deployments {...props} deployments={timeline}>
                 <Notices {...props} />
               </Deployments>
             ),

@@ -49,7 +49,7 @@ export function Deployments({ name, stack, follow, deployments, children }: Prop
       {children}
       <Card title="Timeline" actions={actions}>
         <Loaded from={deployments}>
-          {({ items }) => <Timeline name={name} exists={!!stack} deployments={items} repository={follow?.repository} />}
+          {({ items }) => <Timeline name={name} deployments={items} repository={follow?.repository} />}
         </Loaded>
       </Card>
     </>
@@ -58,13 +58,12 @@ export function Deployments({ name, stack, follow, deployments, children }: Prop
 
 interface TimelineProps {
   name: string;
-  exists: boolean;
   deployments: DeploymentView[];
   repository?: string;
 }
 
-function Timeline({ name, exists, deployments, repository }: TimelineProps) {
-  const saved = useApi(exists && "/v1/stacks/{stack}/timeline", { stack: name });
+function Timeline({ name, deployments, repository }: TimelineProps) {
+  const saved = useApi("/v1/stacks/{stack}/timeline", { stack: name });
   const backups = useApi("/v1/stack-backups").data?.items.find(({ stack }) => stack === name)?.sets ?? [];
   const entries = buildTimeline(deployments, saved.data?.items ?? []);
   const isRestored = deployments.some(({ is_current, data_at }) => is_current && data_at > 0);

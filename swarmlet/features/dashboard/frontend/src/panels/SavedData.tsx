@@ -20,9 +20,10 @@ export function SavedData({ stack, points, context, backups }: Props) {
   const [chosenId, setChosenId] = useState("");
   const point = points.find(({ id }) => id === chosenId) ?? points[0]!;
   const backup = backups.find(({ id }) => id === point.id);
+  const successor = point.before_deployment ? `deployment ${point.before_deployment}` : undefined;
   const title = {
-    snapshot: `Data before deployment ${point.before_deployment}`,
-    replaced: `Data that deployment ${point.before_deployment} replaced`,
+    snapshot: `Data before ${successor ?? "an earlier deployment"}`,
+    replaced: `Data that ${successor ?? "an earlier restore"} replaced`,
     backup: "Backup",
     point: `${formatCount(points.length, "point")} in time`,
   }[point.kind];
