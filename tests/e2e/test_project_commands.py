@@ -141,7 +141,7 @@ def test_commands_default_to_the_directory_s_stack(agent: Agent) -> None:
     assert agent.cli("service", "ls", "-o", "name").stdout.split() == ["shop.db", "shop.web"]
     assert "db.web" in agent.cli("service", "ls", "-A", "-o", "name").stdout.split()
     assert "copy" in agent.cli("preview", "create", "copy", "--dry-run").stdout
-    assert "shop" in agent.cli("rm", "--dry-run").stdout
+    assert "shop" in agent.cli("rm", "--force", "--dry-run").stdout
 
     agent.cli("git", "connect", "https://git.invalid/shop.git", "--force")
     assert "repository: https://git.invalid/shop.git" in agent.cli("git", "status").stdout

@@ -129,6 +129,27 @@ def test_a_volume_is_called_empty_only_if_its_node_finds_it_so_now(shell: Shell)
 
 
 @pytest.mark.full
+def test_a_node_is_removed_once_it_has_no_only_copy(shell: Shell) -> None:
+    shell = Shell(shell.made, 0)
+    shell.run("volume import shop_data - --node node3", archive_of(b"first"))
+    shell.run("volume import shop_data - --replace --yes", archive_of(b"second"))
+    (replaced,) = eventually("the replaced data is reported", lambda: shell.volumes()["shop_data"]["snapshots"], 60)
+
+    for option in ("--dry-run", "--yes"):
+        refused = shell.text(f"machine rm node3 {option}", status=1)
+        assert (
+            f"(ONLY COPY): The cluster loses the earlier data of shop_data on node3: snapshot {replaced['name']}"
+            in refused
+        )
+    assert not shell.made.agents[0].get("/v1/nodes/node3")["cordoned"]
+
+    shell.run(f"volume rm shop_data --snapshot {replaced['name']} --yes --force")
+    eventually("it is gone", lambda: not shell.volumes()["shop_data"]["snapshots"], 60)
+    assert "ONLY COPY" not in shell.text("machine rm node3 --yes")
+    assert rows_in(shell.run("volume export shop_data -").stdout)[0] == b"second"
+
+
+@pytest.mark.full
 def test_cut_transfers_fail_visibly_and_change_nothing(shell: Shell, tmp_path: Path) -> None:
     # The client dies after a complete archive, but before its source has ended.
     argv = [SWARMLET, "volume", "import", "shop_data", "-", "--node", "node2"]

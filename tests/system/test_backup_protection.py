@@ -224,7 +224,7 @@ def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: S
     volumes = {"data": {"x-swarmlet": {"backup": {"repository": "usb"}}}, "cache": {"x-swarmlet": {"backup": False}}}
     shop.deploy(services, **volumes)
     wait_for_first_backup(shop)
-    assert "kept" not in output(shop.cli("rm", "shop", "--volumes", "--dry-run"))
+    assert "and kept" not in output(shop.cli("rm", "shop", "--volumes", "--force", "--dry-run"))
     shop.remove("--volumes")
     assert "risk starts-empty:shop_data (needs approval)" in output(shop.deploy(services, verb="plan", **volumes))
 

@@ -156,6 +156,11 @@ def list_retained_losses(inputs: ReconcileInput, node: NodeId) -> Iterator[Loss]
             is_lasting = not is_disposable(state, volume.stack)
             subject = f"snapshots of {volume.name}"
             yield Loss(kind=LossKind.SNAPSHOT, subject=subject, text=text, is_only_copy=is_lasting)
+        # Periodic snapshots are on every primary and expire by themselves, so they do not hold a node.
+        report = inputs.observed.copy_report(node, volume.id)
+        if report and report.points:
+            text = f"The cluster loses the points in time of {volume.name} that are on {name}."
+            yield Loss(kind=LossKind.SNAPSHOT, subject=f"points in time of {volume.name}", text=text)
 
     for _, stored_record in sorted(records_of(state).items()):
         record = stored_record.value
