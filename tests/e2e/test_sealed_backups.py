@@ -90,8 +90,8 @@ def test_backup_can_be_restored_without_a_key_and_its_secrets_set_again(tmp_path
         eventually("it names what is lost", lambda: "secret db is encrypted" in str(voter.get("/v1/status")), 60)
         assert "lost: set it again with 'swarmlet secret rotate db'" in voter.cli("secret", "ls").stdout
         assert "lost: deploy shop again" in voter.cli("secret", "ls", "--config").stdout
-        assert "kept" in str(voter.get("/v1/services/shop.web/config"))
-        eventually("its task waits", lambda: "secrets and configs" in str(one.tasks("shop.web")), 60)
+        assert voter.get("/v1/services/shop.web/config")["fields"]["environment.WORD"] == "(encrypted)"
+        eventually("its task waits", lambda: "its encryption key is unavailable" in str(one.tasks("shop.web")), 60)
         voter.request("POST", "/v1/secrets/db/rotate", {"value": "AAAA"})
         one.deploy("shop", json.dumps(stack))
         one.wait_converged("shop", 60)
