@@ -21,3 +21,5 @@ class RepositoryPlace(FrozenModel):
     """The last parts of the remotes' URLs, which forks, mirrors and all protocols share."""
     path: str = Field(default="", max_length=PATH_CHARACTERS_MAX)
     """The directory, relative to the top of the work tree."""
+    directory: _Mark = ""
+    """As in `BundleOrigin`: a hash of the machine and the directory, which outlasts a rewritten history."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -53,12 +53,14 @@ class Cluster:
     async def commit(self, transaction: Transaction) -> bool:
         return (await self.agent.consensus.submit(transaction)).succeeded
 
-    async def load(self, compose: str, principal: Principal = ADMIN) -> Planner:
-        request = DeployRequest(compose=compose, snapshot=False)  # this agent has no disk for volumes
+    async def load(self, compose: str, principal: Principal = ADMIN, accepted_risks: Sequence[str] = ()) -> Planner:
+        request = DeployRequest(
+            accepted_risks=list(accepted_risks), compose=compose, snapshot=False
+        )  # this agent has no disk for volumes
         return await Planner.load(self.agent, SHOP, Inputs(request, {}, principal))
 
-    async def deploy(self, compose: str) -> Planner:
-        planner = await self.load(compose)
+    async def deploy(self, compose: str, accepted_risks: Sequence[str] = ()) -> Planner:
+        planner = await self.load(compose, ADMIN, accepted_risks)
         assert await self.commit(await planner.build(self.create_next(), None))
         return planner
 
@@ -173,6 +175,29 @@ async def test_removing_a_service_without_declared_storage_detaches_data_only_wi
     planner = await cluster.deploy(f"services: {{web: {{image: web}}, {added}}}")
 
     assert [risk.kind for risk in planner.reply.risks] == [kind]
+
+
+@pytest.mark.parametrize(("image", "is_held"), [("redis", True), ("mailer", False)])
+async def test_service_that_is_renamed_in_two_deploys_does_not_leave_its_anonymous_volume_unasked(
+    cluster: Cluster, image: str, is_held: bool
+) -> None:
+    await cluster.deploy("services: {web: {image: web}, cache: {image: redis}}")
+    await cluster.provision("cache", image_volume="/data")
+    await cluster.deploy("services: {web: {image: web}}", accepted_risks=["removes-services:cache"])
+
+    planner = await cluster.deploy(f"services: {{web: {{image: web}}, store: {{image: {image}}}}}")
+
+    assert [risk.kind for risk in planner.reply.risks] == (["detaches-data"] if is_held else [])
+
+
+async def test_service_that_is_renamed_while_its_stack_is_removed_is_held(cluster: Cluster) -> None:
+    await cluster.deploy("services: {cache: {image: redis}}")
+    await cluster.provision("cache", image_volume="/data")
+    assert await cluster.commit(build_stack_removal(cluster.state, SHOP))
+
+    planner = await cluster.deploy("services: {store: {image: redis}}")
+
+    assert [risk.kind for risk in planner.reply.risks] == ["detaches-data"]
 
 
 async def test_renamed_service_that_keeps_its_volume_beside_another_of_its_image_is_no_risk(cluster: Cluster) -> None:

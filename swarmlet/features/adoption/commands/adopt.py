@@ -96,8 +96,8 @@ def adopt(accept_risk: AcceptRiskOption = None, _dry_run: DryRunOption = False, 
 def _exit_as_held(plan_lines: Iterable[str], risk_ids: Iterable[str]) -> NoReturn:
     for line in plan_lines:
         print(escape_unprintable(line), file=sys.stderr)
-    options = " ".join(f"--accept-risk {risk_id}" for risk_id in risk_ids)
-    remedy = f"To adopt it anyway, run 'swarmlet adopt --yes {options}'."
+    accepted = " --accept-risk ".join(risk_ids)
+    remedy = f"To adopt it anyway, run 'swarmlet adopt --yes --accept-risk {accepted}'."
     print_error(ActionFailed("Held", f"The adoption is held, and Docker still serves. {remedy}"))
     raise typer.Exit(RISK_STATUS)
 

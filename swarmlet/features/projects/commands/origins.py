@@ -105,6 +105,7 @@ def locate_in_repository(folder: Path) -> RepositoryPlace | None:
         first_commits=tuple((first_commits or "").split()[-MARKS_MAX:]),
         names=tuple(sorted(names)[:MARKS_MAX]),
         path=_make_valid(path)[:PATH_CHARACTERS_MAX],
+        directory=identify_directory(folder),
     )
 
 

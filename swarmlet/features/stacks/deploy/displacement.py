@@ -20,6 +20,7 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
+from swarmlet.workloads.controllers.stacks.detached_data import shorten_image
 from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
@@ -99,6 +100,8 @@ def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origin
     new = request.repository
     if old is None or new is None:
         return _Origins(is_same_folder, False, deployed.folder)
+    if old.directory and old.directory == new.directory:
+        return _Origins(True, False, deployed.folder)
 
     shares_name = not set(old.names).isdisjoint(new.names)
     if old.first_commits and new.first_commits:
@@ -114,8 +117,8 @@ def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origin
 
 def _describe_stranger(old: ServiceSpec, new: ServiceSpec) -> str:
     """Return why a service is not recognizable in its new spec, or "" if it is."""
-    if _shorten_image(old) != _shorten_image(new):
-        return f"{old.name} runs {_shorten_image(new)} instead of {_shorten_image(old)}"
+    if shorten_image(old) != shorten_image(new):
+        return f"{old.name} runs {shorten_image(new)} instead of {shorten_image(old)}"
     if _share_nothing(_list_addresses(old), _list_addresses(new)):
         return f"{old.name} keeps none of its hosts and published ports"
     has_other_command = old.template.command != new.template.command
@@ -133,16 +136,10 @@ def _list_addresses(spec: ServiceSpec) -> set[str]:
     return addresses | {route.host for route in spec.ingress}
 
 
-def _shorten_image(spec: ServiceSpec) -> str:
-    """Return the name of a service's image without its registry, owner and version."""
-    without_digest = spec.template.image.partition("@")[0]
-    return without_digest.rpartition("/")[2].partition(":")[0]
-
-
 def _runs_same_program(old: ServiceSpec, new: ServiceSpec) -> bool:
     # A built image is named after its service.
-    are_built = all(is_pushed(spec.template.image) and _shorten_image(spec) == spec.name for spec in (old, new))
-    has_same_image = are_built or _shorten_image(old) == _shorten_image(new)
+    are_built = all(is_pushed(spec.template.image) and shorten_image(spec) == spec.name for spec in (old, new))
+    has_same_image = are_built or shorten_image(old) == shorten_image(new)
     old_arguments = (old.template.entrypoint, old.template.command)
     return has_same_image and old_arguments == (new.template.entrypoint, new.template.command)
 

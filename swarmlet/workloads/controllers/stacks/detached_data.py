@@ -9,9 +9,9 @@ from itertools import chain
 from posixpath import normpath
 
 from swarmlet.model.deployments import Risk, RiskKind
-from swarmlet.model.ids import NO_NODE, StackName
+from swarmlet.model.ids import NO_NODE, StackName, service_id
 from swarmlet.model.objects import Service
-from swarmlet.model.spec import ServiceMode
+from swarmlet.model.spec import ServiceMode, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeClaim, VolumeUsage, anonymous_claim, claims_of
 from swarmlet.model.volumes import Volume, VolumeClass
@@ -25,13 +25,14 @@ def find_detached_data(before: ClusterState, after: ClusterState, stack: StackNa
         return
     old_services = list_services(before, stack)
     new_services = list_services(after, stack)
+    added_services = [service for service in new_services if service.id not in before.services]
+    yield from _find_orphaned_volumes(before, after, stack, added_services)
     if not old_services:
         # The stack is new, but an earlier stack of the same name may have left volumes.
         yield from _find_unused_leftovers(before, after, stack, new_services)
         return
 
     # Compare the mounts of each old service with those of its new version, which may have another name.
-    added_services = [service for service in new_services if service.id not in before.services]
     for old in old_services:
         stored = after.services.get(old.id)
         if stored and stored.value.spec == old.spec:
@@ -63,6 +64,34 @@ def _find_unused_leftovers(
                 f"{stack} starts on the NEW VOLUME {min(new_names)}, WITHOUT THE DATA that its earlier services have "
                 f"left in {volume.name}. If that is not needed, run 'swarmlet volume rm {volume.name}'",
             )
+
+
+def _find_orphaned_volumes(
+    before: ClusterState, after: ClusterState, stack: StackName, added: Sequence[Service]
+) -> Iterator[Risk]:
+    """Yield a risk for each anonymous volume whose service was removed earlier, and may return under another name."""
+    if not added:
+        return
+    earlier_images = {}
+    for deployment in before.list_activated_deployments(stack):
+        for name, spec in deployment.services.items():
+            earlier_images[service_id(stack, name)] = shorten_image(spec)
+
+    for volume in before.volumes_of_stack(stack):
+        is_orphan = bool(volume.service) and volume.service not in before.services
+        if not is_orphan or volume.service in after.services or not volume.is_provisioned or volume.is_empty:
+            continue
+        # A removed stack has no history, so any service without data of its own may be the successor.
+        for service in added:
+            has_same_image = earlier_images.get(volume.service) == shorten_image(service.spec)
+            has_data = any(claim.is_anonymous and _has_data(after, claim) for claim in claims_of(after, service, 1))
+            if (has_same_image or not earlier_images) and not has_data:
+                yield _build_risk(
+                    volume.name,
+                    f"{service.id} starts WITHOUT THE DATA that {volume.service} has left in {volume.name}. Keep that "
+                    f"service's name, or if the data is not needed, run 'swarmlet volume rm {volume.name}'",
+                )
+                break
 
 
 def _find_abandoned_volumes(
@@ -103,19 +132,19 @@ def _find_renamed(removed: Service, added: Sequence[Service]) -> list[Service]:
     These are the services with the same image name or, if there are none, those that mount something where the removed
     service had its data.
     """
-
-    def image_name(service: Service) -> str:
-        without_digest = service.spec.template.image.partition("@")[0]
-        name_and_tag = without_digest.rpartition("/")[2]
-        return name_and_tag.partition(":")[0]
-
     data_targets = {mount.target for mount in removed.spec.template.mounts if mount.has_node_local_data}
 
     def shares_mount_point(service: Service) -> bool:
         return any(mount.target in data_targets for mount in service.spec.template.mounts)
 
-    with_same_image = [service for service in added if image_name(service) == image_name(removed)]
+    with_same_image = [service for service in added if shorten_image(service.spec) == shorten_image(removed.spec)]
     return with_same_image or list(filter(shares_mount_point, added))
+
+
+def shorten_image(spec: ServiceSpec) -> str:
+    """Return the name of a service's image without its registry, owner and version."""
+    without_digest = spec.template.image.partition("@")[0]
+    return without_digest.rpartition("/")[2].partition(":")[0]
 
 
 def _compare_mounts(before: ClusterState, after: ClusterState, old: Service, new: Service) -> Iterator[Risk]:

@@ -112,6 +112,15 @@ async def test_clone_of_the_repository_may_change_anything(project: Project, opt
 
 
 @pytest.mark.needs("git")
+async def test_rewritten_history_is_no_other_repository(project: Project) -> None:
+    commit(project, "first")
+    await find_risks(project, SHOP)
+    git(project.folder, "commit", "--amend", "--message=reworded")
+
+    assert await find_risks(project, SWAPPED) == []
+
+
+@pytest.mark.needs("git")
 async def test_other_repository_is_held_even_at_the_same_path(project: Project) -> None:
     commit(project, "shop")
     await find_risks(project, SHOP)
