@@ -6,9 +6,6 @@ into another stack, and it equals the pod's name in an exported StatefulSet. Cha
 
 import hashlib
 import re
-from collections.abc import Iterable
-
-from swarmlet.model.volumes import Volume
 
 LABEL_CHARS_MAX = 63
 SERVICE_LABEL_CHARS_MAX = 47
@@ -18,14 +15,6 @@ SERVICE_LABEL_CHARS_MAX = 47
 def replica_host_name(service: str, slot: int, node_name: str) -> str:
     """Return the permanent host name of a replica. A global service has slot 0, so the node's name is used."""
     return to_dns_label(f"{host_name_prefix(service)}{slot or node_name}")
-
-
-def keep_adopted_name(host_name: str, volumes: Iterable[Volume]) -> str:
-    """Return the name under which a replica wrote to its volumes before their adoption, or else its `host_name`."""
-    for volume in volumes:
-        if host_name in volume.host_names:
-            return volume.host_names[host_name]
-    return host_name
 
 
 def format_stack_label(stack: str) -> str:

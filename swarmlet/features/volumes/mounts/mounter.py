@@ -29,7 +29,6 @@ from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.store import VolumeStore
-from swarmlet.model.host_names import keep_adopted_name
 from swarmlet.model.ids import VolumeId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
@@ -106,7 +105,7 @@ class VolumeMounter:
                         self._used_volume_names.add(mount.source)
                 template = spec.template.model_copy(update={"mounts": mounts})
                 spec = replace(spec, template=template, volume_dirs=await self._find_directories(task))
-                spec = replace(spec, replica_host_name=keep_adopted_name(spec.replica_host_name, volumes.values()))
+                spec = replace(spec, replica_host_name=_keep_adopted_name(spec.replica_host_name, volumes.values()))
                 return await self._copies.confine(stack_of(task.service), spec, image_volumes)
             await self._provision(task, spec.template, image_volumes, {volume.id for volume in volumes.values()})
         raise VolumeUnavailable(f"the leader has not recorded its volumes on {self._node_name}: see 'swarmlet status'")
@@ -312,6 +311,14 @@ class VolumeMounter:
     def _unusable_error(self, volume: Volume, cause: str) -> VolumeUnavailable:
         place = f"volume {volume.name} is not usable on {self._node_name}"
         return VolumeUnavailable(f"{place}: {cause}; see 'swarmlet volume inspect {volume.name}'")
+
+
+def _keep_adopted_name(host_name: str, volumes: Collection[Volume]) -> str:
+    """Return the name under which a replica wrote to its volumes before their adoption, or else its `host_name`."""
+    for volume in volumes:
+        if host_name in volume.host_names:
+            return volume.host_names[host_name]
+    return host_name
 
 
 async def _keep_owner(_directory: Path) -> None:
