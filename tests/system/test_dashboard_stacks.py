@@ -162,7 +162,7 @@ def test_file_and_variable_are_edited_rehearsed_and_deployed(page: Page, lab: Cl
     page.get_by_role("dialog").get_by_label("Value").fill("welcome")
     button(page, "Save").click()
     plan(page, release(2))
-    expect(card(page, "Plan")).to_contain_text("+ environment.GREETING: welcome")
+    expect(card(page, "Plan")).to_contain_text("+ environment.GREETING: (hidden)")
     page.get_by_label("Check").fill("web test -s /data/schema && echo order >>/data/orders")
 
     button(page, "Rehearse").click()
