@@ -25,6 +25,8 @@ from swarmlet.api.routes import ROUTES
 from swarmlet.cli.failures import print_error
 from swarmlet.cli.output import format_losses
 from swarmlet.errors import SwarmletError
+from swarmlet.features.machines.commands.provisioning.logins import Logins
+from swarmlet.features.machines.ssh import steps
 from swarmlet.features.volumes.calls import SnapshotCost, VolumeCalls
 from swarmlet.main.cli import app
 from swarmlet.model.backups import VOLUME_BACKUPS
@@ -484,6 +486,29 @@ async def test_a_node_with_the_only_copy_of_a_backup_is_kept(
 
     assert ("node3" in cluster.state.nodes) == is_kept
     assert ("backups of ledger that only node3 has" in outcome.output) == is_kept
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize(
+    ("is_drained", "host_id", "uninstalls"), [(True, "node3", True), (True, "other", False), (False, "node3", False)]
+)
+async def test_force_uninstalls_only_the_host_of_a_drained_node(
+    cluster: PopulatedCluster, monkeypatch: pytest.MonkeyPatch, is_drained: bool, host_id: str, uninstalls: bool
+) -> None:
+    uninstalled = list[str]()
+    # There is no host to log in to.
+    monkeypatch.setattr(Logins, "open", lambda _logins, destinations: destinations)
+    monkeypatch.setattr(steps, "inspect_host", lambda _host: SimpleNamespace(node_id=host_id))
+    monkeypatch.setattr(steps, "uninstall", uninstalled.append)
+    await cluster.store(cluster.state.nodes["node3"].value.model_copy(update={"ssh": "root@host.invalid"}))
+    if is_drained:
+        await cluster.send("PUT nodes/node3/drain", {})
+
+    outcome = await run("machine rm node3 --force --yes")
+
+    assert "node3" not in cluster.state.nodes
+    assert uninstalled == (["root@host.invalid"] if uninstalls else [])
+    assert outcome.has_failed == ("still installed" in outcome.output) == (host_id == "other"), outcome.output
 
 
 @pytest.mark.asyncio(loop_scope="module")

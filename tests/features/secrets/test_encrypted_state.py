@@ -18,6 +18,7 @@ from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import NoDataKey, SecretUndecryptable, Vault
 from swarmlet.cluster.raft.storage.log_database import LogDatabase
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store
+from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup, save_backup
 from swarmlet.cluster.recovery.recover import restore_backup
 from swarmlet.cluster.store import Store
 from swarmlet.features.secrets.calls import KeysRefused
@@ -203,13 +204,25 @@ async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(vot
     assert "environment.WORD changed" in bundle and VALUE not in bundle
 
 
-async def test_restore_decrypts_data_from_before_and_after_a_voter_left(voter: Voter, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_recipient", [True, False])
+async def test_restore_decrypts_data_from_before_and_after_a_voter_left(
+    voter: Voter, tmp_path: Path, has_recipient: bool
+) -> None:
     await voter.deploy()
     await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
     await voter.tidy()
     await voter.deploy(stack="later")
-    (identity := tmp_path / "key").write_text(await add_backup_recipient(voter.api))
-    (backup := tmp_path / "backup").write_bytes(await (await voter.api.get("/v1/backup")).read())
+    backup, identity = tmp_path / "backup", None
+    if has_recipient:
+        (identity := tmp_path / "key").write_text(await add_backup_recipient(voter.api))
+        backup.write_bytes(await (await voter.api.get("/v1/backup")).read())
+    else:  # as 0.1.0 has saved it
+        view, keys = voter.consensus.store.view(), decrypt_state_keys(voter.state, voter.vault)
+        index = voter.consensus.applied_index
+        header = BackupHeader(
+            "test", "node1", view.revision, index, term=1, taken_at=0, version="0.1.0", state_keys=keys
+        )
+        save_backup(backup, encode_backup(header, view.snapshot_chunks()))
     (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
 
     restore_backup(config := Config.load(file), backup, other_cluster=True, key_file=identity)
