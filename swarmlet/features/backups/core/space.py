@@ -164,8 +164,11 @@ def _can_thin(state: ClusterState, node: NodeId) -> bool:
 
 def _list_pruning_records(state: ClusterState, node: NodeId) -> list[VolumeBackups]:
     """Return the records with discarded backups that a node may still have."""
-    records = [stored.value for stored in records_of(state).values()]
-    return [record for record in records if any(node in backup.copies for backup in record.discarded)]
+    records = []
+    for stored in records_of(state).values():
+        if any(node in backup.copies for backup in stored.value.discarded):
+            records.append(stored.value)
+    return records
 
 
 def _list_expendable_sets(state: ClusterState, node: NodeId) -> list[BackupSet]:

@@ -145,5 +145,8 @@ def _rank_replicas(inputs: ReconcileInput, node: NodeId, volumes: Sequence[Volum
 
     The primary's clock may have been set back, so its times decide only among nodes that report no numbers.
     """
-    reports = [report for volume in volumes if (report := live_report(inputs, node, volume))]
+    reports = []
+    for volume in volumes:
+        if report := live_report(inputs, node, volume):
+            reports.append(report)
     return sum(report.sync_sequence for report in reports), min(report.synced_at for report in reports)

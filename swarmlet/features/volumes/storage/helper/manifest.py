@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper.digest import hash_file, walk_tree
 from swarmlet.features.volumes.storage.helper.linux import run
 
@@ -76,9 +77,10 @@ def _marks_unlogged_rows(path: bytes, status: os.stat_result) -> bool:
     if match is None or status.st_size:  # the marker of an index or a sequence has a page
         return False
     # A server that was shut down has removed this file, and keeps its unlogged tables.
-    if match["cluster"] and not os.path.lexists(match["cluster"] + b"/postmaster.pid"):
+    if match["cluster"] and not strict_paths.lexists(Path(os.fsdecode(match["cluster"]), "postmaster.pid")):
         return False
-    return os.path.lexists(match["table"]) and os.lstat(match["table"]).st_size > 0
+    table = Path(os.fsdecode(match["table"]))
+    return strict_paths.lexists(table) and table.lstat().st_size > 0
 
 
 def _read_database_id(path: bytes) -> str:
