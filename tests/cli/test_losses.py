@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import sys
+import time
 from collections.abc import AsyncIterator
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
@@ -34,15 +35,17 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.model.losses import Loss, fingerprint_losses
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.transaction import Delete, Put, Transaction
-from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, SnapshotInfo, VolumeOptions
+from swarmlet.model.volumes import CopyReport, CopyRole, OperationStep, SnapshotInfo, Volume, VolumeClass, VolumeOptions
 from swarmlet.node.container_files import ContainerFiles
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.workloads.controllers.services.kept_containers import can_run_in_container
-from tests.api.api_builders import TOKEN
+from tests.api.api_builders import NODE, TOKEN
 from tests.api.populated_cluster import BACKUP, OPERATION, RUN, PopulatedCluster, a_populated_cluster
 from tests.cli.test_tree import DESTROYING, having
 
 RECIPIENT = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
+POINT_AT = int(time.time() - 10.1 * 86400)
+"""So long ago that its age reads the same for hours."""
 
 
 class Scenario(NamedTuple):
@@ -113,6 +116,12 @@ SCENARIOS = [
         "POST volume-backups/ledger/restore",
         "gets the data of",
         body={},
+    ),
+    Scenario(
+        "restore timed --from point-{point_at} --detach",
+        "POST stacks/timed/restore",
+        "Everything written since",
+        body={"id": f"point-{POINT_AT}"},
     ),
     Scenario(f"backup rm bank {BACKUP}", f"DELETE stack-backups/bank/{BACKUP}", "No later backup", True),
     Scenario("backup repository rm foreign", "DELETE backup-repositories/foreign", "forgets repository foreign"),
@@ -202,6 +211,8 @@ async def add_things_to_lose(cluster: PopulatedCluster) -> None:
         state.identities["node4"].value.model_copy(update={"node": "dead", "name": "dead"}),
     )
 
+    await add_stack_with_history(cluster)
+
     async def answer(*_arguments: object) -> None:
         return None
 
@@ -211,6 +222,18 @@ async def add_things_to_lose(cluster: PopulatedCluster) -> None:
     # No node runs that could serve these calls.
     node = SimpleNamespace(delete_snapshot=answer, is_empty=answer, estimate_snapshot=estimate)
     cluster.api.agent.services[VolumeCalls] = node
+
+
+async def add_stack_with_history(cluster: PopulatedCluster) -> None:
+    """Add the stack `timed`, whose volume has one point in time."""
+    compose = "services: {db: {image: example.invalid/db, scale: 0, volumes: ['data:/data']}}\nvolumes: {data: }"
+    await cluster.send("PUT stacks/timed", {"compose": compose})
+    volume = Volume(name="timed_data", id="timed", stack="timed", node=NODE, created_at=0, is_provisioned=True)
+    await cluster.store(volume.model_copy(update={"volume_class": VolumeClass.BTRFS}))
+    membership = cluster.api.agent.membership
+    observed = membership.observed().nodes[NODE]
+    report = CopyReport(role=CopyRole.PRIMARY, epoch=1, has_data=True, points=(POINT_AT,))
+    membership._store_node(replace(observed, volumes={**observed.volumes, volume.id: report}))
 
 
 def read_store(cluster: PopulatedCluster) -> dict[str, bytes]:
@@ -298,7 +321,7 @@ async def send(cluster: PopulatedCluster, scenario: Scenario, prefix: str, *, fo
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.command)
 async def test_every_interface_shows_the_same_losses(cluster: PopulatedCluster, scenario: Scenario) -> None:
-    command = scenario.command.format_map(vars(cluster))
+    command = scenario.command.format(join_token=cluster.join_token, point_at=POINT_AT)
     force = scenario.needs_force
     if scenario.has_own_files:
         files = ContainerFiles(count=1, size_bytes=32, examples=["/app/secret.key"])
