@@ -8,7 +8,7 @@ import io
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, redirect_stderr
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, redirect_stderr
 from copy import deepcopy
 from fnmatch import fnmatch
 from http import HTTPStatus
@@ -37,35 +37,70 @@ MYSQL_COMMAND = "sh -c 'sleep 3600 || mysqld --datadir={}'"
 BASE: Compose = {
     "services": {
         "app": {**IDLE, "volumes": ["data:/data", "cache:/cache", "./uploads:/uploads", "/srv/STACK/old:/host"]},
-        "postgres": {**IDLE, "environment": {"PGDATA": "/rows/one"}, "volumes": ["rows:/rows"]},
-        "mysql": {**IDLE, "command": MYSQL_COMMAND.format("/tables/one"), "volumes": ["tables:/tables"]},
-        "queue": {**IDLE, "volumes": ["/spool"]},
+        "postgres": {
+            **IDLE,
+            "environment": {"PGDATA": "/rows/one", "POSTGRES_USER": "shop", "POSTGRES_PASSWORD": "first"},
+            "volumes": ["rows:/rows"],
+        },
+        "mysql": {
+            **IDLE,
+            "command": MYSQL_COMMAND.format("/tables/one"),
+            "environment": {"MYSQL_ROOT_PASSWORD": "first", "MYSQL_PASSWORD_FILE": "/password"},
+            "configs": ["password"],
+            "volumes": ["tables:/tables"],
+        },
+        "queue": {**IDLE, "environment": {"MONGO_INITDB_ROOT_PASSWORD": "first"}, "volumes": ["/spool"]},
         "search": {**IDLE, "volumes": ["index:/index"]},
         "reader": {**IDLE, "volumes": ["data:/data:ro"]},
-        "web": IDLE,
+        "web": {**IDLE, "configs": ["key"]},
         "spare": IDLE,
     },
     "volumes": {"data": {}, "cache": {}, "rows": {}, "tables": {}, "index": {}, "fresh": {}, "extra": {}},
+    "configs": {"password": {"content": "first"}, "key": {"content": "first"}},
 }
 """`STACK` stands for the stack's name. No service mounts `fresh` or `extra`."""
 
 
+Edit = Callable[[Compose], object]
+Past = Callable[["Shop"], AbstractContextManager[object]]
+
+
 class Change(NamedTuple):
-    edit: Callable[[Compose], object]
-    endangered_volumes: tuple[str, ...] = ()
-    """A pattern for the name of each volume that the change would detach."""
+    edit: Edit
+    risks: tuple[str, ...] = ()
+    """A pattern for the id of each risk, in the order of the ids."""
     needs_project_files: bool = False
     """The dashboard has only the Compose file, and so cannot make this change at all."""
+    past: Past = lambda _shop: nullcontext()
+    """What has happened before the changed file is deployed. It cleans up after itself."""
 
 
-def set_keys(service: str, **keys: object) -> Callable[[Compose], object]:
+def set_keys(service: str, **keys: object) -> Edit:
     def edit(compose: Compose) -> None:
         compose["services"][service] = {**compose["services"].get(service, IDLE), **keys}
 
     return edit
 
 
-def remount(*, remove: tuple[str, ...] = (), add: tuple[str, ...] = ()) -> Callable[[Compose], object]:
+def set_variables(service: str, **variables: str | None) -> Edit:
+    """Return an edit that sets some variables, and removes those that are None."""
+
+    def edit(compose: Compose) -> None:
+        environment = compose["services"][service].get("environment", {}) | variables
+        compose["services"][service]["environment"] = {name: value for name, value in environment.items() if value}
+
+    return edit
+
+
+def set_config(name: str, content: str) -> Edit:
+    return lambda compose: compose["configs"].update({name: {"content": content}})
+
+
+def combine(*edits: Edit) -> Edit:
+    return lambda compose: [edit(compose) for edit in edits]
+
+
+def remount(*, remove: tuple[str, ...] = (), add: tuple[str, ...] = ()) -> Edit:
     def edit(compose: Compose) -> None:
         mounts = compose["services"]["app"]["volumes"]
         for mount in remove:
@@ -75,22 +110,93 @@ def remount(*, remove: tuple[str, ...] = (), add: tuple[str, ...] = ()) -> Calla
     return edit
 
 
-def replace_mount(old: str, new: str) -> Callable[[Compose], object]:
+def replace_mount(old: str, new: str) -> Edit:
     return remount(remove=(old,), add=(new,))
 
 
-def remove_service(name: str) -> Callable[[Compose], object]:
+def remove_service(name: str) -> Edit:
     return lambda compose: compose["services"].pop(name)
 
 
-def rename_service(old: str, new: str) -> Callable[[Compose], object]:
+def rename_service(old: str, new: str) -> Edit:
     return lambda compose: compose["services"].update({new: compose["services"].pop(old)})
 
 
-DATA, UPLOADS, HOST_PATH, SPOOL = ("*_data",), ("*uploads*",), ("*old*",), ("*spool*",)
+def rehearsed(edit: Edit) -> Past:
+    @contextmanager
+    def rehearse(shop: "Shop") -> Iterator[None]:
+        report = shop.wait_for(shop.send_edit(apply(edit, shop.compose), rehearsal="only"))["rehearsal"]
+        assert report["findings"], json.dumps(report)
+        yield
+
+    return rehearse
+
+
+def undone(edit: Edit) -> Past:
+    @contextmanager
+    def deploy_and_restore(shop: "Shop") -> Iterator[None]:
+        number = shop.deploy(apply(edit, shop.compose), expects_hold=False)["number"]
+        assert shop.run_cli("restore", shop.stack, "--before", str(number), "--yes") == 0
+        yield
+
+    return deploy_and_restore
+
+
+def edited(edit: Edit) -> Past:
+    @contextmanager
+    def edit_in_cluster(shop: "Shop") -> Iterator[None]:
+        shop.wait_for(shop.send_edit(apply(edit, shop.compose)))
+        yield
+        shop.wait_for(shop.send_edit(shop.compose))
+
+    return edit_in_cluster
+
+
+def rotated(content: str, *, is_undone: bool = True) -> Past:
+    @contextmanager
+    def rotate(shop: "Shop") -> Iterator[None]:
+        shop.rotate_key(content)
+        yield
+        if is_undone:
+            shop.rotate_key(shop.compose["configs"]["key"]["content"])
+
+    return rotate
+
+
+@contextmanager
+def held_for_colleague(shop: "Shop") -> Iterator[None]:
+    grant = {"name": f"colleague-{len(shop.read_history())}-{shop.stack}", "role": "deployer", "stacks": [shop.stack]}
+    token = shop.agent.request("POST", "/v1/access/tokens", grant)["credential"]
+    shop.write(apply(RENAME_VOLUME, shop.compose))
+    assert shop.run_cli("deploy", shop.stack, token=token) == HELD_STATUS
+    number = shop.read_history()[0]["number"]
+    yield
+    assert shop.get(f"stacks/{shop.stack}/deployments/{number}")["status"] == "held"
+    shop.cancel(number)
+
+
+@contextmanager
+def held_for_self(shop: "Shop") -> Iterator[None]:
+    number = shop.deploy(apply(RENAME_VOLUME, shop.compose), expects_hold=True)["number"]
+    yield
+    assert shop.wait_for(number)["status"] in ("superseded", "cancelled")  # at a terminal, "no" cancels it
+
+
+def detaches(*volumes: str) -> tuple[str, ...]:
+    return tuple(f"detaches-data:{pattern}" for pattern in volumes)
+
+
+def changes_password(*services: str) -> tuple[str, ...]:
+    return tuple(f"changes-password:{name}" for name in services)
+
+
+DATA, UPLOADS, HOST_PATH, SPOOL = detaches("*_data"), detaches("*uploads*"), detaches("*old*"), detaches("*spool*")
+RENAME_VOLUME = replace_mount("data:/data", "fresh:/data")
+DELETE_UPLOAD = set_keys("app", command=["sh", "-c", "rm -f /uploads/file; exec sleep 3600"])
+NEXT_VERSION = set_variables("web", VERSION="next")
 CHANGES = {
     # Risky.
-    "renamed-volume": Change(replace_mount("data:/data", "fresh:/data"), DATA),
+    "renamed-volume": Change(RENAME_VOLUME, DATA),
     "changed-mount-path": Change(replace_mount("data:/data", "data:/var/data"), DATA),
     "removed-mount": Change(remount(remove=("data:/data",)), DATA),
     "volume-to-host-path": Change(replace_mount("data:/data", "/srv/STACK/new:/data"), DATA),
@@ -99,10 +205,11 @@ CHANGES = {
     "named-to-anonymous": Change(replace_mount("data:/data", "/data"), DATA),
     "anonymous-to-named": Change(set_keys("queue", volumes=["fresh:/spool"]), SPOOL),
     "renamed-service-with-anonymous-volume": Change(rename_service("queue", "broker"), SPOOL),
-    "removed-service-with-data": Change(remove_service("postgres"), ("*_rows",)),
+    "removed-service-with-data": Change(remove_service("postgres"), detaches("*_rows")),
     "nested-new-volume": Change(remount(add=("fresh:/data/pictures",)), DATA),
     "swapped-volumes": Change(
-        remount(remove=("data:/data", "cache:/cache"), add=("data:/cache", "cache:/data")), ("*_cache", *DATA)
+        remount(remove=("data:/data", "cache:/cache"), add=("data:/cache", "cache:/data")),
+        detaches("*_cache", "*_data"),
     ),
     "read-only-relative-directory": Change(
         replace_mount("./uploads:/uploads", "./uploads:/uploads:ro"), UPLOADS, needs_project_files=True
@@ -112,12 +219,46 @@ CHANGES = {
     ),
     "relative-directory-to-volume": Change(replace_mount("./uploads:/uploads", "fresh:/uploads"), UPLOADS),
     "changed-volume-name": Change(
-        lambda compose: compose["volumes"].update(cache={"name": "STACK_other"}), ("*_cache",)
+        lambda compose: compose["volumes"].update(cache={"name": "STACK_other"}), detaches("*_cache")
     ),
-    "changed-pgdata": Change(set_keys("postgres", environment={"PGDATA": "/rows/two"}), ("*_rows",)),
-    "changed-datadir": Change(set_keys("mysql", command=MYSQL_COMMAND.format("/tables/two")), ("*_tables",)),
+    "changed-pgdata": Change(set_variables("postgres", PGDATA="/rows/two"), detaches("*_rows")),
+    "changed-datadir": Change(set_keys("mysql", command=MYSQL_COMMAND.format("/tables/two")), detaches("*_tables")),
+    "removed-stateless-service": Change(remove_service("spare"), ("removes-services:spare",)),
+    "removed-reader": Change(remove_service("reader"), ("removes-services:reader",)),
+    "service-behind-a-profile": Change(set_keys("spare", profiles=["debug"]), ("removes-services:spare",)),
+    "postgres-password": Change(set_variables("postgres", POSTGRES_PASSWORD="second"), changes_password("postgres")),
+    "postgres-user": Change(set_variables("postgres", POSTGRES_USER="other"), changes_password("postgres")),
+    "mysql-root-password": Change(set_variables("mysql", MYSQL_ROOT_PASSWORD="second"), changes_password("mysql")),
+    "mariadb-root-password": Change(set_variables("mysql", MARIADB_ROOT_PASSWORD="second"), changes_password("mysql")),
+    "password-file": Change(set_config("password", "second"), changes_password("mysql")),
+    "mongodb-password": Change(set_variables("queue", MONGO_INITDB_ROOT_PASSWORD="second"), changes_password("queue")),
+    "added-bitnami-password": Change(
+        set_variables("postgres", POSTGRESQL_POSTGRES_PASSWORD="second"), changes_password("postgres")
+    ),
+    "password-of-a-renamed-service": Change(
+        combine(set_variables("postgres", POSTGRES_PASSWORD="second"), rename_service("postgres", "rows")),
+        changes_password("rows"),
+    ),
+    "password-and-volume": Change(
+        combine(set_variables("mysql", MYSQL_ROOT_PASSWORD="2"), RENAME_VOLUME), changes_password("mysql") + DATA
+    ),
+    "rehearsed-release": Change(
+        combine(DELETE_UPLOAD, set_keys("web", scale=3)), ("loses-data:*",), past=rehearsed(DELETE_UPLOAD)
+    ),
+    "undone-release": Change(
+        set_variables("app", MIGRATE="2"), ("repeats-undone:*",), past=undone(set_variables("app", MIGRATE="2"))
+    ),
+    "undone-release-with-other-changes": Change(
+        combine(set_variables("app", MIGRATE="3"), NEXT_VERSION),
+        ("repeats-undone:*",),
+        past=undone(set_variables("app", MIGRATE="3")),
+    ),
+    "replaced-edit": Change(NEXT_VERSION, ("replaces-edit:*",), past=edited(set_variables("web", ALLOW="office"))),
+    "replaced-edit-of-replicas": Change(NEXT_VERSION, ("replaces-edit:*",), past=edited(set_keys("web", scale=4))),
+    "rotated-value": Change(NEXT_VERSION, ("reverts-secret:key*",), past=rotated("rotated")),
+    "deployment-of-a-colleague": Change(NEXT_VERSION, ("supersedes:*",), past=held_for_colleague),
     # Harmless.
-    "environment": Change(set_keys("app", environment={"LOG_LEVEL": "debug"})),
+    "environment": Change(set_variables("app", LOG_LEVEL="debug")),
     "command": Change(set_keys("queue", command=["sleep", "3601"])),
     "labels": Change(set_keys("postgres", labels={"team": "shop"})),
     "hostname": Change(set_keys("mysql", hostname="tables")),
@@ -129,10 +270,32 @@ CHANGES = {
     "added-migration": Change(set_keys("migrate", command=["true"], restart="no", volumes=["data:/data"])),
     "added-volume": Change(remount(add=("extra:/extra",))),
     "second-mount-of-a-volume": Change(remount(add=("cache:/also-cache",))),
-    "removed-stateless-service": Change(remove_service("spare")),
-    "removed-reader": Change(remove_service("reader")),
+    "renamed-stateless-service": Change(rename_service("spare", "standby")),
+    "renamed-reader": Change(rename_service("reader", "viewer")),
     "renamed-service-with-named-volume": Change(rename_service("search", "finder")),
     "added-dependency": Change(set_keys("web", depends_on=["mysql"])),
+    "variable-of-a-database": Change(set_variables("postgres", TZ="UTC")),
+    "same-password-under-another-name": Change(
+        set_variables("mysql", MYSQL_ROOT_PASSWORD=None, MARIADB_ROOT_PASSWORD="first")
+    ),
+    "same-password-from-a-file": Change(
+        combine(
+            set_variables("postgres", POSTGRES_PASSWORD=None, POSTGRES_PASSWORD_FILE="/password"),
+            set_keys("postgres", configs=["password"]),
+        )
+    ),
+    "password-of-a-stateless-client": Change(set_variables("web", POSTGRES_PASSWORD="second")),
+    "password-of-a-client-with-data": Change(set_variables("app", MYSQL_PASSWORD="second", MYSQL_HOST="mysql")),
+    "added-database": Change(set_keys("second", environment={"POSTGRES_PASSWORD": "second"}, volumes=["/rows"])),
+    "changed-config": Change(set_config("key", "second")),
+    "files-with-the-rotated-value": Change(
+        combine(set_config("key", "third"), set_variables("web", KEY="third")), past=rotated("third", is_undone=False)
+    ),
+    "fix-of-an-undone-release": Change(
+        set_variables("app", MIGRATE="fixed"), past=undone(set_variables("app", MIGRATE="broken"))
+    ),
+    "fix-of-an-own-held-deployment": Change(set_variables("web", FIX="1"), past=held_for_self),
+    "files-with-the-edit": Change(set_variables("web", EDIT="1", OWN="1"), past=edited(set_variables("web", EDIT="1"))),
 }
 REPRESENTATIVES = ("renamed-volume", "environment")
 
@@ -189,6 +352,21 @@ class Shop:
             sys.stderr.write(f"{line['text']}\n")
         return decided
 
+    def send_edit(self, compose: Compose, **options: object) -> int:
+        """Deploy a Compose file as an edit in the cluster, and return the deployment's number."""
+        source = self.get(f"stacks/{self.stack}/source")
+        text = json.dumps(compose).replace("STACK", self.stack)
+        request = {"edits": source["version"], "filename": source["compose_files"][0], "compose": text, **options}
+        return int(self.agent.request("PUT", f"/v1/stacks/{self.stack}", request)["deployment"])
+
+    def rotate_key(self, content: str) -> None:
+        (name,) = (item["name"] for item in self.get("configs")["items"] if fnmatch(item["name"], f"{self.stack}:key*"))
+        (self.root / "key").write_text(content)
+        assert self.run_cli("secret", "rotate", "--config", name, "--file", str(self.root / "key")) == 0
+
+    def cancel(self, number: int) -> None:
+        self.agent.request("POST", f"/v1/stacks/{self.stack}/deployments/{number}/cancel")
+
     def get(self, path: str) -> Any:
         return self.agent.get(f"/v1/{path}")
 
@@ -199,11 +377,13 @@ class Shop:
     def read_history(self) -> list[dict[str, Any]]:
         return list(self.get(f"stacks/{self.stack}/deployments")["items"])
 
-    def run_cli(self, *arguments: str) -> object:
+    def run_cli(self, *arguments: str, token: str = "") -> object:
         """Run a command in this process, which spares its imports, and return its exit status."""
         errors = io.StringIO()  # which is no terminal, even if pytest captures nothing
         with pytest.MonkeyPatch.context() as patch, redirect_stderr(errors), pytest.raises(SystemExit) as end:
             patch.setenv("SWARMLET_ADDR", f"unix://{self.agent.socket}")
+            if token:
+                patch.setenv("SWARMLET_TOKEN", token)
             patch.setattr(sys, "argv", ["swarmlet", *arguments])
             patch.chdir(self.directory)
             main()
@@ -232,7 +412,7 @@ class TerminalShop(Shop):
         command: list[str | Path] = ["env", "--chdir", self.directory, SWARMLET, "deploy", self.stack]
         with at_a_terminal(command, client_environment(self.agent)) as terminal:
             if expects_hold:
-                terminal.expect(r"detaches-data:(?s:.*)Accept th.*\[y/N\]", WITHIN_S)
+                terminal.expect(r"needs approval(?s:.*)Accept th.*\[y/N\]", WITHIN_S)
                 terminal.type(f"{answer}\n")
             screen = terminal.read_to_end(WITHIN_S)
             is_declined = expects_hold and answer == "n"
@@ -301,6 +481,8 @@ class GitShop(Shop):
 
     def send(self, *, expects_hold: bool) -> None:
         self._checkout.push({})
+        if self.get(f"stacks/{self.stack}/git")["state"] == "paused":  # by a restore
+            self.agent.request("POST", f"/v1/stacks/{self.stack}/git/resume")
         eventually("a webhook is accepted", lambda: send_webhook(self.agent, self.stack, self._secret) == 200, 30, 0.5)
 
 
@@ -327,52 +509,57 @@ def shop(agent: Agent, request: pytest.FixtureRequest, tmp_path_factory: pytest.
 
 def list_rows(*, are_risky: bool) -> Iterator[object]:
     for name, change in CHANGES.items():
-        if bool(change.endangered_volumes) == are_risky:
+        if bool(change.risks) == are_risky:
             tier = pytest.mark.cluster if name in REPRESENTATIVES else pytest.mark.full
             yield pytest.param(change, id=name, marks=tier)
 
 
-def apply(change: Change, compose: Compose) -> Compose:
+def apply(edit: Edit, compose: Compose) -> Compose:
     changed = deepcopy(compose)
-    change.edit(changed)
+    edit(changed)
     assert changed != compose
     return changed
 
 
 @pytest.mark.parametrize("change", list(list_rows(are_risky=True)))
 def test_risky_change_is_held_and_touches_nothing(shop: Shop, change: Change) -> None:
-    before = shop.describe_production()
-    if change.needs_project_files and isinstance(shop, DashboardShop):
-        with pytest.raises(ApiFailure, match="was not sent: use 'swarmlet deploy'"):
-            shop.deploy(apply(change, shop.compose), expects_hold=True)
+    compose = apply(change.edit, shop.compose)
+    with change.past(shop):
+        before = shop.describe_production()
+        if isinstance(shop, DashboardShop) and change.risks == ("replaces-edit:*",):
+            # The editor starts from the edited file, so its user undoes that edit knowingly.
+            assert shop.deploy(compose, expects_hold=False)["status"] == "healthy"
+            return
+        if isinstance(shop, DashboardShop) and change.needs_project_files:
+            with pytest.raises(ApiFailure, match="was not sent: use 'swarmlet deploy'"):
+                shop.deploy(compose, expects_hold=True)
+            assert shop.describe_production() == before
+            return
+
+        deployment = shop.deploy(compose, expects_hold=True)
+
+        assert "held" in [entry["status"] for entry in deployment["timeline"]], deployment
+        assert not deployment["activated_at"]
         assert shop.describe_production() == before
-        return
-
-    deployment = shop.deploy(apply(change, shop.compose), expects_hold=True)
-
-    assert "held" in [entry["status"] for entry in deployment["timeline"]], deployment
+        shop.cancel(deployment["number"])
     risk_ids = sorted(risk["id"] for risk in deployment["risks"])
-    assert len(risk_ids) == len(change.endangered_volumes), risk_ids
-    for risk_id, pattern in zip(risk_ids, change.endangered_volumes, strict=True):
-        assert fnmatch(risk_id, f"detaches-data:{pattern}")
-    assert not deployment["activated_at"]
-    assert shop.describe_production() == before
-    shop.agent.request("POST", f"/v1/stacks/{shop.stack}/deployments/{deployment['number']}/cancel")
+    assert len(risk_ids) == len(change.risks) and all(map(fnmatch, risk_ids, change.risks)), risk_ids
 
 
 @pytest.mark.parametrize("change", list(list_rows(are_risky=False)))
 def test_harmless_change_is_deployed_without_a_question(shop: Shop, change: Change) -> None:
-    compose = apply(change, shop.compose)
+    compose = apply(change.edit, shop.compose)
 
-    deployment = shop.deploy(compose, expects_hold=False)
+    with change.past(shop):
+        deployment = shop.deploy(compose, expects_hold=False)
+        shop.compose = compose
 
     assert (deployment["status"], deployment["risks"], deployment["is_current"]) == ("healthy", [], True), deployment
-    shop.compose = compose
 
 
 @pytest.mark.full
 def test_approval_releases_the_held_deployment(shop: Shop) -> None:
-    compose = apply(CHANGES["removed-service-with-data"], shop.compose)
+    compose = apply(CHANGES["removed-service-with-data"].edit, shop.compose)
     if isinstance(shop, TerminalShop):
         shop.write(compose)
         shop.send(expects_hold=True, answer="y")
