@@ -125,6 +125,8 @@ def rename_service(old: str, new: str) -> Edit:
 def rehearsed(edit: Edit) -> Past:
     @contextmanager
     def rehearse(shop: "Shop") -> Iterator[None]:
+        volume_id = shop.get(f"volumes/{shop.stack}_data")["id"]
+        (volumes_directory(shop.agent) / volume_id / "data" / "rows").write_text("Ada and Grace")
         report = shop.wait_for(shop.send_edit(apply(edit, shop.compose), rehearsal="only"))["rehearsal"]
         assert report["findings"], json.dumps(report)
         yield
@@ -192,7 +194,7 @@ def changes_password(*services: str) -> tuple[str, ...]:
 
 DATA, UPLOADS, HOST_PATH, SPOOL = detaches("*_data"), detaches("*uploads*"), detaches("*old*"), detaches("*spool*")
 RENAME_VOLUME = replace_mount("data:/data", "fresh:/data")
-DELETE_UPLOAD = set_keys("app", command=["sh", "-c", "rm -f /uploads/file; exec sleep 3600"])
+DELETE_ROWS = set_keys("app", command=["sh", "-c", "rm -f /data/rows; exec sleep 3600"])
 NEXT_VERSION = set_variables("web", VERSION="next")
 CHANGES = {
     # Risky.
@@ -243,7 +245,7 @@ CHANGES = {
         combine(set_variables("mysql", MYSQL_ROOT_PASSWORD="2"), RENAME_VOLUME), changes_password("mysql") + DATA
     ),
     "rehearsed-release": Change(
-        combine(DELETE_UPLOAD, set_keys("web", scale=3)), ("loses-data:*",), past=rehearsed(DELETE_UPLOAD)
+        combine(DELETE_ROWS, set_keys("web", scale=3)), ("loses-data:*",), past=rehearsed(DELETE_ROWS)
     ),
     "undone-release": Change(
         set_variables("app", MIGRATE="2"), ("repeats-undone:*",), past=undone(set_variables("app", MIGRATE="2"))

@@ -11,6 +11,7 @@ from swarmlet.features.deployments.driver import Driver
 from swarmlet.features.deployments.logs import DeploymentLogs
 from swarmlet.features.deployments.witnesses import Witness
 from swarmlet.model.deployments import SAVED_DATA
+from swarmlet.model.stack_memory import STACK_MEMORIES
 from swarmlet.model.state import ClusterState
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
@@ -52,6 +53,6 @@ class DeploymentsComponent(AgentComponent):
 def _has_work(state: ClusterState) -> bool:
     # The removal of the last stack can leave an operation of its deployment, which only this duty cancels.
     operations = (stored.value for stored in state.volume_operations.values())
-    has_records = bool(state.deployments or state.tables[SAVED_DATA].objects)
+    has_records = bool(state.deployments or state.tables[SAVED_DATA].objects or state.tables[STACK_MEMORIES].objects)
     is_needed = has_records or any(operation.is_joint and not operation.is_finished for operation in operations)
     return is_needed and not state.unreadable

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from swarmlet.features.deployments.core.progress import advance_deployments
 from swarmlet.features.deployments.inputs import load_inputs
 from swarmlet.features.deployments.planning import Planner
 from swarmlet.features.deployments.rehearsal import build_report_record
@@ -27,7 +28,6 @@ from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import Volume, VolumeClass
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from swarmlet.workloads.memory.recall import list_changes
-from swarmlet.workloads.memory.record import build_memory_deletions
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
 
@@ -142,6 +142,11 @@ class Shop:
         stored = self.state.deployments[STACK][number]
         await self.submit(await planner.build(stored.value, stored))
         return planner
+
+    async def advance(self) -> None:
+        """Commit one round of the leader's decisions."""
+        for transaction in advance_deployments(self.agent.take_snapshot().reconcile_input, {}).transactions:
+            await self.submit(transaction)
 
     async def rehearse(self, services: Services, report: RehearsalReport, mode: str = "only") -> Deployment:
         number = (await self.ask("PUT /v1/stacks/shop", self.describe(services, rehearsal=mode)))["deployment"]
@@ -389,12 +394,13 @@ async def test_rollback_to_an_approved_release_is_free_until_that_is_undone(shop
 async def test_memory_lasts_as_long_as_the_volumes_of_a_removed_stack(shop: Shop) -> None:
     await shop.rehearse(BAD, DROPS_COLUMN)
     await shop.ask("DELETE /v1/stacks/shop")
-    assert (await shop.plan(BAD), await shop.plan(BASE), build_memory_deletions(shop.state)) == (VERDICT, [], [])
+    await shop.advance()
+    assert (await shop.plan(BAD), await shop.plan(BASE)) == (VERDICT, [])
 
     await shop.submit(shop.state.volumes["shop_data"].build_delete())
 
     assert await shop.plan(BAD) == []
-    await shop.submit(merge_all(build_memory_deletions(shop.state)))
+    await shop.advance()
     assert not shop.state.tables[STACK_MEMORIES].objects
 
 
@@ -548,6 +554,20 @@ async def test_deployment_of_someone_else_stays_until_its_replacement_is_approve
     await shop.ask("POST /v1/stacks/shop/deployments/3/approvals", {"risks": ["supersedes:2"]})
     await shop.replan(3)
     assert shop.get(2).status is DeploymentStatus.SUPERSEDED and not shop.get(3).status.is_waiting
+
+
+async def test_deployment_goes_ahead_once_the_one_that_it_would_supersede_is_cancelled(shop: Shop) -> None:
+    await shop.send(DETACHED, token=await shop.api.issue("deployer", "shop"))
+    await shop.send(BAD)
+    await shop.advance()
+    assert shop.get(3).status is DeploymentStatus.HELD
+
+    await shop.ask("POST /v1/stacks/shop/deployments/2/cancel")
+    await shop.advance()
+
+    assert shop.get(3).status is DeploymentStatus.QUEUED
+    await shop.replan(3)
+    assert (shop.current.number, shop.current.risks) == (3, ())
 
 
 async def test_same_commit_and_a_build_are_replaced_without_a_question(shop: Shop) -> None:

@@ -22,7 +22,15 @@ from swarmlet.features.volumes.core.operations import NewOperation, build_failur
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly, is_prepared
 from swarmlet.features.volumes.core.requests import build_snapshot_set
 from swarmlet.model.backups import BACKUP_SNAPSHOT_PREFIX
-from swarmlet.model.deployments import SAVED_DATA, Deployment, DeploymentStatus, Origin, SnapshotRef, WatchStep
+from swarmlet.model.deployments import (
+    SAVED_DATA,
+    Deployment,
+    DeploymentStatus,
+    Origin,
+    RiskKind,
+    SnapshotRef,
+    WatchStep,
+)
 from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_time
@@ -36,6 +44,7 @@ from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, judge_rollouts, list_services
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
+from swarmlet.workloads.memory.record import build_memory_deletions
 
 POLL_S = 0.1
 """How often the nodes' reports are read during a snapshot or a restore."""
@@ -60,6 +69,7 @@ def advance_deployments(inputs: ReconcileInput, observations: Mapping[StackName,
     """
     state = inputs.state
     decisions = Decisions()
+    decisions.transactions += build_memory_deletions(state)
     owned_operations: set[str] = set()
     for stack, history in state.deployments.items():
         for stored in history.values():
@@ -119,7 +129,8 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
             blocking = stored
         if deployment.status is DeploymentStatus.ROLLING_BACK and deployment.rolled_back_by:
             yield _follow_rollback(inputs, stored)
-        if deployment.status is DeploymentStatus.HELD and _has_awaited_data_returned(inputs, deployment):
+        is_held = deployment.status is DeploymentStatus.HELD
+        if is_held and (_has_awaited_data_returned(inputs, deployment) or _has_rival_withdrawn(state, deployment)):
             yield _build_status(stored, deployment.with_status(DeploymentStatus.QUEUED, inputs.now))
         # A rehearsal tries a deployment on a temporary clone of the stack, which is removed afterwards.
         clone = deployment.rehearsal.clone if deployment.rehearsal else ""
@@ -138,6 +149,15 @@ def _advance_stack(inputs: ReconcileInput, stack: StackName, observed: Verdict |
         yield _undo(inputs, current)
     elif current.value.applied_at:  # its services have been allowed to start
         yield _judge(inputs, current, observed)
+
+
+def _has_rival_withdrawn(state: ClusterState, deployment: Deployment) -> bool:
+    """Return whether a deployment is held for superseding one that has since ended without changing the stack."""
+    for risk in deployment.unapproved_risks:
+        rival = state.deployments[deployment.stack].get(int(risk.subject)) if risk.kind is RiskKind.SUPERSEDES else None
+        if rival is not None and rival.value.status.is_outcome and not rival.value.position:
+            return True
+    return False
 
 
 def _has_awaited_data_returned(inputs: ReconcileInput, deployment: Deployment) -> bool:
