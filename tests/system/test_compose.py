@@ -107,7 +107,8 @@ def test_edits_reach_a_directory_that_services_write_and_follow_a_rollback(
     target = next(other.name for other in three_hosts.agents if other.name != volume["node"])
     agent.cli("volume", "move", "--force", "--yes", volume["name"], target)
     write_tree(tmp_path / "app", {"code": b"2", "old": None, "new": b"", "settings": b"2"})
-    assert "not fully delivered: ./app" in agent.cli(*deploy).stdout
+    accepted = ("--accept-risk", f"deletes-files:{volume['name']}")  # Git does not have the deleted file
+    assert "not fully delivered: ./app" in agent.cli(*deploy, *accepted).stdout
     listed = on(three_hosts, "files.worker", "ls", "-A", "/app").split()
     assert (listed, read_code()) == (["code", "init.sh", "large", "log", "new", "settings"], "2")
     assert agent.get(f"/v1/volumes/{volume['name']}")["delivery"]["conflicts"] == ["settings"]
