@@ -58,3 +58,13 @@ def test_restriction_that_would_be_dropped_is_an_error(keys: str, rest: str, key
 )
 def test_ignored_value_that_restricts_nothing_is_accepted(keys: str, rest: str) -> None:
     assert parse(a_file(keys, rest)).errors == ()
+
+
+def test_included_file_does_not_lose_its_settings_to_those_of_the_including_one() -> None:
+    included = "services: {db: {image: x}}\nx-swarmlet: {auto_update: 'off'}"
+
+    error = parse_error(
+        a_file(rest="include: [db.yaml]\nx-swarmlet: {auto_update: minor}"), files={"db.yaml": included}
+    )
+
+    assert (error.place.filename, error.key_path) == ("db.yaml", "x-swarmlet")

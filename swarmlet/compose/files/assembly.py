@@ -252,6 +252,9 @@ class StackAssembler:
         sections = {entry.key: entry for entry in root.entries}
         for section in included.entries:
             existing = sections.get(section.key)
+            if section.key == "x-swarmlet" and existing is not None and not trees_equal(existing.value, section.value):
+                problem = "would be replaced by that of the including file"
+                self._context.report_error(section, f"{problem}, write its settings below each service instead")
             if section.key in ("name", "version") or section.key.startswith("x-") or is_null(section.value):
                 continue  # only declarations are included
             if existing is None or is_null(existing.value):

@@ -215,13 +215,12 @@ def _is_distinctive(password: str) -> bool:
 def _find_unnamed_places(password: str, texts: Sequence[Text]) -> list[_Place]:
     """Return the places that repeat a password without saying what it is, such as a client's arguments."""
     prefixes = [*_CLIENT_OPTIONS, r"(?<![\w.$-])"] if _is_distinctive(password) else _CLIENT_OPTIONS
-    pattern = re.compile(rf"(?:{'|'.join(prefixes)})[\"']?(?P<password>{re.escape(password)})(?![\w.-])")
+    literal = re.escape(password)
+    pattern = re.compile(rf"(?:{'|'.join(prefixes)})[\"']?(?P<value>{literal})(?![\w.-])")
     places = []
     for text in texts:
         if password in text.content:
-            places += [
-                _Place(text, Occurrence(*match.span("password"), "")) for match in pattern.finditer(text.content)
-            ]
+            places += [_Place(text, Occurrence(*match.span("value"), "")) for match in pattern.finditer(text.content)]
     return places
 
 
