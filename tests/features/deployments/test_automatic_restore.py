@@ -15,7 +15,7 @@ from swarmlet.node.traffic import NOT_WATCHING, TrafficReport
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from tests.features.deployments.deployment_builders import Releases, service
-from tests.features.deployments.test_snapshots import CLIENT, DATABASE, OFFER, StatefulReleases, app, mounting
+from tests.features.deployments.test_snapshots import DATABASE, OFFER, StatefulReleases, app, mounting
 from tests.workloads.controllers.controllers_builders import a_stack
 from tests.workloads.controllers.volume_builders import PATH, SHARE, VOLUME
 
@@ -60,8 +60,7 @@ def test_traffic_decides_about_a_task_that_never_becomes_ready(cluster: Stateful
     (task,) = cluster.running(APP)
     assert cluster.provision(task)
     Releases.publish(cluster, task, Phase.RUNNING, Health.UNHEALTHY, never_ready=True, address="10.210.0.9")
-    if is_reached:
-        cluster.traffic[N1] = CLIENT
+    cluster.has_busy_neighbours = is_reached
 
     while cluster.running(APP) == [task]:
         cluster.now += 10

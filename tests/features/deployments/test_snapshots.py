@@ -15,7 +15,7 @@ from swarmlet.model.access import Principal
 from swarmlet.model.deployments import DeploymentStatus, Origin, Risk
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import NodeStatus, Task
-from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, PublishedPort, ServiceSpec, StackSpec, TaskTemplate
@@ -40,6 +40,8 @@ class StatefulReleases(Releases):
 
     restore_error: str = ""
     has_failed_flush: bool = False
+    has_busy_neighbours: bool = True
+    """Whether other stacks call the starting tasks that they can reach by name, as a reverse proxy does."""
     running_at_capture: set[str] = field(default_factory=set)
     """The images that were running when the last snapshot was taken."""
     _snapshots: dict[str, dict[str, SnapshotInfo]] = field(default_factory=dict)
@@ -53,6 +55,7 @@ class StatefulReleases(Releases):
 
     def run(self, rounds: int = 60) -> None:
         for _ in range(rounds):
+            self._let_neighbours_call()
             super().run(1)
             self._report_volumes()
             decisions = Decisions()
@@ -69,6 +72,16 @@ class StatefulReleases(Releases):
 
     def epoch(self) -> int:
         return self.state.volumes[VOLUME.source].value.epoch
+
+    def _let_neighbours_call(self) -> None:
+        services = [stored.value for stored in self.state.services.values()]
+        neighbours = [other for other in services if other.stack != STACK and self.has_busy_neighbours]
+        for own in (candidate for candidate in services if candidate.stack == STACK):
+            is_reachable = any(not own.networks.keys().isdisjoint(other.networks) for other in neighbours)
+            for task in self.running(own.id) if is_reachable else ():
+                status = self.status(task)
+                if status is not None and status.phase is Phase.RUNNING and status.health is not Health.HEALTHY:
+                    self.traffic[task.node] = CLIENT
 
     def _report_volumes(self) -> None:
         for name, stored in self.state.volumes.items():
