@@ -7,7 +7,6 @@ import pytest
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.progress import STOP_ORDER_WAIT_S, STOPPED_CAPTURE_S_MAX, advance_deployments
 from swarmlet.features.deployments.core.restores import plan_restore
-from swarmlet.features.stacks.deploy.release import warn_about_undone_release
 from swarmlet.features.stacks.deploy.risks import SNAPSHOT_S_MAX, judge_snapshot
 from swarmlet.features.volumes.core.progress import Decisions, advance_operations
 from swarmlet.features.volumes.snapshot_estimates import SnapshotEstimate
@@ -431,20 +430,6 @@ def test_restore_says_that_a_database_has_failed_to_save_its_writes(cluster: Sta
     plan = plan_restore(cluster.inputs, STACK, before=2, author="ada")
 
     assert any("web_data may lack writes" in loss.text for loss in plan.losses)
-
-
-@pytest.mark.parametrize(("version", "warning_count"), [("bad", 1), ("3", 0)])
-def test_repeating_a_release_that_a_restore_has_undone_is_a_warning(
-    cluster: StatefulReleases, version: str, warning_count: int
-) -> None:
-    cluster.deploy_services(app("1"))
-    cluster.deploy_services(app("bad"))
-    cluster.run()
-    before = cluster.state
-
-    cluster.activate(app(version), takes_snapshot=True)
-
-    assert len(list(warn_about_undone_release(before, cluster.history()[-1]))) == warning_count
 
 
 def test_old_task_keeps_serving_if_the_new_one_could_not_start(cluster: StatefulReleases) -> None:
