@@ -27,6 +27,7 @@ class StackVariables(StoredModel, key=STACK_VARIABLES + "{stack}"):
     """The Unix time at which a variable was last added, changed or removed. Key rotation does not affect it."""
     unset_names: tuple[PublicName, ...] = ()
     """The variables whose values were deleted after a deploy, oldest first. A deployment's source does not show that it
-    has used a stored value, so these names keep the next deploy from falling back to a default."""
+    has used a stored value, so these names keep the next deploy from falling back to a default. So do those of a
+    source that was too large to store, or was removed with its stack."""
     waivers: dict[PublicName, int] = Field(default_factory=dict)
     """The variables that a deploy may go without, each with the number of the deployment that it must follow."""

@@ -53,13 +53,13 @@ def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> di
 
 
 def build_names_record(state: ClusterState, stack: StackName, names: Collection[str]) -> Transaction:
-    """Return the transaction that remembers which variables had a value, for a stack whose history is deleted."""
+    """Return the transaction that remembers which variables had a value, when no source will show that."""
     stored = state.tables[STACK_VARIABLES].objects.get(stack)
-    if not names and not (stored and stored.value.waivers):
+    if set(names).issubset(list_unset_names(state, stack)) and not (stored and stored.value.waivers):
         return Transaction((), ())
     variables = stored.value if stored else StackVariables(stack=stack, changed_at=0.0)
     unset_names = tuple(dict.fromkeys((*variables.unset_names, *sorted(names))))
-    # The numbers of deployments start again, so a waiver could apply to another one.
+    # The waivers are used up. After a removal, their numbers would also name other deployments.
     update = {"unset_names": unset_names[-VARIABLES_MAX:], "waivers": {}}
     return build_write(variables.model_copy(update=update), stored)
 

@@ -24,6 +24,7 @@ from swarmlet.cli.output import (
     print_if_machine_readable,
     print_result,
     print_text,
+    print_warnings,
 )
 from swarmlet.cli.plan_output import format_risks, format_volume_changes
 from swarmlet.cli.remedies import retry_after_remedies
@@ -217,8 +218,7 @@ def _end_on_error(log: BuildLog, project: ComposeInputs) -> Iterator[None]:
 
 
 def _print_plan(reply: DeployReply) -> None:
-    for warning in reply.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    print_warnings(*reply.warnings)
     if not is_machine_readable():
         for line in format_volume_changes(reply.volumes, reply.sent_paths):
             print(line)

@@ -22,10 +22,16 @@ from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import STACKS
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 from swarmlet.workloads.encryption.sources import StackSource, decrypt_source
 from swarmlet.workloads.encryption.templates import decrypt_spec
-from swarmlet.workloads.encryption.variables import decrypt_variables, list_unset_names, list_waived_names
+from swarmlet.workloads.encryption.variables import (
+    build_names_record,
+    decrypt_variables,
+    list_unset_names,
+    list_waived_names,
+)
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -56,6 +62,12 @@ def require_variables(state: ClusterState, vault: Vault, request: DeployRequest,
         refusals.append(_refuse_blanks(stack, blanks))
     if refusals:
         raise AdmissionError(*refusals)
+
+
+def remember_variables(state: ClusterState, stack: StackName, request: DeployRequest) -> Transaction:
+    """Return the transaction that records which variables have a value, for a source that is too large to store."""
+    indirect_names = {name for name, has_value in request.indirect_variables.items() if has_value}
+    return build_names_record(state, stack, _list_names_with_values(request.variables) | indirect_names)
 
 
 def list_supplied_names(state: ClusterState, vault: Vault, stack: StackName) -> set[str]:

@@ -40,7 +40,7 @@ from swarmlet.features.stacks.deploy.conversions import ConversionPlan, plan_con
 from swarmlet.features.stacks.deploy.displacement import choose_recorded_place, find_displaced_services
 from swarmlet.features.stacks.deploy.distance_warnings import forecast_distance_warnings
 from swarmlet.features.stacks.deploy.edits import Origin, complete_edit, find_redeclared, load_mounted_values
-from swarmlet.features.stacks.deploy.lost_values import require_variables
+from swarmlet.features.stacks.deploy.lost_values import remember_variables, require_variables
 from swarmlet.features.stacks.deploy.only_images import require_no_later_change
 from swarmlet.features.stacks.deploy.release import (
     describe_release,
@@ -333,6 +333,8 @@ class StackUpdate:
         transaction = self._admit(state, spec, context, release).merge(self.images.build_pins(state, spec))
         transaction = self.images.protect(state, spec, transaction, self.bundles.uploads)
         transaction = secret_writes.merge_into(transaction).merge(build_adoption_marks(state, self.bundles.paths))
+        if key is not None and not release.source:
+            transaction = transaction.merge(remember_variables(state, self._stack, self._request))
 
         # Compare the states before and after the transaction.
         after = state.after(transaction)

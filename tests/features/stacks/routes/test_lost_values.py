@@ -1,6 +1,7 @@
 """No deploy silently goes without a variable, or with a value that `.env` has cut or that the user has replaced."""
 
 import asyncio
+import secrets
 import shutil
 import subprocess
 from pathlib import Path
@@ -186,6 +187,17 @@ async def test_removed_stack_needs_its_values_again_while_its_volumes_exist(clus
 
     assert "would lose the values of KEY," in await cluster.run(DEPLOY)
     await deploy(cluster, KEY=VALUE)
+
+
+async def test_source_that_is_too_large_to_store_keeps_its_values_too(cluster: Cluster) -> None:
+    write({"compose.yaml": a_stack("environment: {A: '${KEY:-changeme}'}", f"# {secrets.token_hex(300_000)}")})
+    await deploy(cluster, KEY=VALUE)
+    assert not cluster.state.deployments[StackName("shop")][1].value.source
+
+    await assert_loses(cluster)
+    await cluster.run("env unset --use-default KEY")
+    await deploy(cluster)
+    assert cluster.environment == {"A": "changeme"}
 
 
 async def test_held_deployment_does_not_lose_a_variable_that_is_unset_meanwhile(cluster: Cluster) -> None:
