@@ -264,7 +264,7 @@ def test_reference_page_has_the_current_key_tables() -> None:
 @pytest.mark.parametrize(
     "limit",
     [
-        f"| a Compose file or env file | at most {FILE_BYTES_MAX // 1024**2} MiB |",
+        f"or another [text file](#encodings) | at most {FILE_BYTES_MAX // 1024**2} MiB |",
         f"| values of a stack, once aliases are expanded and services extended | at most {NODES_MAX:,} |",
         f"| files of a stack, each inclusion counted | at most {FILES_MAX} |",
         f"| files that include one another | at most {INCLUDE_DEPTH_MAX} deep |",
