@@ -56,6 +56,7 @@ STACKS = Feature(
         "commands.one_off",
         "commands.task_tables",
         "commands.variables",
+        "deploy.access",
         "deploy.only_images",
         "deploy.release",
         "deploy.workflow",
