@@ -11,11 +11,12 @@ from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.losses import ForceOption, print_losses
+from swarmlet.cli.losses import ForceOption
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
     is_machine_readable,
+    print_losses,
     print_result,
     print_text,
 )

@@ -14,12 +14,13 @@ from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.connection import connect
 from swarmlet.cli.convergence import is_move_stalled
 from swarmlet.cli.listing import WATCHING, listing_command, show_table
-from swarmlet.cli.losses import Destruction, ForceOption, destroy, print_losses
+from swarmlet.cli.losses import Destruction, ForceOption, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import (
     ProgressPrinter,
     is_machine_readable,
     print_if_machine_readable,
+    print_losses,
     print_record,
     print_result,
 )
