@@ -94,7 +94,7 @@ def test_the_repository_is_created_once_a_second_node_has_joined_and_all_are_upg
 
     sim.commit(build_write(second, None))
 
-    assert wants_default_repository(sim.state) and status_lines(sim) == []
+    assert wants_default_repository(sim.state) and "about to begin" in status_lines(sim)[0]
 
 
 def test_turning_it_off_lasts_beyond_a_requested_backup_and_ends_its_alerts() -> None:

@@ -86,14 +86,14 @@ def describe_unprotected_data(state: ClusterState, usage: VolumeUsage, is_shown:
 
     They raise no alert, because nothing has failed.
     """
-    lines = []
+    lines = list[str]()
     stacks = []
     for schedule in list_stacks_with_data(state, usage):
         if not is_shown(schedule.stack):
             continue
         if is_scheduled(state, schedule):
             lines += _describe_gaps(state, usage, schedule)
-        elif not has_automatic_backups(state):  # otherwise the leader is about to create the repository
+        else:
             stacks.append(schedule.stack)
     if not stacks:
         return lines
@@ -101,7 +101,10 @@ def describe_unprotected_data(state: ClusterState, usage: VolumeUsage, is_shown:
         summary = f"The data of {format_name_list(stacks)} is not backed up."
     else:
         summary = f"Nothing is backed up, including the data of {format_name_list(stacks)}."
-    return [f"{summary} {advise_destination(state)}", *lines]
+    advice = (
+        "Backups to the other nodes are about to begin." if has_automatic_backups(state) else advise_destination(state)
+    )
+    return [f"{summary} {advice}", *lines]
 
 
 def _describe_gaps(state: ClusterState, usage: VolumeUsage, schedule: StackSchedule) -> Iterator[str]:
