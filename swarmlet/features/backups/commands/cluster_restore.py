@@ -72,6 +72,7 @@ def _require_writable(*directories: Path) -> None:
     for directory in directories:
         absolute = directory.absolute()
         existing = next(path for path in (absolute, *absolute.parents) if strict_paths.lexists(path))
+        # Lenient check: after an I/O error, the restore is refused as well.
         if not (strict_paths.is_dir(existing) and os.access(existing, os.W_OK | os.X_OK)):
             cause = f"{directory} cannot be written, because {existing} is not a writable directory"
             raise RecoveryRefused(f"{cause}: run this as root, or configure another path")
