@@ -13,7 +13,7 @@ from swarmlet.model.deployments import SAVED_DATA, RestorePointKind
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
-from swarmlet.model.volumes import CopyReport, CopyRole
+from swarmlet.model.volumes import CopyReport, CopyRole, SnapshotInfo
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import ACTIVATED_KEPT_MAX
@@ -145,6 +145,20 @@ def test_snapshot_without_a_record_is_listed_and_gets_the_present_code() -> None
 
     assert any("It gets the present code" in text for text in list_texts(plan))
     assert (cluster.epochs(), cluster.images()) == ({DATA: 2, DB: 2}, {"app:2", "postgres:17"})
+
+
+@pytest.mark.parametrize(("names", "has_present_code"), [((DATA, DB), False), ((DATA,), True)])
+def test_forgotten_snapshot_gets_the_code_of_its_time_if_it_is_whole(
+    cluster: RestoringCluster, names: tuple[str, ...], has_present_code: bool
+) -> None:
+    info = SnapshotInfo(name="before-deployment-2-9", created_at=cluster.now, epoch=1)
+    for name in names:
+        cluster.snapshots[name][info.name] = NodeId("n1"), info
+    cluster.run(1)
+
+    (point,) = list_points(cluster)
+
+    assert (point.id, point.has_present_code) == (info.name, has_present_code)
 
 
 def test_deployment_without_a_snapshot_is_refused_with_the_command_for_older_data(cluster: RestoringCluster) -> None:

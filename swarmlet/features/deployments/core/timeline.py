@@ -448,7 +448,20 @@ def _list_unrecorded_snapshots(
             kind = RestorePointKind.REPLACED if is_replaced else RestorePointKind.SNAPSHOT
             point = points.setdefault(id_, RestorePoint(id_, history.stack, kind, info.created_at, {}, None))
             point.volumes.setdefault(volume.name, SavedVolume(info.name, node, may_lack_writes=info.may_lack_writes))
-    return [_with_present_code(point, history) for point in points.values()]
+    return [_with_code_of_its_time(point, history) for point in points.values()]
+
+
+def _with_code_of_its_time(point: RestorePoint, history: History) -> RestorePoint:
+    """Give an unrecorded point the deployment that ran then, if it is known and the point has all its volumes.
+
+    That is so for the snapshot of a deployment that never started, as after a failed conversion.
+    """
+    deployment = history.find_at(point.taken_at) if point.kind is RestorePointKind.SNAPSHOT else None
+    if deployment is not None:
+        volumes = list_stack_volumes(apply_deployment(history.state, deployment), point.stack)
+        if all(volume.name in point.volumes for volume in volumes if volume.options.has_snapshots):
+            return point._replace(deployment=deployment, status=_find_status(deployment, point.taken_at))
+    return _with_present_code(point, history)
 
 
 def _with_present_code(point: RestorePoint, history: History) -> RestorePoint:
