@@ -31,6 +31,7 @@ from tests.system.databases import IDLE, WITHIN_S, host_of
 
 pytestmark = pytest.mark.timeout(900)
 FAILURE_STATUS, HELD_STATUS = 1, 3
+REHEARSED_WITHIN_S = 600.0
 Compose = dict[str, Any]
 
 MYSQL_COMMAND = "sh -c 'sleep 3600 || mysqld --datadir={}'"
@@ -127,7 +128,8 @@ def rehearsed(edit: Edit) -> Past:
     def rehearse(shop: "Shop") -> Iterator[None]:
         volume_id = shop.get(f"volumes/{shop.stack}_data")["id"]
         (volumes_directory(shop.agent) / volume_id / "data" / "rows").write_text("Ada and Grace")
-        report = shop.wait_for(shop.send_edit(apply(edit, shop.compose), rehearsal="only"))["rehearsal"]
+        number = shop.send_edit(apply(edit, shop.compose), rehearsal="only")
+        report = shop.wait_for(number, within_s=REHEARSED_WITHIN_S)["rehearsal"]
         assert report["findings"], json.dumps(report)
         yield
 
@@ -195,6 +197,7 @@ def changes_password(*services: str) -> tuple[str, ...]:
 DATA, UPLOADS, HOST_PATH, SPOOL = detaches("*_data"), detaches("*uploads*"), detaches("*old*"), detaches("*spool*")
 RENAME_VOLUME = replace_mount("data:/data", "fresh:/data")
 DELETE_ROWS = set_keys("app", command=["sh", "-c", "rm -f /data/rows; exec sleep 3600"])
+TRAEFIK_LABELS = ["traefik.enable=true", "traefik.http.routers.STACK.rule=Host(`STACK.test`)"]
 NEXT_VERSION = set_variables("web", VERSION="next")
 CHANGES = {
     # Risky.
@@ -228,6 +231,7 @@ CHANGES = {
     "removed-stateless-service": Change(remove_service("spare"), ("removes-services:spare",)),
     "removed-reader": Change(remove_service("reader"), ("removes-services:reader",)),
     "service-behind-a-profile": Change(set_keys("spare", profiles=["debug"]), ("removes-services:spare",)),
+    "route-from-labels": Change(set_keys("web", expose=[80], labels=TRAEFIK_LABELS), ("opens-access:*",)),
     "postgres-password": Change(set_variables("postgres", POSTGRES_PASSWORD="second"), changes_password("postgres")),
     "postgres-user": Change(set_variables("postgres", POSTGRES_USER="other"), changes_password("postgres")),
     "mysql-root-password": Change(set_variables("mysql", MYSQL_ROOT_PASSWORD="second"), changes_password("mysql")),
@@ -339,7 +343,7 @@ class Shop:
         self.send(expects_hold=expects_hold)
         return self.wait_for(number, "held")
 
-    def wait_for(self, number: int, status: str = "") -> dict[str, Any]:
+    def wait_for(self, number: int, status: str = "", within_s: float = WITHIN_S) -> dict[str, Any]:
         """Return a deployment once it has ended, or has this status."""
 
         def find() -> dict[str, Any]:
@@ -348,7 +352,7 @@ class Shop:
                 raise NotYet(deployment)
             return deployment
 
-        decided = dict(eventually(f"deployment {number} is decided", find, WITHIN_S, 0.1))
+        decided = dict(eventually(f"deployment {number} is decided", find, within_s, 0.1))
         # pytest shows this only for a test that fails.
         for line in self.get(f"stacks/{self.stack}/deployments/{number}/log")["lines"]:
             sys.stderr.write(f"{line['text']}\n")

@@ -131,7 +131,11 @@ def compare_services(old: Mapping[str, ServiceParts], new: Mapping[str, ServiceP
 
 def list_repeated_services(remembered: Sequence[ServiceChange], planned: Iterable[ServiceChange]) -> list[str]:
     """Return the names of the planned services that repeat a remembered release."""
-    return [change.service for change in planned if any(_repeats(earlier, change) for earlier in remembered)]
+    names = []
+    for change in planned:
+        if any(_repeats(earlier, change) for earlier in remembered):
+            names.append(change.service)
+    return names
 
 
 def is_same_change(first: ServiceChange, second: ServiceChange) -> bool:

@@ -130,5 +130,7 @@ def _is_repeated_wholly(remembered: Sequence[ServiceChange], changes: ReleaseCha
 
 def _list_unsettled(changes: Sequence[ServiceChange], verdict: RememberedRehearsal) -> list[ServiceChange]:
     """Return the changes on which a verdict is not the last word."""
-    tried_changes = verdict.changes if verdict.is_complete else ()
-    return [change for change in changes if not any(is_same_change(change, tried) for tried in tried_changes)]
+    unsettled = list(changes)
+    for tried in verdict.changes if verdict.is_complete else ():
+        unsettled = [change for change in unsettled if not is_same_change(change, tried)]
+    return unsettled
