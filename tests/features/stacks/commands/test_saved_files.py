@@ -120,6 +120,24 @@ def test_no_break_space_within_a_value_stays(tmp_path: Path) -> None:
     assert parsed.services["web"].template.environment == {"A": "Prix:\xa05", "B": "\xa0a\n"}
 
 
+def test_variables_of_a_build_are_reported_without_their_values(tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text("services: {web: {build: {context: ., args: [TOKEN, PROXY]}}}")
+
+    inputs = read_compose_files([tmp_path / "compose.yaml"], environment={"TOKEN": "a"}, stack="shop").given
+
+    assert inputs.indirect_variables == {"PROXY": False, "TOKEN": True} and not inputs.variables
+
+
+def test_routes_of_labels_are_counted_before_they_are_compared(tmp_path: Path) -> None:
+    hosts = [" || ".join(f"Host(`h{n}.r{router}.test`)" for n in range(401)) for router in range(5)]
+    labels = {f"traefik.http.routers.r{router}.rule": rule for router, rule in enumerate(hosts)}
+    service = {"image": "a", "expose": [80], "labels": {"traefik.enable": "true", **labels}}
+
+    (error,) = parse(tmp_path, {"compose.yaml": json.dumps({"services": {"web": service}}).encode()}).errors
+
+    assert "more than 2,000 routes" in error.message
+
+
 def test_saved_output_is_utf8_in_an_ascii_locale(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_bytes((ENVIRONMENT + "      A: Müller\u202e\n").encode())
     environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
