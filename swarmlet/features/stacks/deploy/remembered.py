@@ -84,7 +84,7 @@ def _find_empty_namesakes(before: ClusterState, after: ClusterState, stack: Stac
 
 
 def _list_claimed_volumes(state: ClusterState, stack: StackName) -> set[str]:
-    names = set()
+    names: set[str] = set()
     for service in list_services(state, stack):
         for replica in list_replicas(state, service):
             names.update(claim.name for claim in claims_of(state, service, replica.slot, replica.node))
