@@ -18,25 +18,13 @@ from msgspec import Struct, field
 from swarmlet.model.ids import ServiceId, StackName, TaskId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import MountKind
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import ContainerId, ContainerRuntimeError, PeerLog, Runtime
 
 RUNS_MAX = 200
 """Each recorded run holds a network namespace open."""
 NOT_WATCHING = "its agent has restarted"
-
-
-class TrafficReport(Struct, frozen=True):
-    """What a node has recorded of a stack."""
-
-    gap: str = ""
-    """A clause that says why the record is incomplete. Empty if it is complete."""
-    has_had_session: bool = False
-    """Whether a user has had a session with a task, as by `exec`, `cp` or a port forward."""
-    peers: dict[ServiceId, list[str]] = field(default_factory=dict)
-    """The addresses with which the tasks of each service have exchanged data."""
-    own_addresses: list[str] = field(default_factory=list)
-    """The addresses that tasks of this stack have had on the node, and tasks of no other stack."""
 
 
 class _Watch(Struct):

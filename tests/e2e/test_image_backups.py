@@ -87,7 +87,8 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         listing = ["restic", "--no-cache", "-r", f"{repository}/cluster", "-p", str(password), "snapshots", "--json"]
         assert subprocess.run(listing, capture_output=True, check=True).stdout.count(b"holds=") == 1
 
-        voter.cli("rm", "shop", "--yes", "--force")
+        # The images of a removed stack stay for as long as its volumes do.
+        voter.cli("rm", "shop", "--volumes", "--yes", "--force")
         client.call(REMOVE_IMAGE, query=ImageQuery(name="shop/db:1"))
         eventually(
             "it is gone", lambda: client.call(PRUNE_IMAGES, body=ImagePruneRequest(older_than_s=0)).manifests, 60

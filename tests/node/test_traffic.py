@@ -7,9 +7,10 @@ import pytest
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import ContainerId, PeerLog, TrafficUnknown
-from swarmlet.node.traffic import NOT_WATCHING, TrafficReport, TrafficWatches
+from swarmlet.node.traffic import NOT_WATCHING, TrafficWatches
 
 SHOP = StackName("shop")
 APP = ServiceId("shop.app")

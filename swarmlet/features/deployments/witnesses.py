@@ -15,9 +15,10 @@ from swarmlet.features.volumes import database_scripts
 from swarmlet.model.deployments import Deployment, DeploymentStatus, WatchStep
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Task
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.runtime.interface import Runtime
-from swarmlet.node.traffic import TrafficReport, TrafficWatches
+from swarmlet.node.traffic import TrafficWatches
 
 ANSWER_TIMEOUT_S = 15.0
 FINDINGS_MAX = 20

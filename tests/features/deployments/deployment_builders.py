@@ -20,8 +20,8 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.observed import Phase, ServiceProblem
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, TaskTemplate
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.transaction import Transaction, Versioned
-from swarmlet.node.traffic import TrafficReport
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import (

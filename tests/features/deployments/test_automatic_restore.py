@@ -10,8 +10,9 @@ from swarmlet.model.observed import Health, Phase
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.volumes import VolumeOptions
-from swarmlet.node.traffic import NOT_WATCHING, TrafficReport
+from swarmlet.node.traffic import NOT_WATCHING
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from tests.features.deployments.deployment_builders import Releases, service

@@ -18,8 +18,9 @@ from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, PublishedPort, ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.volumes import OperationKind, OperationStep, SnapshotInfo, VolumeOptions
-from swarmlet.node.traffic import NOT_WATCHING, TrafficReport
+from swarmlet.node.traffic import NOT_WATCHING
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale, build_stack_removal
 from swarmlet.workloads.controllers.stacks.deployments import list_deployment_problems
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data

@@ -14,8 +14,8 @@ from swarmlet.model.deployments import Deployment, TrafficWatch, WatchStep
 from swarmlet.model.ids import NodeId, TaskId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.traffic import TrafficReport
 from swarmlet.model.transaction import Transaction, Versioned
-from swarmlet.node.traffic import TrafficReport
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 
