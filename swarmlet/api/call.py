@@ -26,6 +26,7 @@ from swarmlet.model.losses import Loss, check_losses
 from swarmlet.model.references import deduplicate_templates
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.warnings import WarningText
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -187,7 +188,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         self,
         transaction: Transaction,
         parsed: "ParsedStack | None" = None,
-        warnings: Iterable[str] = (),
+        warnings: Iterable[WarningText] = (),
         sent_paths: Iterable[SentPathView] = (),
         *,
         risks: Iterable[RiskView] = (),
@@ -222,7 +223,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         plan.other_stacks = [task for task in plan.other_stacks if self.principal.can_read(task.service)]
         return plan
 
-    def end_dry_run(self, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()) -> NoReturn:
+    def end_dry_run(self, summary: str, *, changes: bool = True, warnings: Iterable[WarningText] = ()) -> NoReturn:
         """End the dry run of a change that is not a transaction, or that schedules no tasks."""
         plan = PlanView(
             stack="",

@@ -15,6 +15,7 @@ from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.terminal import escape_output, print_exact
 from swarmlet.errors import escape_unprintable
 from swarmlet.model import quantities
+from swarmlet.model.warnings import WarningText, format_warning
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -101,10 +102,10 @@ def print_text(text: str) -> None:
     print("\n".join(escape_unprintable(line.expandtabs()) for line in text.split("\n")))
 
 
-def print_warnings(*warnings: str) -> None:
+def print_warnings(*warnings: WarningText) -> None:
     """Print each warning that is not empty to standard error."""
     for warning in filter(None, warnings):
-        print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+        print(escape_unprintable(format_warning(warning)), file=sys.stderr)
 
 
 def print_losses(losses: Iterable["Loss"]) -> None:

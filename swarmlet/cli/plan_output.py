@@ -2,7 +2,6 @@
 
 import posixpath
 import shlex
-import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -19,6 +18,7 @@ from swarmlet.cli.output import (
     is_idle_scheduled_job,
     print_if_machine_readable,
     print_losses,
+    print_warnings,
 )
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.bundles import PathKind
@@ -49,8 +49,7 @@ VOLUME_ACTIONS = {
 def print_plan(view: PlanView) -> PlanView:
     """Print a plan, and exit with 1 if the change would not converge."""
     if not print_if_machine_readable(view):
-        for warning in view.warnings:
-            print(escape_unprintable(f"warning: {warning}"), file=sys.stderr)
+        print_warnings(*view.warnings)
         print_losses(view.lost)
         _print_plan_table(view)
         for line in format_risks(view.risks):

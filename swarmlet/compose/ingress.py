@@ -26,6 +26,7 @@ from swarmlet.compose.yaml_nodes import Node
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpMiddleware, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import HealthCheck, HttpProbe, ServiceSpec, TcpProbe
+from swarmlet.model.warnings import WarningKind
 
 M = TypeVar("M", bound=HttpMiddleware)
 Services = Mapping[str, ParsedService]
@@ -180,11 +181,11 @@ class _RouteCollector:
                 continue
             if self._own_proxy:
                 message = f"labels for Caddy are left to {self._own_proxy}, which publishes the HTTP ports"
-                self._context.warn(caddy_labels[0].node, message)
+                self._context.warn(WarningKind.CADDY_LABELS_LEFT, caddy_labels[0].node, message)
             elif self._context.inputs.proxy is None:
                 # None means unknown: the CLI, unlike an agent, cannot tell whether another stack runs a proxy.
                 message = f"{_CADDY_LABELS_ERROR}. A deploy is refused unless your own proxy publishes port 80 or 443"
-                self._context.warn(caddy_labels[0].node, message)
+                self._context.warn(WarningKind.CADDY_LABELS_UNSUPPORTED, caddy_labels[0].node, message)
             else:
                 self._context.report_error(caddy_labels[0].node, _CADDY_LABELS_ERROR)
 
@@ -201,7 +202,11 @@ class _RouteCollector:
             for labels in labels_by_service.values():
                 only_opts_out = all((label.name, label.value) == ("traefik.enable", "false") for label in labels)
                 if not only_opts_out:
-                    warn(labels[0].node, f"labels for Traefik are left to {self._own_proxy}, {explanation}")
+                    warn(
+                        WarningKind.TRAEFIK_LABELS_LEFT,
+                        labels[0].node,
+                        f"labels for Traefik are left to {self._own_proxy}, {explanation}",
+                    )
             return
         if not labels_by_service:
             return
@@ -251,7 +256,7 @@ class _RouteCollector:
         route = HttpRoute(host=url_scope.host, path=url_scope.path, port=port, policy=labelled_route.policy)
         if owner := self._claim_route(route, name):
             message = f"services.{owner} already serves {labelled_route.url_scope}, write another host or path"
-            self._context.warn(labelled_route.node, message)
+            self._context.warn(WarningKind.LABELLED_ROUTE_TAKEN, labelled_route.node, message)
             return
         if labelled_route.readiness is not None:
             self._readiness.setdefault(name, labelled_route.readiness)
@@ -259,7 +264,9 @@ class _RouteCollector:
         if not is_port_known and labelled_route.policy.is_proxied:
             remedy = "if it listens on another port, write 'expose: [\"8080\"]'"
             self._context.warn(
-                labelled_route.node, f"no port is specified, so requests go to port {HTTP_PORT}: {remedy}"
+                WarningKind.LABELLED_ROUTE_PORT,
+                labelled_route.node,
+                f"no port is specified, so requests go to port {HTTP_PORT}: {remedy}",
             )
         with self._context.collect_errors():
             self._add_route(name, self._with_auth_services(route, labelled_route.node), is_port_known=is_port_known)

@@ -14,6 +14,7 @@ from swarmlet.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.compose.scalars import parse_ip_address, string
 from swarmlet.compose.yaml_nodes import Node
 from swarmlet.errors import quote_for_message
+from swarmlet.model.warnings import WarningKind
 
 _NO_EFFECT_REASON = "no effect, each node assigns task addresses from its own subnet"
 _EXAMPLE = "172.20.0.2"
@@ -28,11 +29,13 @@ def _subnet(node: Node, context: ParseContext) -> IPv4Network | None:
             node, f"{quote_for_message(subnet_text)} is not a valid subnet, write one like 172.20.0.0/24"
         ) from None
     if not isinstance(network, IPv4Network):
-        context.warn(node, "has no effect, tasks communicate over IPv4")
+        context.warn(WarningKind.IPV6_SUBNET, node, "has no effect, tasks communicate over IPv4")
         return None
     remedy = "a program that trusts callers by this subnet has to trust proxy.task_addresses (10.210.0.0/16)"
     context.warn(
-        node, f"services are reached at their static IPs in this subnet, but connect from other addresses: {remedy}"
+        WarningKind.STATIC_SUBNET,
+        node,
+        f"services are reached at their static IPs in this subnet, but connect from other addresses: {remedy}",
     )
     return network
 

@@ -35,6 +35,7 @@ from swarmlet.compose.scalars import expect_mapping, expect_sequence, string
 from swarmlet.compose.yaml_nodes import Mapping, MappingEntry, Node, Sequence, SourceLocation, is_null, walk_tree
 from swarmlet.errors import quote_for_message
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.warnings import WarningKind
 
 T = TypeVar("T")
 M = TypeVar("M", covariant=True)
@@ -183,11 +184,11 @@ class ComposeMapping:
         if node is not None:
             self.parse_context.report_error(node, message)
 
-    def warn(self, name: str, message: str) -> None:
+    def warn(self, kind: WarningKind, name: str, message: str) -> None:
         """Record a warning at the key's value, if the key is present."""
         node = self.node_for_key(name)
         if node is not None:
-            self.parse_context.warn(node, message)
+            self.parse_context.warn(kind, node, message)
 
     def missing_key_error(self, message: str) -> ComposeError:
         """Return the error to raise for a missing required key.
@@ -269,7 +270,7 @@ class ComposeMapping:
         if is_null(entry.value) and key.options.get("nullable"):
             return None
         if key.support is KeySupport.WARNED:
-            self.parse_context.warn(entry, key.why)
+            self.parse_context.warn(WarningKind.IGNORED_KEY, entry, key.why)
             _check_nested_keys(entry.value, key.parts, self.parse_context)
             reject_nested_extension(entry.value, self.parse_context)
         if key.support is KeySupport.REFUSED:

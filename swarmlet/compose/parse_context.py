@@ -19,6 +19,7 @@ from swarmlet.errors import SwarmletError, escape_unprintable, quote_for_message
 from swarmlet.model.bundles import Bundle, BundleRequest, PathKind
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.volumes import VolumeOptions
+from swarmlet.model.warnings import WarningKind, WarningText
 
 T = TypeVar("T")
 ERRORS_MAX = 100
@@ -92,12 +93,17 @@ class ComposeError(SwarmletError):
 class ComposeWarning:
     """A warning about a Compose value that is accepted but may not do what the author expects."""
 
+    kind: WarningKind
     place: SourceLocation
     key_path: str
     message: str
 
     def __str__(self) -> str:
-        return _format_message(self.place, self.key_path, self.message)
+        return self.describe()
+
+    def describe(self) -> WarningText:
+        """Return the message with its place."""
+        return self.kind.describe(_format_message(self.place, self.key_path, self.message))
 
 
 def compose_error_at(node: Node | MappingEntry, message: str, missing: MissingInput | None = None) -> ComposeError:
@@ -143,9 +149,9 @@ class ParseDiagnostics:
         # A dict keeps the order and removes duplicates, so an anchor that is aliased twice warns once.
         self._warnings: dict[tuple[SourceLocation, str], ComposeWarning] = {}
 
-    def warn(self, place: SourceLocation, key_path: str, message: str) -> None:
+    def warn(self, kind: WarningKind, place: SourceLocation, key_path: str, message: str) -> None:
         """Record a warning, unless the same message is already recorded for that location."""
-        self._warnings.setdefault((place, message), ComposeWarning(place, key_path, message))
+        self._warnings.setdefault((place, message), ComposeWarning(kind, place, key_path, message))
 
     def note_absent_variable(self, variable: AbsentVariable, key_path: str = "") -> None:
         """Record a reference to a variable without a value, and warn if the reference does not expect that."""
@@ -214,7 +220,8 @@ def _unset_variables_warning(names: Mapping[str, tuple[SourceLocation, str]]) ->
             shown_names += " …"
         problem = f"{len(names)} variables are not set ({shown_names})"
         remedy = "set them, or write ${NAME:-default}"
-    return ComposeWarning(place, path, f"{problem} and treated as empty, which a first deploy refuses: {remedy}")
+    message = f"{problem} and treated as empty, which a first deploy refuses: {remedy}"
+    return ComposeWarning(WarningKind.UNSET_VARIABLE, place, path, message)
 
 
 VOLUME_NAME_PATTERN = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"
@@ -418,9 +425,9 @@ class ParseContext:
     relative_paths: dict[str, RelativePath] = field(default_factory=dict)
     """Each mounted relative path, by the name of the config that stores its content. Filled during parsing."""
 
-    def warn(self, node: Node | MappingEntry, message: str) -> None:
+    def warn(self, kind: WarningKind, node: Node | MappingEntry, message: str) -> None:
         """Record a warning at a YAML node."""
-        self.diagnostics.warn(node.place, node.path, message)
+        self.diagnostics.warn(kind, node.place, node.path, message)
 
     def report_error(self, node: Node | MappingEntry, message: str) -> None:
         """Record an error at a YAML node and continue. Raises `ComposeError` after too many errors."""

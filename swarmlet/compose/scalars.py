@@ -20,6 +20,7 @@ from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.model.exclusive import LEASE_MIN_S, LEASE_S
 from swarmlet.model.ids import is_ip_address
 from swarmlet.model.quantities import parse_duration_s, parse_size_bytes
+from swarmlet.model.warnings import WarningKind
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -173,7 +174,11 @@ def boolean(node: Node, context: ParseContext) -> bool:
     if lower not in _LEGACY_BOOLEANS:
         raise compose_error_at(node, f"cannot be {quote_for_message(spelling)}, write true or false")
     value = _LEGACY_BOOLEANS[lower]
-    context.warn(node, f"{quote_for_message(spelling)} is not a boolean since YAML 1.2, write {str(value).lower()}")
+    context.warn(
+        WarningKind.OLD_BOOLEAN,
+        node,
+        f"{quote_for_message(spelling)} is not a boolean since YAML 1.2, write {str(value).lower()}",
+    )
     return value
 
 

@@ -11,6 +11,7 @@ from swarmlet.compose.files.merging import holds_assignments
 from swarmlet.compose.parse_context import ParseContext
 from swarmlet.compose.top_level import child_key_pattern, is_declared
 from swarmlet.compose.yaml_nodes import BOOLEANS, NUMBER, Mapping, Node, Scalar
+from swarmlet.model.warnings import WarningKind
 
 _PREFIXED_INTEGER = re.compile(r"[-+]?0(x[0-9a-f]+|o[-+]?[0-7]+|b[-+]?[01]+)", re.IGNORECASE)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{1,2}-[0-9]{1,2}([Tt ] *[0-9]{1,2}:[0-9]{1,2}:[0-9]{1,2}[0-9.,:Z+-]*)?")
@@ -33,10 +34,14 @@ def warn_about_converted_scalars(
             warn_about_converted_scalars(item, context, f"{pattern}[]")
     elif node.plain and is_variable_or_label and _is_respelled(node.text):
         problem = "is used as written, but Docker Compose would rewrite it as a number, boolean or date (1.10 as 1.1)"
-        context.warn(node, f"{problem}: write it in quotes")
+        context.warn(WarningKind.UNQUOTED_VALUE, node, f"{problem}: write it in quotes")
     elif node.plain and _OCTAL.fullmatch(node.text) and not pattern.endswith(".mode") and "x-" not in pattern:
         # File modes are octal in both programs, and Compose does not interpret extension keys.
-        context.warn(node, "is read as decimal, but Docker Compose would read it as octal: remove the leading zero")
+        context.warn(
+            WarningKind.LEADING_ZERO,
+            node,
+            "is read as decimal, but Docker Compose would read it as octal: remove the leading zero",
+        )
 
 
 def _is_respelled(text: str) -> bool:

@@ -60,6 +60,7 @@ from swarmlet.model.rehearsals import RehearsalOverrides
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, default_network_name
 from swarmlet.model.spec_size import SERVICE_BYTES_MAX, STACK_BYTES_MAX, measure_spec
+from swarmlet.model.warnings import WarningKind
 from swarmlet.model.written_values import select_compose_files
 
 _NAME_REMEDY = "write up to 63 lower-case letters, digits, - and _ (a letter or digit first and last)"
@@ -247,7 +248,9 @@ def _parse_stack_services(
     if top_level.name and top_level.name != context.stack:
         mismatch = f"deployed as {quote_for_message(context.stack)}, not as {quote_for_message(top_level.name)}"
         context.warn(
-            top_level.node_for_key("name") or root, f"the stack is {mismatch}: the name in the command takes precedence"
+            WarningKind.STACK_NAME,
+            top_level.node_for_key("name") or root,
+            f"the stack is {mismatch}: the name in the command takes precedence",
         )
 
     if top_level.services is None:

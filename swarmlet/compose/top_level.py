@@ -73,6 +73,7 @@ from swarmlet.model.secrets import EXTERNAL_NAME_PATTERN, OWNER_SEPARATOR, VALUE
 from swarmlet.model.spec import default_network_name
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
 from swarmlet.model.volumes import VOLUME_COPIES_MAX, VolumeClass, VolumeOptions
+from swarmlet.model.warnings import WarningKind
 
 FILE_BYTES_MAX = VALUE_BYTES_MAX
 _DEFAULT_VOLUME_OPTIONS = VolumeOptions()
@@ -184,14 +185,22 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
         is_on_btrfs = self.btrfs or self.replicas > 1 or self.size_bytes
         if not is_on_btrfs:
             for name in ("snapshot_interval", "keep_snapshots"):
-                self.warn(name, "has no effect on a plain directory, write 'btrfs: true'")
+                self.warn(WarningKind.BTRFS_SETTING, name, "has no effect on a plain directory, write 'btrfs: true'")
         if self.replicas == 1:
             for name in ("sync_interval", "max_lag"):
-                self.warn(name, "has no effect on a volume with one copy, write 'replicas: 2'")
+                self.warn(
+                    WarningKind.REPLICATION_SETTING,
+                    name,
+                    "has no effect on a volume with one copy, write 'replicas: 2'",
+                )
         # A failover first waits for the old writer's lease to expire, and that wait counts towards `max_lag`.
         elif self.max_lag_s <= (needed_s := self.sync_interval_s + self.lease_s * LEADER_WAIT_FACTOR):
             cause = f"'max_lag' does not exceed 'sync_interval' plus the wait for the 'lease' ({needed_s:.0f}s)"
-            self.parse_context.warn(self.node, f"{cause}, so a failover will wait for 'swarmlet volume promote'")
+            self.parse_context.warn(
+                WarningKind.MANUAL_FAILOVER,
+                self.node,
+                f"{cause}, so a failover will wait for 'swarmlet volume promote'",
+            )
 
 
 def _check_volume_name(node: Node, name: str) -> str:
@@ -372,7 +381,7 @@ def _report_missing_content(node: Node, message: str, missing: MissingInput, con
     """Raise `ComposeError` during a deploy, but only warn during a validation."""
     if context.deploying:
         raise compose_error_at(node, message, missing)
-    context.warn(node, message)
+    context.warn(WarningKind.MISSING_CONTENT, node, message)
 
 
 class ConfigOrSecretFields(ExternalResourceFields):
@@ -410,7 +419,9 @@ class ConfigOrSecretFields(ExternalResourceFields):
                 )
             return DeclaredFile(name)
         if (node := self.node_for_key("name")) is not None:
-            self.parse_context.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
+            self.parse_context.warn(
+                WarningKind.SECRET_NAME, node, f"has no effect without 'external', the {self.kind} belongs to its stack"
+            )
         content = self.read_content()
         # The client sends the content of a file or variable separately, and may encrypt it. Inline content is part of
         # the Compose file.

@@ -33,6 +33,7 @@ from swarmlet.model.spec import (
     TaskTemplate,
     default_network_name,
 )
+from swarmlet.model.warnings import WarningKind
 
 Services = Mapping[str, ParsedService]
 ARGUMENT_BYTES_MAX = 128 * 1024 - 1
@@ -114,13 +115,21 @@ def _warn_about_differences_from_docker(fields: ServiceFields, template: TaskTem
     has_non_root_user = template.user.partition(":")[0] not in ("", "0", "root")
     # NET_BIND_SERVICE makes no difference: Docker lets every user bind low ports in a container's own network anyway.
     if has_non_root_user and set(template.cap_add) - {"NET_BIND_SERVICE"}:
-        fields.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
+        fields.warn(
+            WarningKind.CAPABILITIES_OF_USER,
+            "cap_add",
+            "Podman gives these to the service's 'user' too, and Docker only to root",
+        )
     if options.domainname and "." not in options.hostname:
-        fields.warn("domainname", "is not part of 'hostname -f' under Podman: write the full name in 'hostname'")
+        fields.warn(
+            WarningKind.DOMAIN_NAME,
+            "domainname",
+            "is not part of 'hostname -f' under Podman: write the full name in 'hostname'",
+        )
     has_chosen_name = options.hostname or Namespace.UTS in options.host_namespaces
     if options.network is NetworkMode.HOST and template.writes_data and not has_chosen_name:
         message = "the task keeps its own host name, as its data may move: write 'uts: host' to use the node's"
-        fields.warn("network_mode", message)
+        fields.warn(WarningKind.HOST_NETWORK_NAME, "network_mode", message)
 
 
 def _check_auto_userns(fields: ServiceFields, template: TaskTemplate) -> None:
@@ -263,7 +272,7 @@ def _check_job(service: ParsedService) -> None:
         fields.report_error("scale" if fields.has_key("scale") else "deploy", message)
     if node is not None and restart is not None and restart.condition is RestartCondition.ALWAYS:
         message = "has no effect on a job, which completes when it succeeds: write on-failure, or remove this"
-        fields.parse_context.warn(node, message)
+        fields.parse_context.warn(WarningKind.JOB_RESTART, node, message)
 
 
 def resolve_dependencies(
@@ -323,7 +332,7 @@ def resolve_allowed_callers(services: Services, names: Collection[str], context:
                     f"{quote_for_message(caller.service)} is a service of the stack {stack}; "
                     f"for this stack's write '{stack}'"
                 )
-                service.fields.extension.warn("allow_from", message)
+                service.fields.extension.warn(WarningKind.REVERSED_CALLER, "allow_from", message)
             callers.append(caller)
         if callers:
             spec = service.spec.model_copy(update={"allow_from": tuple(callers)})
@@ -338,7 +347,7 @@ def _check_condition(dependency: DependsOnFields, service: ParsedService, contex
     if dependency.condition is DependencyCondition.HEALTHY and template.health_check is None:
         caveat = "unless its image has a health check, " if template.image_health_check.enabled else ""
         message = f"{caveat}{name} is healthy as soon as it runs: write a health check there"
-        context.warn(dependency.node, message)
+        context.warn(WarningKind.DEPENDENCY_WITHOUT_CHECK, dependency.node, message)
     always_restarts = template.restart.condition is RestartCondition.ALWAYS
     if dependency.condition is DependencyCondition.COMPLETED and always_restarts:
         message = (
@@ -447,7 +456,7 @@ def check_host_names(services: Services, context: ParseContext) -> None:
             # A replica that stores data gets the host name SERVICE-NUMBER, unless its service sets `hostname`.
             if 0 < int(slot) <= spec.replicas and not spec.template.options.hostname:
                 message = f"this is also the host name of a replica of '{owner}' if that has data: set 'hostname' there"
-                context.warn(service.fields.node, message)
+                context.warn(WarningKind.REPLICA_NAME, service.fields.node, message)
 
 
 def check_pods(services: Services, specs: Iterable[ServiceSpec], context: ParseContext) -> None:

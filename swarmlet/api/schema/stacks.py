@@ -13,6 +13,7 @@ from swarmlet.model.images import Digest
 from swarmlet.model.repositories import RepositoryPlace
 from swarmlet.model.service.container import FileOwnership
 from swarmlet.model.volumes import Delivery
+from swarmlet.model.warnings import WarningText
 
 RiskId = Annotated[str, Field(max_length=400)]
 
@@ -212,7 +213,7 @@ class DeployReply(ApiModel):
     """Ids of the services that it adds, changes or removes; empty when nothing differs."""
     removed: list[str] = Field(default_factory=list)
     """Those of `changed` that it removes."""
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
     revisions: dict[str, str] = Field(default_factory=dict)
     """The target revision of each service, by service id."""
     imported: list[str] = Field(default_factory=list)
@@ -344,6 +345,6 @@ class PlanView(LossReport):
     relative_mounts: list[RelativeMountView] = Field(default_factory=list)
     sent_paths: list[SentPathView] = Field(default_factory=list)
     volumes: list[VolumePlanView] = Field(default_factory=list)
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
     risks: list[RiskView] = Field(default_factory=list)
     """For a deploy, the risks that would hold it until they are approved."""

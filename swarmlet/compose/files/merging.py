@@ -29,6 +29,7 @@ from swarmlet.compose.yaml_nodes import (
     trees_equal,
     walk_tree,
 )
+from swarmlet.model.warnings import WarningKind
 
 _EXTENSION_SEGMENT = ".x-swarmlet."
 
@@ -85,7 +86,11 @@ def remove_tagged_keys(base: Node, later: Node, pattern: str, context: ParseCont
             continue
         del base_entries[entry.key]
         if is_list_for_compose and entry.value.tag is MergeTag.RESET:
-            context.warn(entry, "is removed, but Docker Compose would keep it: write !override before all the names")
+            context.warn(
+                WarningKind.RESET_IN_LIST,
+                entry,
+                "is removed, but Docker Compose would keep it: write !override before all the names",
+            )
     return replace(mapping, entries=tuple(base_entries.values()), is_list_in_compose=is_list_for_compose)
 
 
@@ -102,7 +107,11 @@ def remove_repeated_items(node: Node, context: ParseContext, pattern: str = "") 
     for item in filter(identify, node.items):  # an item without an identity cannot repeat another
         earlier_item = items_by_identity.get(identify(item), item)
         if not trees_equal(earlier_item, item):
-            context.warn(item, f"overrides the item in line {earlier_item.place.line}, remove one of the two")
+            context.warn(
+                WarningKind.REPEATED_ITEM,
+                item,
+                f"overrides the item in line {earlier_item.place.line}, remove one of the two",
+            )
         items_by_identity[identify(item)] = item
     return _deduplicate(node, identify)
 

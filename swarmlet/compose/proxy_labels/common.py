@@ -22,6 +22,7 @@ from swarmlet.compose.yaml_nodes import Node
 from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.model.service.ingress import ForwardAuth, HttpPolicy
 from swarmlet.model.spec import HealthCheck
+from swarmlet.model.warnings import WarningKind
 
 USE_INGRESS_HINT = "write 'x-swarmlet: ingress' to define the routes"
 SYSTEM_CAS_NOTE = (
@@ -32,7 +33,7 @@ SOME_HOSTS = "~"
 """Marks a host pattern that no route can express: `~.example.org` stands for some hosts with that suffix."""
 PolicyChanges = Mapping[str, Any]
 """Values for fields of `HttpPolicy`, by field name."""
-Warn = Callable[[Node, str], None]
+Warn = Callable[[WarningKind, Node, str], None]
 _PLAIN_PATH = re.compile(r"(?:/(?![/]|\.\.?(?:/|$))|[A-Za-z0-9._~!$&'()+,=:@-])*")
 """Matches the start of a path that normalization leaves unchanged.
 

@@ -25,6 +25,7 @@ from swarmlet.compose.proxy_labels.common import (
 )
 from swarmlet.errors import quote_for_message
 from swarmlet.model.service.ingress import HttpPolicy, PathRewrite, PlainHttpMode
+from swarmlet.model.warnings import WarningKind
 
 _RESTRICTIONS = (
     "allow_from", "body_bytes_max", "forward_auth", "is_passthrough", "middlewares", "rate", "redirect",
@@ -210,12 +211,14 @@ def _warn_about_routes(routes: Sequence[LabelledRoute], resolved: Sequence[Label
             denied[route.service, route.source, route.problem].append(route)
         else:
             for note in route.notes:
-                warn(route.node, f"{route.source} {note}")
+                warn(WarningKind.TRAEFIK_OPTION, route.node, f"{route.source} {note}")
 
     for first, *others in denied.values():
         scopes_text = f"{first.url_scope} and {len(others)} more" if others else first.url_scope
         cause = f"because of {first.source}: {first.problem}"
-        warn(first.node, f"requests for {scopes_text} are denied {cause}; {USE_INGRESS_HINT}")
+        warn(
+            WarningKind.DENIED_ROUTER, first.node, f"requests for {scopes_text} are denied {cause}; {USE_INGRESS_HINT}"
+        )
 
     # A router that has won no host and path has no effect. Warn if that is because it was not fully understood, or
     # because another service has won.
@@ -230,4 +233,4 @@ def _warn_about_routes(routes: Sequence[LabelledRoute], resolved: Sequence[Label
             reason = f"services.{owner} already serves {route.url_scope}, write another host or path"
         if reason:
             reported_routers.add((route.service, route.source))
-            warn(route.node, f"{route.source} has no effect: {reason}")
+            warn(WarningKind.SHADOWED_ROUTER, route.node, f"{route.source} has no effect: {reason}")

@@ -48,6 +48,7 @@ from swarmlet.compose.yaml_nodes import Node, Scalar
 from swarmlet.errors import quote_for_message
 from swarmlet.model.service.ingress import BackendTls
 from swarmlet.model.spec import HealthCheck, HttpProbe
+from swarmlet.model.warnings import WarningKind
 
 CHAIN_MAX = 50
 """Maximum number of middlewares per router, including the members of chains."""
@@ -176,7 +177,11 @@ class TraefikTranslator:
         rule = router.options["rule"].value if "rule" in router.options else ""
         matches = parse_traefik_rule(rule) if rule else [RuleMatch(HostAndPath(f"{SOME_HOSTS}*"), "it has no rule")]
         if not matches:
-            warn(base_route.node, f"{base_route.source} has no effect: no request matches its rule")
+            warn(
+                WarningKind.UNMATCHABLE_ROUTER,
+                base_route.node,
+                f"{base_route.source} has no effect: no request matches its rule",
+            )
 
         # Traefik ranks a router without a priority by the length of its rule. A router with an invalid priority gets
         # the highest rank and is marked with a problem below, so that its requests are denied.
@@ -294,7 +299,11 @@ class TraefikTranslator:
             match for match in matches if match.url_scope.host[:1].isalnum() and match.url_scope.host not in http_hosts
         ]
         if not matches:
-            warn(route.node, f"{route.source} is for TCP and has no effect, publish the port by 'ports'")
+            warn(
+                WarningKind.TCP_ROUTER,
+                route.node,
+                f"{route.source} is for TCP and has no effect, publish the port by 'ports'",
+            )
         for entry_point in entry_points:
             try:
                 reject_unknown_options(router.name, router.options, r"rule|entrypoints|service|tls|tls\.passthrough")
@@ -380,9 +389,15 @@ def _warn_about_unused_labels(labels: Sequence[Label], warn: Warn, *, has_router
     for label in labels:
         name = label.name.lower()
         if name.startswith("traefik.udp."):
-            warn(label.node, "Traefik's UDP routers have no effect, publish the port by 'ports'")
+            warn(
+                WarningKind.UDP_ROUTER, label.node, "Traefik's UDP routers have no effect, publish the port by 'ports'"
+            )
         elif not has_routers and name in ("traefik.enable", "traefik.frontend.rule"):
-            warn(label.node, f"no route is created: its labels have no Traefik 2 or 3 rule; {USE_INGRESS_HINT}")
+            warn(
+                WarningKind.ROUTER_WITHOUT_RULE,
+                label.node,
+                f"no route is created: its labels have no Traefik 2 or 3 rule; {USE_INGRESS_HINT}",
+            )
 
 
 def _find_backend(router: _Router) -> Labels:

@@ -31,6 +31,7 @@ from swarmlet.model.spec import (
     RestartCondition,
     RestartPolicy,
 )
+from swarmlet.model.warnings import WarningKind
 
 ATTEMPTS_MAX = 1_000_000
 ALL_PROFILES = "*"
@@ -94,7 +95,11 @@ def _read_restart_condition(node: Node, context: ParseContext) -> RestartConditi
     value = read.scalar_as_text(node)
     equivalent = _RESTART_TO_CONDITION.get(value)
     if equivalent is not None:
-        context.warn(node, f"{quote_for_message(value)} is a value for 'restart', treated as {equivalent}")
+        context.warn(
+            WarningKind.RESTART_CONDITION,
+            node,
+            f"{quote_for_message(value)} is a value for 'restart', treated as {equivalent}",
+        )
     return _CONDITIONS[equivalent or read.one_of(*_CONDITIONS)(node)]
 
 

@@ -53,6 +53,7 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
 from swarmlet.model.volumes import VolumeOptions
+from swarmlet.model.warnings import WarningKind
 
 HOME_VARIABLE = "HOME"
 PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
@@ -155,7 +156,9 @@ def _parse_short_options(node: Node, options_text: str, context: ParseContext) -
         elif option == "nocopy":
             no_copy = True
         elif option in _IGNORED_OPTION_REASONS:
-            context.warn(node, f"the option {option} has no effect, {_IGNORED_OPTION_REASONS[option]}")
+            context.warn(
+                WarningKind.MOUNT_OPTION, node, f"the option {option} has no effect, {_IGNORED_OPTION_REASONS[option]}"
+            )
         else:
             raise compose_error_at(
                 node, f"the option {quote_for_message(option)} is not supported by swarmlet (yet), write ro or rw"
@@ -189,7 +192,7 @@ def resolve_host_path(node: Node, source: str, context: ParseContext) -> str:
         )
         raise compose_error_at(node, message)
     message = f"is relative and resolved against {base} on the node that runs the task, copy the files there"
-    context.warn(node, message)
+    context.warn(WarningKind.HOST_RELATIVE_PATH, node, message)
     path_below_base = source.removeprefix("~").lstrip("/") if is_in_home else source
     return normpath(join(base, path_below_base))
 
@@ -332,12 +335,16 @@ def _read_tmpfs(node: Node, context: ParseContext) -> ParsedMount:
         elif option in _TMPFS_FLAGS or re.fullmatch(r"[ug]id=[0-9]{1,9}", option):
             options.append(option)
         elif name in _TMPFS_WITHOUT_EFFECT:
-            context.warn(node, f"the option {name} has no effect, engines mount without it")
+            context.warn(WarningKind.TMPFS_OPTION, node, f"the option {name} has no effect, engines mount without it")
         else:
             remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
             raise compose_error_at(node, f"{quote_for_message(option)} is not a valid tmpfs option, {remedy}")
     if any(option.startswith(("uid=", "gid=")) for option in options):
-        context.warn(node, "Podman cannot set the owner: root owns it, and the service gets the owner's permissions")
+        context.warn(
+            WarningKind.TMPFS_OWNER,
+            node,
+            "Podman cannot set the owner: root owns it, and the service gets the owner's permissions",
+        )
     return _build_mount(
         node, MountKind.TMPFS, DeclaredVolume(""), target=_check_target(node, target), options=tuple(options), **fields
     )
@@ -442,14 +449,14 @@ class MountFields(ComposeMapping):
         mounts: dict[str, ParsedMount] = {}
         for item in (*self.volumes, *self.tmpfs):
             if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
-                self.parse_context.warn(item.node, _ENGINE_SOCKET_WARNING)
+                self.parse_context.warn(WarningKind.ENGINE_SOCKET, item.node, _ENGINE_SOCKET_WARNING)
             earlier = mounts.get(item.mount.target)
             if earlier is not None and item.mount.kind is MountKind.TMPFS and earlier.mount.kind is not MountKind.TMPFS:
                 problem = f"would hide the mount in line {earlier.node.place.line}, so that its data is kept in memory"
                 self.parse_context.report_error(item.node, f"{problem}: remove one of the two")
             elif earlier is not None and earlier.mount != item.mount:
                 message = f"overrides the mount in line {earlier.node.place.line}, remove one of the two"
-                self.parse_context.warn(item.node, message)
+                self.parse_context.warn(WarningKind.REPEATED_MOUNT, item.node, message)
             mounts[item.mount.target] = item
         return mounts
 

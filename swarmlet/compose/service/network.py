@@ -55,6 +55,7 @@ from swarmlet.errors import quote_for_message
 from swarmlet.model.placeholders import VARIABLES, expand_placeholders
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
 from swarmlet.model.spec import WILDCARD_ADDRESSES, ExposedPort, PublishedPort
+from swarmlet.model.warnings import WarningKind
 
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """Host names per RFC 1123 and RFC 1035, plus `_`, which container engines allow."""
@@ -173,7 +174,11 @@ def _port_identity(node: Node) -> str:
 def _expand_port_range(port_range: ParsedPortRange, context: ParseContext) -> list[PublishedPort]:
     """Convert one item of `ports` to a published port for each container port."""
     if port_range.protocol == "sctp":
-        context.warn(port_range.node, "sctp is not supported by swarmlet's proxies (yet): this port is ignored")
+        context.warn(
+            WarningKind.SCTP_PORT,
+            port_range.node,
+            "sctp is not supported by swarmlet's proxies (yet): this port is ignored",
+        )
         return []
     targets = port_range.targets
     build_port = partial(
@@ -461,7 +466,7 @@ class NetworkingFields(ComposeMapping):
         node = self.node_for_key("ports")
         if on_host and node is not None and self.ports:
             message = "nothing is published with 'network_mode: host': the program binds the node's ports directly"
-            self.parse_context.warn(node, message)
+            self.parse_context.warn(WarningKind.HOST_NETWORK_PORTS, node, message)
         parsed_ports: list[ParsedPort] = []
         for item in self.ports:
             with self.parse_context.collect_errors():

@@ -53,6 +53,7 @@ from swarmlet.compose.tree.interpolation import chain_variables
 from swarmlet.compose.yaml_nodes import Mapping, Node, Sequence
 from swarmlet.errors import quote_for_message
 from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.warnings import WarningKind
 
 RESERVED_LABEL_PREFIX = "io.swarmlet."
 IMAGE_NAME_LENGTH_MAX = 255
@@ -208,7 +209,11 @@ def _read_label_files(node: Node, context: ParseContext) -> dict[str, str]:
     for file in list_or_single_reader(_read_label_file_item)(node, context):
         labels |= _load_env_files((file,), chain_variables(labels, used_client_variables), context)
     if used_client_variables:  # holds only the variables that were looked up and found
-        context.warn(node, "uses variables that Docker Compose would treat as unset here: write these in 'labels'")
+        context.warn(
+            WarningKind.LABEL_FILE_VARIABLES,
+            node,
+            "uses variables that Docker Compose would treat as unset here: write these in 'labels'",
+        )
     if any(name.startswith(RESERVED_LABEL_PREFIX) for name in labels):
         raise compose_error_at(
             node, f"labels of {RESERVED_LABEL_PREFIX}* are reserved for swarmlet, write other names there"
@@ -262,7 +267,7 @@ def _read_command(node: Node, context: ParseContext) -> tuple[str, ...] | None:
     command_line = parse_possibly_empty_string(node)
     if _splits_differently_in_compose(command_line):
         problem = "no shell runs this, and Docker Compose would split it differently (at ; & | < > ` $( or a backslash)"
-        context.warn(node, f"{problem}: write a list, such as [sh, -c, SCRIPT]")
+        context.warn(WarningKind.COMMAND_SPLITTING, node, f"{problem}: write a list, such as [sh, -c, SCRIPT]")
     try:
         return tuple(shlex.split(_QUOTED.sub(_unescape_double_quoted, command_line)))
     except ValueError as error:
@@ -347,9 +352,17 @@ class ImageAndCommandFields(ComposeMapping):
         """Return the interval of a periodic pull policy, and warn if `refresh` and its interval are not paired."""
         if self.pull_policy == "refresh":
             if not self.has_key("pull_refresh_after"):
-                self.warn("pull_policy", "has no effect without an interval, write 'pull_refresh_after: 12h'")
+                self.warn(
+                    WarningKind.PULL_POLICY_WITHOUT_INTERVAL,
+                    "pull_policy",
+                    "has no effect without an interval, write 'pull_refresh_after: 12h'",
+                )
             return self.pull_refresh_after
-        self.warn("pull_refresh_after", "has no effect without 'pull_policy: refresh'")
+        self.warn(
+            WarningKind.PULL_INTERVAL_WITHOUT_POLICY,
+            "pull_refresh_after",
+            "has no effect without 'pull_policy: refresh'",
+        )
         if self.pull_policy.startswith("every_"):
             return _parse_pull_interval_s(self.pull_policy.removeprefix("every_"))
         return None

@@ -29,6 +29,7 @@ from swarmlet.model.quantities import format_size
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import FILE_NAME_PATTERN, Mount, MountKind
 from swarmlet.model.volume_claims import path_label
+from swarmlet.model.warnings import WarningKind
 
 RELATIVE_PATHS_MAX = 200
 INIT_SCRIPTS_PATTERN = re.compile(r"/docker-entrypoint[^/]*\.d(/|$)")
@@ -142,7 +143,11 @@ class RelativePaths:
         has_files = self._file_types[parsed.mount.source] is PathKind.DIRECTORY
         if is_unmarked and has_files and CONFIG_TARGET_PATTERN.match(parsed.mount.target):
             problem = "is writable, so it becomes a volume, which keeps its services on one node"
-            self._context.warn(parsed.node, f"{problem}: write ':ro' if they only read it, or else ':rw'")
+            self._context.warn(
+                WarningKind.WRITABLE_CONFIGURATION,
+                parsed.node,
+                f"{problem}: write ':ro' if they only read it, or else ':rw'",
+            )
 
     def _mount_volume(self, service: str, parsed: ParsedMount, path: str, target: str) -> ParsedMount:
         """Return a mount of the named volume that replaces a data directory. The directory's files seed the volume."""
@@ -156,7 +161,11 @@ class RelativePaths:
         # Warn only when validating. A deploy checks this itself, since it knows whether the volume already exists.
         if relative_path.bundle.problem and not context.deploying:
             remedy = f"first run '{relative_path.format_import_command(context.stack)}', unless that volume exists"
-            context.warn(parsed.node, f"{path} {relative_path.bundle.problem}, so a deploy cannot send it: {remedy}")
+            context.warn(
+                WarningKind.UNSENDABLE_PATH,
+                parsed.node,
+                f"{path} {relative_path.bundle.problem}, so a deploy cannot send it: {remedy}",
+            )
         volume = relative_path.volume
         context.relative_mounts.append(RelativeMount(service, path, target, volume))
         mount = Mount(
@@ -175,12 +184,16 @@ class RelativePaths:
         is_missing = kind is PathKind.MISSING and not self._list_data_directories_below(path)
         is_named_like_file = any(map(FILE_NAME_PATTERN.search, (path, target)))
         if is_missing and parsed.mount.create_source and not is_named_like_file:
-            context.warn(parsed.node, f"{path} is missing, so an empty directory is mounted: create it")
+            context.warn(
+                WarningKind.EMPTY_DIRECTORY,
+                parsed.node,
+                f"{path} is missing, so an empty directory is mounted: create it",
+            )
         elif kind is None or is_missing:
             message = f"{path} is missing, create it before you deploy"
             if context.deploying:
                 raise compose_error_at(parsed.node, message, MissingInput(InputKind.MOUNTED_PATH, path))
-            context.warn(parsed.node, message)
+            context.warn(WarningKind.MISSING_PATH, parsed.node, message)
             return None
         bundle = self._register_path(
             BundleRequest(path, is_seed=False, excluded=self._list_data_directories_below(path)), service, parsed
@@ -190,9 +203,17 @@ class RelativePaths:
             raise compose_error_at(parsed.node, f"{path} {bundle.problem}, so a deploy cannot send it: {remedy}")
         if not parsed.mount.read_only:
             remedy = "mount its directory" if kind is PathKind.FILE else "write ':rw' to make it a volume"
-            context.warn(parsed.node, f"is sent as read-only configuration: write ':ro', or if it is written, {remedy}")
+            context.warn(
+                WarningKind.READ_ONLY_FILE,
+                parsed.node,
+                f"is sent as read-only configuration: write ':ro', or if it is written, {remedy}",
+            )
         elif any(_is_below(path, outer) for outer in self._data_directories):
-            context.warn(parsed.node, "is sent as configuration, so it does not follow changes in the volume around it")
+            context.warn(
+                WarningKind.FILE_IN_VOLUME,
+                parsed.node,
+                "is sent as configuration, so it does not follow changes in the volume around it",
+            )
         context.relative_mounts.append(RelativeMount(service, path, target))
         name = self._config_name(path)
         is_directory = kind is not PathKind.FILE

@@ -52,6 +52,7 @@ from swarmlet.compose.yaml_nodes import (
 from swarmlet.errors import quote_for_message
 from swarmlet.model.service.container import DEVICE_ID_PATTERN, UNLIMITED, Logging, Ulimit
 from swarmlet.model.spec import ALL_DEVICES, Resources, sum_resources
+from swarmlet.model.warnings import WarningKind
 
 GPU = "gpu"
 ALL = "all"
@@ -283,14 +284,16 @@ def _read_log_size(node: Node, context: ParseContext) -> int:
     reject_nested_extension(node, context)
     for entry in expect_mapping(node).entries:
         if entry.key != "max-size":
-            context.warn(entry, "has no effect, only max-size does: one log file is kept per task")
+            context.warn(
+                WarningKind.LOG_OPTION, entry, "has no effect, only max-size does: one log file is kept per task"
+            )
             continue
         limit = byte_size(entry.value)
         if limit < 1:
             raise compose_error_at(entry.value, "must be more than 0, write a size like 1m")
         if limit > LOG_BYTES_MAX:
             message = f"no more than {LOG_BYTES_MAX >> 20}m of a task's output are kept, write that or less"
-            context.warn(entry.value, message)
+            context.warn(WarningKind.LOG_SIZE, entry.value, message)
             limit = LOG_BYTES_MAX
     return limit
 
@@ -313,7 +316,7 @@ class LoggingFields(ConvertibleMapping[Logging]):
                 f"{quote_for_message(self.driver)} is not used: "
                 "output is kept on its node and read with `swarmlet logs`"
             )
-            self.parse_context.warn(node, message)
+            self.parse_context.warn(WarningKind.LOG_DRIVER, node, message)
         return Logging(size_bytes_max=self.options)
 
 

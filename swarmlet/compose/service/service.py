@@ -37,6 +37,7 @@ from swarmlet.model.spec import (
     TaskTemplate,
     default_network_name,
 )
+from swarmlet.model.warnings import WarningKind
 
 _JOB_SUFFIX = "-job"
 _ORDINARY_RUNTIME = re.compile(r"runc|crun|youki|nvidia|amd|habana|io\.containerd\.(runc|wasm\w+)\.v[0-9]")
@@ -56,7 +57,7 @@ def _read_deploy_labels(node: Node, context: ParseContext) -> tuple[NameValuePai
     labels = name_value_pairs(node)
     if not all(is_proxy_label(pair.name) for pair in labels):
         message = "have no effect here except for Traefik labels, write the service's `labels` to label its containers"
-        context.warn(node, message)
+        context.warn(WarningKind.DEPLOY_LABELS, node, message)
     return labels
 
 

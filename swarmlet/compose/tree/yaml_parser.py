@@ -28,6 +28,7 @@ from swarmlet.compose.yaml_nodes import (
 )
 from swarmlet.errors import quote_for_message
 from swarmlet.model.quantities import format_size
+from swarmlet.model.warnings import WarningKind
 
 FILE_BYTES_MAX = 1024 * 1024
 """Maximum file size, about a hundred times the largest hand-written Compose file."""
@@ -304,5 +305,7 @@ class YamlAliasExpander:
                 # Warn if the mapping itself has `!reset` on a key that `<<` also supplies.
                 if winning_entry.value.tag is MergeTag.RESET and key in own_entries:
                     message = "is removed, but Docker Compose would keep the value from '<<': write !override instead"
-                    self._diagnostics.warn(own_entries[key].place, join_key_path(path, key), message)
+                    self._diagnostics.warn(
+                        WarningKind.RESET_OF_MERGED_KEY, own_entries[key].place, join_key_path(path, key), message
+                    )
         return merged

@@ -59,6 +59,7 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.model.warnings import WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 from swarmlet.workloads.admission.policies.enforcement import PolicyChecker
 from swarmlet.workloads.admission.policies.requirements import REGISTRIES, SIGNATURE
@@ -118,7 +119,7 @@ class SavedServices:
         self._writes: SecretWrites | None = None
 
     @property
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[WarningText]:
         """The problems with their images that `pin_images` has found."""
         return self._images.warnings
 

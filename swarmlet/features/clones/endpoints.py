@@ -8,6 +8,7 @@ from swarmlet.features.stacks.schema.one_off import Argument
 from swarmlet.model.access import Permission
 from swarmlet.model.clones import CloneAllowance
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.warnings import WarningText
 
 TTL_S_MAX = 365 * 86_400.0
 
@@ -48,7 +49,7 @@ class CloneView(ApiModel):
     expires_at: float | None = None
     data_at: float
     allowances: list[str] = Field(default_factory=list)
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
     """The data of the parent that it lacks."""
     lacks_database: bool = False
 

@@ -15,6 +15,7 @@ from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, MANAGED_CLASSES, Volume
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -76,7 +77,7 @@ def plan_clone(
     # Each volume without a source so far gets a new snapshot, or a warning if it cannot be copied.
     parent_state = earlier.state if earlier else state
     usage = VolumeUsage(parent_state)
-    warnings = list[str]()
+    warnings = list[WarningText]()
     uncopied_volumes = list[str]()
     lacks_database = False  # whether one of the parent's databases starts empty in the clone
     parent_volumes = () if request.is_empty else _list_first_volumes(parent_state, usage, parent)
@@ -85,15 +86,27 @@ def plan_clone(
             continue
         # A single file, such as `nginx.conf`, is shared with the parent, unless it is a database such as `app.sqlite`.
         if FILE_NAME_PATTERN.search(volume.path) and not DATABASE_FILE_PATTERN.search(volume.path):
-            warnings.append(f"the clone reads the file {volume.path} of {parent}, and cannot write to it")
+            warnings.append(
+                WarningKind.CLONE_SHARES_FILE.describe(
+                    f"the clone reads the file {volume.path} of {parent}, and cannot write to it"
+                )
+            )
         elif volume.volume_class not in MANAGED_CLASSES:
-            warnings.append(f"{volume.path or volume.name} is EMPTY in the clone, because it is a host path or a share")
+            warnings.append(
+                WarningKind.CLONE_LACKS_HOST_DATA.describe(
+                    f"{volume.path or volume.name} is EMPTY in the clone, because it is a host path or a share"
+                )
+            )
             uncopied_volumes.append(volume.name)
             lacks_database |= bool(DATABASE_FILE_PATTERN.search(volume.path))
             lacks_database |= any(looks_like_database(service.spec) for service in usage.services_of(volume))
         elif earlier:
             # Its present data would not fit the rest.
-            warnings.append(f"{volume.name} is EMPTY in the clone, because it was not saved at that time")
+            warnings.append(
+                WarningKind.CLONE_LACKS_UNSAVED_DATA.describe(
+                    f"{volume.name} is EMPTY in the clone, because it was not saved at that time"
+                )
+            )
         elif not is_available(inputs, volume.node) or is_missing(inputs, volume):
             remedy = f"wait, or run 'swarmlet restore {parent} --at now --as {name} --force'"
             raise refuse(name, f"the data of volume {volume.name} is not available: {remedy}")

@@ -18,6 +18,7 @@ from swarmlet.model.access import Permission
 from swarmlet.model.deployments import DeploymentStatus, Origin, RestorePointKind, StatusChange
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 from swarmlet.model.rehearsals import RehearsalReport
+from swarmlet.model.warnings import WarningText
 
 BUILD_SILENCE_S_MAX = 60.0
 """A deployment that is building fails if its client sends nothing to its log for this long, not even an empty list."""
@@ -51,7 +52,7 @@ class DeploymentView(ApiModel):
     ended_at: float = 0.0
     """0 while it has no outcome."""
     timeline: list[StatusChange] = Field(default_factory=list)
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
     """Empty without the permission `inspect`, since they may quote the files."""
     risks: list[RiskView] = Field(default_factory=list)
     is_only_rehearsal: bool = False

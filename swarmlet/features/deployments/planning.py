@@ -22,6 +22,7 @@ from swarmlet.model.revisions import REASON_CHARS_MAX
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned, build_write, merge_all, put
+from swarmlet.model.warnings import load_warnings
 from swarmlet.workloads.controllers.stacks.deployments import (
     build_input_deletion,
     build_supersession,
@@ -103,7 +104,7 @@ class Planner:
     def describe_repetition(self, deployment: Deployment) -> None:
         """Set `reply` for a request whose deployment was planned before, so that nothing is applied twice."""
         changed = [service_id(deployment.stack, name) for name in (*deployment.changed, *deployment.adjusted)]
-        self.reply = DeployReply(revision=0, changed=list(changed), warnings=list(deployment.warnings))
+        self.reply = DeployReply(revision=0, changed=list(changed), warnings=load_warnings(deployment.warnings))
         self.is_applied = False
         self._describe(deployment)
 

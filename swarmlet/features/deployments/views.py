@@ -10,6 +10,7 @@ from swarmlet.model.access import Permission, Principal
 from swarmlet.model.deployments import Deployment, DeploymentStatus, find_undone
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import load_warnings
 from swarmlet.workloads.controllers.stacks.deployments import find_blocking_deployment
 
 
@@ -35,7 +36,7 @@ def build_deployment_view(snapshot: ClusterSnapshot, deployment: Deployment, rea
         is_rollback_target=not is_current and not is_undone and state.has_proven_health(deployment),
         progress=progress,
         awaits_resume=bool(pause),
-        warnings=list(deployment.warnings) if may_inspect else [],
+        warnings=load_warnings(deployment.warnings) if may_inspect else [],
         risks=build_risk_views(deployment),
         rehearsal=deployment.rehearsal.report if deployment.rehearsal and may_inspect else None,
         changed=list(deployment.changed),

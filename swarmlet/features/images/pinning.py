@@ -36,6 +36,7 @@ from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.spec import ServiceMode, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.node.registries.errors import ForbiddenAddress, ImageNotFound, RateLimited, UpstreamDenied, UpstreamError
 from swarmlet.node.registries.short_names import LOCAL, parse_remote_name
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
@@ -89,7 +90,7 @@ class ImagePinner:
         """By image: why its signature could not be verified."""
         self.unbuilt: frozenset[str] = frozenset()
         """In a dry run: the images that the deploy would build."""
-        self.warnings: list[str] = []
+        self.warnings: list[WarningText] = []
         self.refuses_missing = True
         """Whether an upstream image must exist. A restore clears this, so that a deleted image cannot block it."""
 
@@ -291,7 +292,11 @@ class ImagePinner:
         self.unverified[service.template.image] = "it must first be built with 'swarmlet image build'"
         if get_vulnerability_policy(self._state, self._stack).action is VulnerabilityAction.BLOCK:
             id_ = service_id(self._stack, service.name)
-            self.warnings.append(f"{id_}: the deploy will scan its new image, and the policy may then reject it")
+            self.warnings.append(
+                WarningKind.SCAN_AFTER_BUILD.describe(
+                    f"{id_}: the deploy will scan its new image, and the policy may then reject it"
+                )
+            )
 
     def _plan_lookup(self, template: TaskTemplate, kept: str = "", *, is_from_cluster: bool = False) -> _Lookup | None:
         """Return how to resolve a template's image, or None if no registry is to be asked about it.
@@ -394,12 +399,16 @@ class ImagePinner:
         """Return the template with the image that a lookup found, or else the deployed one. Record any warning."""
         name = template.image
         resolved = outcome.image
-        warning = ""
+        warning: WarningText | None = None
         if resolved is not None:
             if resolved.stale_reason:
-                warning = f"{name}: using the cluster's cached image, because {resolved.stale_reason}"
+                warning = WarningKind.STALE_TAG.describe(
+                    f"{name}: using the cluster's cached image, because {resolved.stale_reason}"
+                )
             elif outcome.is_outdated:
-                warning = f"{name} has a newer image, which is not used. To get it, run 'swarmlet deploy --pull'."
+                warning = WarningKind.NEWER_IMAGE.describe(
+                    f"{name} has a newer image, which is not used. To get it, run 'swarmlet deploy --pull'."
+                )
             template = template.model_copy(update={"image": resolved.name, "signed_by": resolved.signed_by})
         elif not may_pull_image(self._principal, self._stack, name):
             template = self._keep_deployed_pin(template)  # a more privileged user may have deployed it
@@ -414,9 +423,13 @@ class ImagePinner:
             has_deployed_pin = fallback is not template  # without a pin, the same object comes back
             if has_deployed_pin and not _is_pushed_name(name):
                 template = fallback
-                warning = f"{name}: keeping the deployed image, because {outcome.error}"
+                warning = WarningKind.DEPLOYED_IMAGE_KEPT.describe(
+                    f"{name}: keeping the deployed image, because {outcome.error}"
+                )
             elif not _is_pushed_name(name) and not is_preloaded:
-                warning = f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
+                warning = WarningKind.UNRESOLVED_IMAGE.describe(
+                    f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
+                )
         if warning and warning not in self.warnings:
             self.warnings.append(warning)
         return template
@@ -479,7 +492,7 @@ class ImagePinner:
         # Unfit nodes are acceptable if the scheduler can avoid them, and no task runs on one now.
         if usable_architecture and not runs_on_unfit_node:
             if service.mode is ServiceMode.GLOBAL:
-                self.warnings.append(f"{id_} skips some nodes: {problem}")
+                self.warnings.append(WarningKind.SKIPPED_NODES.describe(f"{id_} skips some nodes: {problem}"))
             return ""
         needed = ",".join(sorted({f"linux/{architectures[node]}" for node in unfit}))
         instead = f", or write 'platform: linux/{usable_architecture}'" if usable_architecture else ""

@@ -9,6 +9,7 @@ from swarmlet.cluster.transport import CallFailed, PeerNetwork, Rpc, TrustLevel
 from swarmlet.features.images.building.node_cache import NodeBuildCache
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.node.image_upkeep import list_stored_images, needed_images
 from swarmlet.node.runtime.interface import ImageCleanup, Runtime
 
@@ -40,7 +41,7 @@ class NodePruner:
         self._build_cache = build_cache
         network.serve(PRUNE_RPC, self._prune)
 
-    async def prune_all(self, older_than_s: float, *, is_dry_run: bool) -> tuple[int, list[str]]:
+    async def prune_all(self, older_than_s: float, *, is_dry_run: bool) -> tuple[int, list[WarningText]]:
         """Prune every node. Return the number of removed images, and a warning for each node that has not finished."""
         order = _PruneOrder(older_than_s=older_than_s, is_dry_run=is_dry_run)
         warnings = []
@@ -49,7 +50,7 @@ class NodePruner:
             try:
                 result = await self._network.call(node, PRUNE_RPC, order)
             except CallFailed as error:
-                warnings.append(f"{name} may still have unused images: {error}")
+                warnings.append(WarningKind.INCOMPLETE_PRUNE.describe(f"{name} may still have unused images: {error}"))
                 return 0
             return result.image_count
 

@@ -35,6 +35,7 @@ from swarmlet.features.templates.core.catalogue import (
 from swarmlet.features.templates.endpoints import INSTALL_TEMPLATE, InstallReply, InstallRequest, TemplateView
 from swarmlet.features.templates.fetching import CACHE_S, FetchFailed, fetch_repository, read_folder
 from swarmlet.model.redaction import has_credentials
+from swarmlet.model.warnings import WarningKind, format_warning
 
 DESCRIPTION_CHARACTERS_MAX = 80
 USES_SHOWN_MAX = 3
@@ -119,7 +120,7 @@ def install(
     request.domain = review.domain
     reply = client.call(INSTALL_TEMPLATE, stack, body=request)
     assert reply.deployment is not None, "only a dry run has none"
-    _report(f"warning: {warning}" for warning in reply.deployment.warnings)
+    _report(map(format_warning, reply.deployment.warnings))
     _report(_format_next_steps(reply, stack))
     watch_deployment(client, stack, reply.deployment, ProgressPrinter(), timeout, may_ask=may_ask)
 
@@ -143,7 +144,7 @@ def _load_templates(source: str | None) -> list[Template]:
             failures.append(f"{url} cannot be fetched ({error})")
     if not templates:
         raise TemplateRefused(f"{'; '.join(failures)}: check the connection, or pass a copy with --from FOLDER")
-    _report(f"warning: {failure}" for failure in failures)
+    _report(format_warning(WarningKind.CATALOGUE_UNAVAILABLE_TO_CLI.describe(failure)) for failure in failures)
     return templates
 
 

@@ -18,6 +18,7 @@ from swarmlet.features.templates.core.catalogue import (
     TemplateRefused,
 )
 from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.model.warnings import WarningKind, WarningText
 
 CATALOGUES_MAX = 4
 RETRY_S = 10.0
@@ -34,7 +35,7 @@ class TemplatesComponent(AgentComponent):
         self._cache: dict[str, tuple[float, Catalogue | str]] = {}
         """By URL: the time of expiry, and the catalogue or the cause of the failure."""
 
-    async def list_templates(self, source: str) -> tuple[list[Template], list[str]]:
+    async def list_templates(self, source: str) -> tuple[list[Template], list[WarningText]]:
         """Return the templates of a source or of the default ones, and why any default one is missing.
 
         Raises `TemplateRefused` if there are none.
@@ -45,7 +46,9 @@ class TemplatesComponent(AgentComponent):
             try:
                 templates += (await self._load(url)).templates
             except GitFailed as error:
-                warnings.append(f"{url} cannot be fetched: {error}")
+                warnings.append(
+                    WarningKind.CATALOGUE_UNAVAILABLE_TO_AGENT.describe(f"{url} cannot be fetched: {error}")
+                )
         if not templates:
             raise TemplateRefused("; ".join(warnings))
         return templates, warnings

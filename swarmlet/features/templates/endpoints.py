@@ -9,6 +9,7 @@ from swarmlet.api.schema import ApiModel, RequestModel, WriteReply
 from swarmlet.api.schema.stacks import DeployReply, PlanView
 from swarmlet.features.templates.core.catalogue import Template, TemplateFormat
 from swarmlet.model.access import Permission
+from swarmlet.model.warnings import WarningText
 
 TIMEOUT_S = 600.0
 DOMAIN_PATTERN = r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?(\.[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)*)?$"
@@ -51,7 +52,7 @@ class SearchReply(ApiModel):
     """The templates that match a search."""
 
     templates: list[TemplateView]
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
     """Why a catalogue is missing. If all are, the request fails."""
 
 

@@ -13,7 +13,7 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import show_table
 from swarmlet.cli.options import AcceptRiskOption, is_interactive
-from swarmlet.cli.output import ProgressPrinter, format_age, is_machine_readable, print_result
+from swarmlet.cli.output import ProgressPrinter, format_age, is_machine_readable, print_result, print_warnings
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient, ApiError
@@ -31,6 +31,7 @@ from swarmlet.features.updates.endpoints import (
 )
 from swarmlet.model.image_versions import UpdateKind
 from swarmlet.model.quantities import format_name_list
+from swarmlet.model.warnings import WarningKind
 
 CLUSTER_CHECK_AGE_S = 3600.0
 """A listing of all stacks reuses the checks of the last hour."""
@@ -77,11 +78,12 @@ def update(
     client.call(CHECK_UPDATES, stack, body=CheckRequest(services=services, tag=request.to))
     for view in _fetch_updates(client, stack, service):
         if view.status is UpdateStatus.UNKNOWN:
-            print(f"warning: {_name_services(view)} may have other updates: {view.remark}", file=sys.stderr)
+            print_warnings(
+                WarningKind.UNKNOWN_UPDATES.describe(f"{_name_services(view)} may have other updates: {view.remark}")
+            )
 
     reply = retry_after_remedies(client, stack, lambda: client.call(APPLY_UPDATES, stack, body=request))
-    for warning in reply.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    print_warnings(*reply.warnings)
     if not reply.deployment:
         print_result(reply, f"{stack}: no update up to {request.to} is known; see 'swarmlet update {stack}'")
     elif detach:

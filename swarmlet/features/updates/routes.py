@@ -26,6 +26,7 @@ from swarmlet.features.updates.views import UpdateViews
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.image_versions import UpdateKind
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import WarningKind
 from swarmlet.node.registries.errors import RateLimited
 from swarmlet.workloads.admission.refusals import require_stack
 
@@ -98,7 +99,7 @@ async def apply_updates(call: Call[UpdateRequest]) -> DeployReply:
     submission = Submission(call.agent, call.principal, stack, candidates, window="")
     await submission.require_no_drift()
     reply = await submission.commit(request.accepted_risks, lambda _: None, partial(note_for_audit, call.request))
-    reply.warnings += obstacles
+    reply.warnings += map(WarningKind.SKIPPED_UPDATE.describe, obstacles)
     call.revision = reply.revision
     return reply
 

@@ -10,11 +10,12 @@ from swarmlet.model.spec import Mount
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import claims_of, is_node_local
+from swarmlet.model.warnings import WarningKind, WarningText
 
 WARNINGS_MAX = 20
 
 
-def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) -> list[str]:
+def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) -> list[WarningText]:
     """Return the warnings for a transaction that changes a stack's services."""
     changed_ids = []
     for key in transaction.final_values():
@@ -26,7 +27,7 @@ def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) 
     old_services = {id_: before.services[id_].value for id_ in changed_ids if id_ in before.services}
     new_services = {id_: after.services[id_].value for id_ in changed_ids if id_ in after.services}
 
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     for id_, new in new_services.items():
         warnings += single_voter_warnings(after, [new])
         previous = old_services.get(id_)
@@ -35,7 +36,7 @@ def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) 
     return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
 
 
-def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> list[str]:
+def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> list[WarningText]:
     """Return a warning for each service that needs a lease, if the loss of one Raft voter would end the quorum.
 
     A lease is the leader's time-limited permission to run a task, so such tasks stop when there is no leader.
@@ -51,13 +52,15 @@ def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> l
     for service in services:
         if service.spec.template.needs_lease:
             warnings.append(
-                f"{service.id} does not survive the loss of a voter: an exclusive service or the writer of a "
-                "replicated volume stops on every node without a quorum. Failover takes three voters"
+                WarningKind.LEASE_WITH_FEW_VOTERS.describe(
+                    f"{service.id} does not survive the loss of a voter: an exclusive service or the writer of a "
+                    "replicated volume stops on every node without a quorum. Failover takes three voters"
+                )
             )
     return warnings
 
 
-def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[str]:
+def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[WarningText]:
     """Warn if a volume forces a service to stop each old task before it starts the new one, despite its settings."""
     spec = service.spec
     written_mount = _find_single_writer_mount(state, service)
@@ -83,7 +86,7 @@ def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[str]:
     )
     if spec.max_unavailable.count_for(spec.replicas) == 0:
         warning += "; 'max_unavailable: 0' will block its updates"
-    yield warning
+    yield WarningKind.FORCED_STOP_FIRST.describe(warning)
 
 
 def _find_single_writer_mount(state: ClusterState, service: Service) -> Mount | None:

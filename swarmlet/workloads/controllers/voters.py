@@ -30,6 +30,7 @@ from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, RemoveMember, majority
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, resolve_node_id
 
 Zone = tuple[str, str]
@@ -365,12 +366,17 @@ def unpin_voters(state: ClusterState) -> Transaction:
     return stored.build_delete("voters: chosen by the leader again")
 
 
-def voter_count_warnings(count: int) -> list[str]:
+def voter_count_warnings(count: int) -> list[WarningText]:
     """Return warnings about a voter count that is allowed but unwise: one, or an even number."""
     if count == 1:
-        return ["with a single voter, the cluster accepts no changes while that node is down"]
+        return [
+            WarningKind.SINGLE_VOTER.describe(
+                "with a single voter, the cluster accepts no changes while that node is down"
+            )
+        ]
     if count % 2 == 0:
-        return [f"{count} voters tolerate no more failures than {count - 1}, and each change waits for one more node"]
+        text = f"{count} voters tolerate no more failures than {count - 1}, and each change waits for one more node"
+        return [WarningKind.EVEN_VOTERS.describe(text)]
     return []
 
 

@@ -17,7 +17,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_time, is_machine_readable, print_result
+from swarmlet.cli.output import format_time, is_machine_readable, print_result, print_warnings
 from swarmlet.client import ApiClient
 from swarmlet.client.contexts import LOCAL, SavedLogin, edit_contexts, read_contexts, select_context
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
@@ -35,6 +35,7 @@ from swarmlet.features.access.endpoints import (
 )
 from swarmlet.features.access.schema import credentials as schema
 from swarmlet.model.access import AccessGrant
+from swarmlet.model.warnings import WarningKind
 
 if TYPE_CHECKING:
     from swarmlet.api.oidc.device_flow import DeviceCode
@@ -99,7 +100,11 @@ def logout() -> None:
         try:
             asyncio.run(revoke(OutboundRules.for_cli(os.environ), previous_login.client, previous_login.refresh_token))
         except SwarmletError as error:
-            print(f"warning: the refresh token is not revoked ({error}): end the session there", file=sys.stderr)
+            print_warnings(
+                WarningKind.TOKEN_NOT_REVOKED.describe(
+                    f"the refresh token is not revoked ({error}): end the session there"
+                )
+            )
     print_result(
         context_view(saved, name), f"logged out of {name}" if previous_login else f"you were not logged in to {name}"
     )

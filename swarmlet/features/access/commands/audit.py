@@ -1,6 +1,5 @@
 """`swarmlet auth audit`: search the audit logs of all nodes."""
 
-import sys
 import time
 from typing import Annotated
 
@@ -11,11 +10,12 @@ from swarmlet.cli.arguments import parse_timestamp
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import ROW_SELECTION, WATCHING, listing_command, show_table
-from swarmlet.cli.output import print_record
+from swarmlet.cli.output import print_record, print_warnings
 from swarmlet.client import ApiClient
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.access.endpoints import READ_AUDIT, AuditLogQuery
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer()
 
@@ -91,7 +91,9 @@ def _follow_audit_log(client: ApiClient, search: AuditLogQuery) -> None:
         for record in view.items:
             print_record(record)
         for name in view.missing.keys() - previously_missing.keys():
-            print(f"warning: {_format_missing_records(name, view.missing[name])}", file=sys.stderr)
+            print_warnings(
+                WarningKind.AUDIT_RECORDS_UNAVAILABLE.describe(_format_missing_records(name, view.missing[name]))
+            )
         previously_missing = view.missing
 
 

@@ -17,7 +17,7 @@ from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.queries import LossQuery, StackQuery
 from swarmlet.api.schema.stacks import StackView, VariablesChange
 from swarmlet.cli.convergence import wait_removed
-from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.output import ProgressPrinter, print_warnings
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.adoption.commands import engine
@@ -39,6 +39,7 @@ from swarmlet.features.volumes.schema import VolumeView
 from swarmlet.features.volumes.storage.helper.linux import sync_file_system
 from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.deployments import DeploymentStatus
+from swarmlet.model.warnings import WarningKind
 
 POLL_S = 0.1
 PORTS_TIMEOUT_S = 15.0
@@ -208,7 +209,11 @@ def _start_docker(journal: Journal) -> None:
             engine.run_docker("start", *wave_names)
             names += wave_names
     if missing := sorted(set(names) - list_states().keys()):
-        print(f"warning: Docker has started {', '.join(missing)}, which has exited again. See 'docker compose logs'.")
+        print_warnings(
+            WarningKind.DOCKER_CONTAINER_EXITED.describe(
+                f"Docker has started {', '.join(missing)}, which has exited again. See 'docker compose logs'."
+            )
+        )
 
 
 def _remove_copies(client: ApiClient, journal: Journal) -> None:

@@ -1,7 +1,6 @@
 """The steps of an adoption. Each records in the journal what `recovery` would have to undo."""
 
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Mapping
@@ -9,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from swarmlet.api.schema.stacks import DeploymentIntent, DeployRequest, PlanView
-from swarmlet.cli.output import ProgressPrinter, heartbeat
+from swarmlet.cli.output import ProgressPrinter, heartbeat, print_warnings
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.compose import BUILT_TAG, ComposeInputs
@@ -35,6 +34,7 @@ from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S
 from swarmlet.model.bundles import Bundle
 from swarmlet.model.deployments import RiskKind
 from swarmlet.model.image_reference import ImageReference, qualify_as_docker
+from swarmlet.model.warnings import WarningKind
 from swarmlet.workloads.seeds import ADOPTION_MESSAGE
 
 SAVE_TIMEOUT_S = 3600.0
@@ -144,7 +144,9 @@ class Takeover:
             except ApiError as error:
                 if not self._host.is_worker:  # a worker may be denied an image until it has a task with it
                     raise
-                print(f"warning: the downtime will include a pull, because {error}", file=sys.stderr)
+                print_warnings(
+                    WarningKind.PULL_DURING_ADOPTION.describe(f"the downtime will include a pull, because {error}")
+                )
 
     def _copy_until_quick(self) -> None:
         for _ in range(PASSES_MAX):

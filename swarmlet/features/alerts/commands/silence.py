@@ -1,6 +1,5 @@
 """`swarmlet alert silence`: suppress notifications for a limited time."""
 
-import sys
 from collections.abc import Iterator
 from typing import Annotated
 
@@ -13,12 +12,13 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
-from swarmlet.cli.output import format_time, print_result
+from swarmlet.cli.output import format_time, print_result, print_warnings
 from swarmlet.features.alerts.endpoints import ADD_SILENCE, LIST_SILENCES, REMOVE_SILENCE
 from swarmlet.features.alerts.schema import SilenceRequest
 from swarmlet.features.ingress.endpoints import LIST_CERTIFICATES
 from swarmlet.features.projects.commands.names import resolve_target
 from swarmlet.model.alerts import AlertRule
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer(name="silence", no_args_is_help=True, help="Suppress notifications for a limited time.")
 
@@ -58,7 +58,11 @@ def add_silence(
     with translate_validation_errors():
         request = SilenceRequest(subject=subject, rule=rule, duration_s=parse_duration_s(duration), reason=reason)
     if subject and subject not in _list_alert_subjects():
-        print(f"warning: no stack, service, node or certificate is currently named {subject!r}", file=sys.stderr)
+        print_warnings(
+            WarningKind.UNKNOWN_SILENCE_SUBJECT.describe(
+                f"no stack, service, node or certificate is currently named {subject!r}"
+            )
+        )
     silence = connect().call(ADD_SILENCE, body=request)
     scope = f"{rule or 'all'} alerts of {subject or 'the whole cluster'}"
     print_result(

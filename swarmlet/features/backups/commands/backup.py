@@ -74,6 +74,7 @@ from swarmlet.features.volumes.commands.transfers import ExportResult
 from swarmlet.features.volumes.endpoints import GET_VOLUME, GET_VOLUME_OPERATION
 from swarmlet.model.backups import DEFAULT_REPOSITORY
 from swarmlet.model.quantities import format_size
+from swarmlet.model.warnings import WarningKind
 
 
 class _BackupGroup(TyperGroup):
@@ -140,9 +141,12 @@ def run_backup(
     if view.dump_error:
         print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
     if not new_set.size_bytes:
-        print_warnings("the backup is empty: if the services have written any data, check where")
-    state_warning = "the cluster state is not saved: see 'swarmlet status'" if view.cluster_state == "failed" else ""
-    print_warnings(state_warning, view.problem, "" if volume else _describe_uncovered(view))
+        print_warnings(
+            WarningKind.EMPTY_BACKUP.describe("the backup is empty: if the services have written any data, check where")
+        )
+    if view.cluster_state == "failed":
+        print_warnings(WarningKind.UNSAVED_STATE.describe("the cluster state is not saved: see 'swarmlet status'"))
+    _print_shortcomings(view, is_whole_stack=not volume)
     lines = [f"{stack}: backup {new_set.id} is in repository {new_set.repository}"]
     for name, backup in new_set.backups.items():
         lines.append(f"  {name} {_describe_backup(backup)}")
@@ -192,12 +196,19 @@ def list_backups(
         warning=_describe_limits,
         nodes=_describe_nodes,
     )
-    print_warnings(view.problem, _describe_uncovered(view))
+    _print_shortcomings(view, is_whole_stack=True)
 
 
 def _describe_uncovered(view: StackBackupsView) -> str:
-    """Return a warning about the data that a stack's services write but its backups lack, or ""."""
+    """Return a sentence about the data that a stack's services write but its backups lack, or ""."""
     return f"its backups do not include {', '.join(view.uncovered)}" if view.uncovered else ""
+
+
+def _print_shortcomings(view: StackBackupsView, *, is_whole_stack: bool) -> None:
+    """Print the problem of a stack's backups, and the data that its services write but the backups lack."""
+    print_warnings(WarningKind.BACKUP_PROBLEM.describe(view.problem))
+    if is_whole_stack:
+        print_warnings(WarningKind.UNCOVERED_BY_BACKUP.describe(_describe_uncovered(view)))
 
 
 def _describe_newest_backup_age(view: StackBackupsView) -> str:
@@ -409,7 +420,11 @@ def set_repository(
     for view in client.latest.call(LIST_REPOSITORIES):
         if view.name == name and view.is_read_only:
             command = f"swarmlet backup repository take-over {name}"
-            print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
+            print_warnings(
+                WarningKind.READ_ONLY_REPOSITORY.describe(
+                    f"it holds another cluster's backups, so it is read-only until you run '{command}'"
+                )
+            )
         elif view.name == name == DEFAULT_REPOSITORY:
             print("every stack with data and the cluster state are backed up to it hourly", file=sys.stderr)
     if access.url.startswith(("s3:", "sftp:")):

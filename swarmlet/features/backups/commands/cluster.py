@@ -9,6 +9,7 @@ import typer
 from swarmlet._util import strict_paths
 from swarmlet.cli.config_options import IdentityOption, PlannedConfigOption, SettingsOption
 from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.output import print_warnings
 from swarmlet.features.backups.commands.repository_options import (
     CaFileOption,
     KnownHostsOption,
@@ -18,6 +19,7 @@ from swarmlet.features.backups.commands.repository_options import (
     read_access,
 )
 from swarmlet.model.quantities import format_time
+from swarmlet.model.warnings import WarningKind
 
 if TYPE_CHECKING:
     from swarmlet.features.backups.core.recovery import ClusterRestore
@@ -81,9 +83,10 @@ def restore(
     print("API tokens and client certificates are not restored: issue them again", file=sys.stderr)
     if without_secrets:
         lost = "secrets, configs, environments, commands and labels that no available key decrypts"
-        print(
-            f"warning: {lost} {'would be' if dry_run else 'are'} lost: rotate and deploy them again",
-            file=sys.stderr,
+        print_warnings(
+            WarningKind.RESTORED_WITHOUT_SECRETS.describe(
+                f"{lost} {'would be' if dry_run else 'are'} lost: rotate and deploy them again"
+            )
         )
 
 
@@ -96,15 +99,20 @@ def _print_volumes(volumes: "ClusterRestore") -> None:
         if backup:
             taken_at = format_time(backup.created_at, "second")
             print(f"volume {volume}: the running cluster restores backup {backup.set_id}, as of {taken_at}")
-            warnings.append(describe_suspect_backup(volume, backup))
+            warnings.append(WarningKind.RESTORED_SUSPECT_BACKUP.describe(describe_suspect_backup(volume, backup)))
         else:
-            warnings.append(f"volume {volume} has no backup, so its services wait for its data")
+            warnings.append(
+                WarningKind.RESTORED_WITHOUT_BACKUP.describe(
+                    f"volume {volume} has no backup, so its services wait for its data"
+                )
+            )
     for volume, reason in sorted(volumes.emptied.items()):
         print(f"volume {volume}: starts empty, because {reason}")
     for stack, backup in sorted(volumes.newer_code.items()):
         warnings.append(
-            f"{stack} was deployed after its backup. If that code does not work on the older data, "
-            f"'swarmlet restore {stack} --from {backup.set_id}' brings back the code that ran then."
+            WarningKind.RESTORED_NEWER_CODE.describe(
+                f"{stack} was deployed after its backup. If that code does not work on the older data, "
+                f"'swarmlet restore {stack} --from {backup.set_id}' brings back the code that ran then."
+            )
         )
-    for warning in filter(None, warnings):
-        print(f"warning: {warning}", file=sys.stderr)
+    print_warnings(*warnings)

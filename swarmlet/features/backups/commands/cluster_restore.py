@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import sys
 from collections.abc import AsyncGenerator, Container, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmlet._util import strict_paths
+from swarmlet.cli.output import print_warnings
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
@@ -38,6 +38,7 @@ from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, RepositoryAccess
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.model.warnings import WarningKind
 from swarmlet.node.config import Config
 from swarmlet.node.config.planned import PlannedConfig, default_config_path
 from swarmlet.outbound.rules import OutboundRules
@@ -213,5 +214,9 @@ def _adopt_images(state: "ClusterState", node: NodeId, present: Container[str]) 
     """Record the restored image files as stored on `node`, and warn about images whose files are not all `present`."""
     incomplete_repositories = {name for digest, name in select_files(state).items() if digest not in present}
     for repository in sorted(incomplete_repositories):
-        print(f"warning: the backup lacks images of {repository}: push or load them again", file=sys.stderr)
+        print_warnings(
+            WarningKind.RESTORED_WITHOUT_IMAGES.describe(
+                f"the backup lacks images of {repository}: push or load them again"
+            )
+        )
     return build_cluster_restore(state, node, present)

@@ -24,6 +24,7 @@ from swarmlet.features.projects.commands.default_stack import LeadingStackArgume
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.clones import CloneAllowance
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer(name="preview", no_args_is_help=True, help="Run isolated copies of a stack, with its data.")
 
@@ -71,7 +72,11 @@ def create(
 
     warnings = list(started.warnings)
     if CloneAllowance.OUTBOUND in request.allowances:
-        warnings.append(f"{name} has the credentials of {stack}, and can use them: it may send real mail or payments")
+        warnings.append(
+            WarningKind.CLONE_WITH_OUTBOUND.describe(
+                f"{name} has the credentials of {stack}, and can use them: it may send real mail or payments"
+            )
+        )
     print_warnings(*warnings)
     if detach:
         print_result(started, f"{name}: being cloned from {stack}; see 'swarmlet preview ls'")

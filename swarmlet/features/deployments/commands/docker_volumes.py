@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess  # nosec B404 # runs docker, without a shell
-import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,12 +10,14 @@ from typing import NamedTuple
 
 from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.api.relay import SYSTEM_SOCKET
+from swarmlet.cli.output import print_warnings
 from swarmlet.client import ApiClient
 from swarmlet.compose import ComposeInputs, check_stack
 from swarmlet.errors import ActionFailed
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES
 from swarmlet.model.deployments import RiskKind
 from swarmlet.model.spec import MountKind
+from swarmlet.model.warnings import WarningKind
 
 ADOPTION_LOCK = "adopt"
 """The token that locks the volumes which `swarmlet adopt` has not filled yet."""
@@ -77,7 +78,9 @@ def check_docker_volumes(client: ApiClient, stack: str, project: ComposeInputs, 
         cause = f"Docker may have data for {stack} here in {', '.join(open_names)}, but {search.obstacle}."
         remedy = "Try again as root while Docker responds"
     if not is_on_node:
-        print(f"warning: {cause} On a project's server, 'swarmlet adopt' takes it over.", file=sys.stderr)
+        print_warnings(
+            WarningKind.DATA_IN_LOCAL_DOCKER.describe(f"{cause} On a project's server, 'swarmlet adopt' takes it over.")
+        )
         return
     options = " ".join(f"--accept-risk {RiskKind.DETACHES_DATA}:{name}" for name in open_names)
     raise ActionFailed("DataInDocker", f"{cause} {remedy}, or 'swarmlet deploy {options}'.")

@@ -16,6 +16,7 @@ from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.model.bundles import Bundle, OriginKind
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.volumes import Delivery
+from swarmlet.model.warnings import WarningKind, format_warning
 
 UPLOAD_ROUNDS_MAX = 3
 CONFLICTS_SHOWN_MAX = 10
@@ -80,7 +81,8 @@ def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
         names = format_name_list(result.conflicts, CONFLICTS_SHOWN_MAX, total_count=result.conflict_count)
         remote_file = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
         local_file = shlex.quote(posixpath.join(path.path, result.conflicts[0]))
-        _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")
+        text = f"{path.path}: you and a service have both changed {names}; the service's version is kept"
+        _report(format_warning(WarningKind.FILE_CONFLICT.describe(text)))
         _report(f"  to use yours: {remove_command} {remote_file}; {next_step}")
         _report(f"  to keep it: swarmlet task cp {path.service}:{remote_file} {local_file}; then deploy")
     return bool(result.conflicts)

@@ -10,6 +10,7 @@ from swarmlet.client import ApiClient
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.deployments.commands.watching import Watcher
 from swarmlet.features.deployments.endpoints import DeploymentView, UndoReply
+from swarmlet.model.warnings import WarningKind, format_warning
 
 
 def print_remarks(lines: Iterable[str]) -> None:
@@ -20,7 +21,7 @@ def print_remarks(lines: Iterable[str]) -> None:
 
 def format_notes(reply: UndoReply) -> list[str]:
     """Format the things that a rollback or a restore leaves as they are."""
-    return [f"warning: {note}" for note in reply.notes]
+    return [format_warning(WarningKind.UNDO_NOTE.describe(note)) for note in reply.notes]
 
 
 def print_dry_run(reply: UndoReply, lines: Iterable[str]) -> None:

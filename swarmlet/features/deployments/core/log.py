@@ -15,6 +15,7 @@ from pydantic import Field
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.deployments import Deployment, DeploymentStatus
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.warnings import format_warning, load_warnings
 
 LINE_CHARACTERS_MAX = 2_000
 HEAD_BYTES_MAX = 64 << 10
@@ -114,7 +115,7 @@ def list_recorded_events(deployment: Deployment) -> Iterator[LogEvent]:
     # The plan has made the warnings and risks, at the first change of status after the build.
     later_changes = [change for change in deployment.timeline if change.status is not DeploymentStatus.BUILDING]
     planned_at = later_changes[0].at if later_changes else deployment.created_at
-    findings = [f"warning: {warning}" for warning in (*deployment.warnings, *deployment.notes)]
+    findings = map(format_warning, load_warnings((*deployment.warnings, *deployment.notes)))
     finding_events = [LogEvent(LineKind.WARNING, text, planned_at) for text in findings]
     # A rehearsal adds its risks when it has ended.
     decisions = [change for change in later_changes if change.status is not DeploymentStatus.REHEARSING]

@@ -29,6 +29,7 @@ from swarmlet.model.git import GIT_PRINCIPAL_PREFIX
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.model.warnings import WarningKind
 from swarmlet.workloads.admission import RefusalKind
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks.deployments import build_end, create_deployment
@@ -182,7 +183,11 @@ async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -
     deployment = gate.with_risks(deployment, update.effects.risks, request.accepted_risks, call.now())
     warnings = [*update.effects.warnings, *update.bundles.warnings, *update.images.warnings]
     if uncovered := await asyncio.to_thread(list_uncovered_data, update.effects.after, deployment.stack):
-        warnings.append(f"no snapshot covers {', '.join(uncovered)}, so a restore cannot undo changes there")
+        warnings.append(
+            WarningKind.UNCOVERED_BY_SNAPSHOT.describe(
+                f"no snapshot covers {', '.join(uncovered)}, so a restore cannot undo changes there"
+            )
+        )
     await call.end_with_plan(
         transaction,
         update.parsed,

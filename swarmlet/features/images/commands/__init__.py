@@ -13,7 +13,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import ProgressPrinter, format_age, format_count, print_document, print_result
+from swarmlet.cli.output import ProgressPrinter, format_age, format_count, print_document, print_result, print_warnings
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import escape_unprintable
 from swarmlet.features.images.commands import logins, transfers
@@ -88,8 +88,7 @@ def pull(
     # Each call copies files for a limited time, so the request is repeated until nothing is pending.
     for reply in poll_until_timeout(lambda: client.call(PULL_IMAGE, body=request), None, progress):
         request.name = reply.image  # pinned to a digest, in case the tag moves between the requests
-        for warning in reply.warnings:
-            print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+        print_warnings(*reply.warnings)
         if not reply.pending_bytes:
             print_result(reply, f"{reply.image}: pulled")
             return
@@ -129,8 +128,7 @@ def prune(
     """Delete untagged and cached images and old builds, unless a service, a retained revision or a task uses them."""
     request = ImagePruneRequest(older_than_s=parse_duration_s(older_than))
     reply = destroy(connect(), Destruction(PRUNE_IMAGES, body=request), "Prune the images?", yes=yes)
-    for warning in reply.warnings:
-        print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+    print_warnings(*reply.warnings)
     from_registry = f"{format_count(reply.manifests, 'manifest')} and {format_size(reply.size_bytes)}"
     from_nodes = format_count(reply.node_images, "image")
     print_result(reply, f"{from_registry} removed from the registry, and {from_nodes} from the nodes")

@@ -10,10 +10,11 @@ from swarmlet._util.text_files import STANDARD_INPUT, read_text
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import print_result
+from swarmlet.cli.output import print_result, print_warnings
 from swarmlet.errors import ActionFailed
 from swarmlet.features.images.endpoints import LIST_REGISTRY_LOGINS, REMOVE_REGISTRY_LOGIN, SET_REGISTRY_LOGIN
 from swarmlet.features.images.schema.logins import RegistryLoginRequest
+from swarmlet.model.warnings import WarningKind
 
 RegistryArgument = Annotated[str, typer.Argument(help="HOST or HOST:PORT. Docker Hub is docker.io.")]
 
@@ -48,8 +49,7 @@ def login(
         SET_REGISTRY_LOGIN, registry, body=RegistryLoginRequest(username=username, password=password)
     )
     print_result(reply, f"logged in to {registry} as {username}")
-    if reply.warning:
-        print(f"warning: {reply.warning}", file=sys.stderr)
+    print_warnings(WarningKind.UNCHECKED_LOGIN.describe(reply.warning))
 
 
 def logout(registry: RegistryArgument, _dry_run: DryRunOption = False) -> None:

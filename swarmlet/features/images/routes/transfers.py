@@ -36,6 +36,7 @@ from swarmlet.model.images import LOAD_REPOSITORY, ImageTag, is_pushed
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
 PULL_STEP_S = 15.0
@@ -66,16 +67,24 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     warnings = []
     architectures = set(map(normalize_architecture, agent.get(ImageServices).resolver.list_machines()))
     if (supported := list_architectures(image)) is not None and architectures.isdisjoint(supported):
-        warnings.append(f"no node can run it, because it is built for {', '.join(platforms_of(image))}")
+        warnings.append(
+            WarningKind.PULLED_WITHOUT_NODE.describe(
+                f"no node can run it, because it is built for {', '.join(platforms_of(image))}"
+            )
+        )
     # A `stale_reason` says why the registry has not confirmed the tag.
     if resolved.stale_reason:
-        warnings.append(f"the cached image is used: {resolved.stale_reason}")
+        warnings.append(WarningKind.PULLED_FROM_CACHE.describe(f"the cached image is used: {resolved.stale_reason}"))
     elif not (is_pushed(image.repository) or is_loaded(agent.consensus.replica.state, image)):
         try:
             async with asyncio.timeout(PULL_STEP_S):
                 await agent.get(ImageServices).resolver.cache_signatures(image)
         except (SwarmletError, TimeoutError) as error:
-            warnings.append(f"its signatures, if it has any, were not fetched: {error or 'timed out'}")
+            warnings.append(
+                WarningKind.PULLED_WITHOUT_SIGNATURES.describe(
+                    f"its signatures, if it has any, were not fetched: {error or 'timed out'}"
+                )
+            )
 
     # Only a tag that its registry has just confirmed moves the stacks' pins. The client repeats with a digest.
     pulled = ImageReference.parse(resolved.name)
@@ -110,12 +119,16 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     return schema.ImagePullReply(image=resolved.name, pending_bytes=pending_bytes, warnings=warnings)
 
 
-def _describe_damaged_nodes(observed: ObservedState, nodes: set[NodeId], image: str) -> list[str]:
+def _describe_damaged_nodes(observed: ObservedState, nodes: set[NodeId], image: str) -> list[WarningText]:
     """Return a warning for each node that cannot run an image. A copy of its files does not repair a node's Podman."""
     warnings = []
     for node in observed.nodes.values():
         if node.id in nodes and image_name_hash(image) in node.node_problems.damaged_images:
-            warnings.append(f"{node.name} can't run it, because its Podman is damaged: see 'swarmlet status'")
+            warnings.append(
+                WarningKind.PULLED_TO_DAMAGED_NODE.describe(
+                    f"{node.name} can't run it, because its Podman is damaged: see 'swarmlet status'"
+                )
+            )
     return warnings
 
 

@@ -3,6 +3,7 @@
 from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, LossReport, RequestModel
+from swarmlet.model.warnings import WarningText
 
 
 class ImageView(ApiModel):
@@ -83,7 +84,7 @@ class ImagePruneReply(LossReport):
     """The size of one copy. The nodes delete their files within minutes."""
     node_images: int = 0
     """The number of images that were removed from the nodes' container engines, including those of build steps."""
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
 
 
 class ImageAvailability(ApiModel):
@@ -107,7 +108,7 @@ class ImagePullReply(ApiModel):
     """`REPOSITORY:TAG@DIGEST`."""
     pending_bytes: int
     """The size of the files that are still being copied, counted once per node."""
-    warnings: list[str]
+    warnings: list[WarningText]
 
 
 class ImageLoadRequest(RequestModel):

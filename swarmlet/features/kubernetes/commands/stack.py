@@ -11,7 +11,7 @@ from swarmlet.api.common_endpoints import LIST_STACKS
 from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
-from swarmlet.cli.output import print_if_machine_readable
+from swarmlet.cli.output import print_if_machine_readable, print_warnings
 from swarmlet.cli.terminal import print_exact
 from swarmlet.compose import ComposeError, parse_stack
 from swarmlet.features.kubernetes.commands.migration.commands import migrate, unlock
@@ -95,8 +95,7 @@ def _export_compose_files(
     if blanks := parsed.variable_use.blanks:
         names = format_name_list(sorted({blank.name for blank in blanks}))
         raise ComposeError(blanks[0].place, "", f"no value is set for {names}: write NAME= in .env if empty is meant")
-    for warning in parsed.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    print_warnings(*(warning.describe() for warning in parsed.warnings))
     # Read the local files that services mount, which go into ConfigMaps. The initial data of volumes (seeds) is not
     # exported.
     project = ProjectPaths(Path(inputs.folder))

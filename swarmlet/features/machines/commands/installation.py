@@ -1,16 +1,16 @@
 """Options and final steps that `init` and `join` share: check the host, start the agent, wait for it."""
 
 import json
-import sys
 import time
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.cli.output import ProgressPrinter, heartbeat, is_machine_readable, print_record
-from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
+from swarmlet.cli.output import ProgressPrinter, heartbeat, is_machine_readable, print_record, print_warnings
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.nodes.endpoints import GET_STATUS
 from swarmlet.model.ids import describe_peer_ports
+from swarmlet.model.warnings import WarningKind
 
 if TYPE_CHECKING:
     from swarmlet.features.machines.install.service import StartedAgent
@@ -82,7 +82,7 @@ def _warn_of_host_problems(config: "Config") -> None:
 
     for result in (*run_basic_host_checks(config), *check_ports(probe_required_ports(config))):
         if result.needs_attention:
-            print(escape_unprintable(f"warning: {result.message}: {result.fix}"), file=sys.stderr)
+            print_warnings(WarningKind.HOST_CHECK.describe(f"{result.message}: {result.fix}"))
 
 
 def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:

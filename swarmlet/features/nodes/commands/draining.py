@@ -1,16 +1,16 @@
 """Waiting for a node's drain, for `machine drain` and `machine rm`."""
 
 import math
-import sys
 
 from swarmlet.api.schema.nodes import DrainView
 from swarmlet.cli.convergence import is_move_stalled
-from swarmlet.cli.output import ProgressPrinter, format_task_count
+from swarmlet.cli.output import ProgressPrinter, format_task_count, print_warnings
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.client import ApiClient
-from swarmlet.errors import ActionFailed, escape_unprintable
+from swarmlet.errors import ActionFailed
 from swarmlet.features.nodes.endpoints import GET_NODE
 from swarmlet.features.nodes.schema.cluster import VotersView
+from swarmlet.model.warnings import WarningKind
 
 
 def wait_until_drained(
@@ -33,7 +33,7 @@ def wait_until_drained(
         # `drain.left` counts the remaining tasks by service.
         if not (drain.left or drain.moving_volumes or drain.moving_blobs):
             for note in volume_notes:
-                print(f"warning: {escape_unprintable(note)}", file=sys.stderr)
+                print_warnings(WarningKind.VOLUME_STAYS.describe(note))
             return
 
         remaining = _format_remaining_tasks(drain)

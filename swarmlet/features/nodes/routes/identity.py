@@ -25,6 +25,7 @@ from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, Certificate
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.warnings import WarningKind
 
 routes = Routes()
 
@@ -103,7 +104,8 @@ async def rotate_ca(call: Call[CaRotationRequest]) -> CaView:
         # Describe the rotation that was only checked. `end_dry_run` raises, and so ends the request.
         old_root_id = signing_root(state).id
         names = ", ".join(sorted(outdated_credentials(state, after_rotation=True)))
-        warnings = [f"clients could not verify the cluster with the root CA of {names}"] if names else []
+        text = f"clients could not verify the cluster with the root CA of {names}"
+        warnings = [WarningKind.CREDENTIALS_WOULD_END.describe(text)] if names else []
         call.end_dry_run(
             f"replace root {old_root_id}, which expires with its join tokens after {overlap}", warnings=warnings
         )

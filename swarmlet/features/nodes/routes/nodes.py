@@ -36,6 +36,7 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.warnings import WarningKind
 from swarmlet.network.routing.stats_rpc import ProxyStatsRpc
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.nodes import roles
@@ -219,16 +220,24 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
 
     await call.commit(build_transaction)
 
-    warnings = [roles.VOTER_REMOVED_WARNING.format(name=name) for name in former_voters]
+    warnings = [
+        WarningKind.VOTER_REMOVED.describe(roles.VOTER_REMOVED_WARNING.format(name=name)) for name in former_voters
+    ]
     if invalidated_tokens:
-        warnings.append(f"These unused join tokens no longer work: {', '.join(invalidated_tokens)}. {NEW_TOKEN_HINT}")
+        warnings.append(
+            WarningKind.JOIN_TOKENS_ENDED.describe(
+                f"These unused join tokens no longer work: {', '.join(invalidated_tokens)}. {NEW_TOKEN_HINT}"
+            )
+        )
     # If this node removed itself, it no longer receives the Raft log, and so cannot see the rotation finish.
     is_member = agent.consensus.replica.state.role_of(agent.node_id) is not None
     if former_voters:
         has_rotated = is_member and await agent.authority.wait_for_rotation(agent.membership.observed)
         if not has_rotated:
             warnings.append(
-                "The rotation has not finished: check 'swarmlet cluster ca status' before you issue credentials"
+                WarningKind.ROTATION_UNFINISHED.describe(
+                    "The rotation has not finished: check 'swarmlet cluster ca status' before you issue credentials"
+                )
             )
     return schema.RoleChangeReply(revision=call.revision, warnings=warnings)
 

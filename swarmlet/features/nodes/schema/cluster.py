@@ -6,6 +6,7 @@ from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, LossReport, RaftRole, RequestModel
 from swarmlet.api.schema.nodes import TaintView
+from swarmlet.model.warnings import WarningText
 
 
 class StatusView(ApiModel):
@@ -65,7 +66,7 @@ class RoleChangeReply(LossReport):
     """The result of changing a node's role or removing it."""
 
     revision: int
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)
 
 
 class ProxyTrafficView(ApiModel):
@@ -198,4 +199,4 @@ class VotersReply(ApiModel):
     """The result of setting the Raft voters."""
 
     revision: int
-    warnings: list[str] = Field(default_factory=list)
+    warnings: list[WarningText] = Field(default_factory=list)

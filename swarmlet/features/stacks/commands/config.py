@@ -18,6 +18,7 @@ from swarmlet.cli.output import (
     is_machine_readable,
     print_document,
     print_if_machine_readable,
+    print_warnings,
 )
 from swarmlet.cli.terminal import print_exact
 from swarmlet.compose import (
@@ -37,6 +38,7 @@ from swarmlet.features.projects.commands.compose_files import (
     find_default_compose_files,
     read_compose_files,
 )
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer()
 
@@ -115,11 +117,14 @@ def _print_resolved_file(stack: str | None, paths: Sequence[Path], profiles: Seq
         parsed.errors[0].others = parsed.errors[1:]
         raise parsed.errors[0]
 
-    for warning in parsed.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    print_warnings(*(warning.describe() for warning in parsed.warnings))
     if not is_reproduced_by_rendering(parsed, inputs):
         cause = "routes or 'allow_from' may depend on a service that is left out"
-        print(f"warning: deploy the original files, since this output gives another stack: {cause}", file=sys.stderr)
+        print_warnings(
+            WarningKind.INEXACT_RENDERING.describe(
+                f"deploy the original files, since this output gives another stack: {cause}"
+            )
+        )
     text = render_stack(parsed, reveal=reveal)
     if is_machine_readable():
         print_document(yaml.safe_load(text))

@@ -25,6 +25,7 @@ from swarmlet.features.volumes.commands.operations import (
     wait_for_removal,
 )
 from swarmlet.features.volumes.endpoints import GET_VOLUME_OPERATION
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer()
 
@@ -42,7 +43,7 @@ def list_stacks() -> None:
     )
     # The state is that of the running services, which stay healthy while a later deployment is held.
     for view in listed_views:
-        print_warnings(view.problem)
+        print_warnings(WarningKind.STACK_PROBLEM.describe(view.problem))
 
 
 @app.command("rm")

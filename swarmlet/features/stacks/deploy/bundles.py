@@ -31,6 +31,7 @@ from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import Secret, SecretKind, SecretValue
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 from swarmlet.workloads.seeds import find_desired_seed, list_bundle_versions
 
@@ -58,7 +59,7 @@ class BundleWrites:
         self.missing: dict[str, str] = {}
         """The salts of the bundles that the client must upload, by `BundleRequest.key`."""
         self.sent: list[SentPathView] = []
-        self.warnings: list[str] = []
+        self.warnings: list[WarningText] = []
         self.uploads: list[ImageManifest] = []
         self._removed: dict[str, RemovedFiles] = {}
         """What each new version of a directory removes, by the name of its bundle."""
@@ -108,14 +109,22 @@ class BundleWrites:
                     f"{relative} would no longer be {kept}: write ':rw' to keep it, or ':ro' to send the directory"
                 )
             else:
-                self.warnings.append(f"{relative} is sent read-only, in place of {kept} until you remove it")
+                self.warnings.append(
+                    WarningKind.PATH_BECOMES_READ_ONLY.describe(
+                        f"{relative} is sent read-only, in place of {kept} until you remove it"
+                    )
+                )
         elif path.request.is_seed and self._is_mounted_read_only(name):
             # A read-only mount becomes a volume.
             if path.is_guessed and path.kind is not PathKind.DIRECTORY:
                 problem = f"{relative} is {path.kind.replace('-', ' ')} here, but its files are mounted now: restore "
                 problem += "them, or write ':rw' to replace them with an empty volume"
             else:
-                self.warnings.append(f"{relative} was read-only and becomes the volume {path.volume}, on one node")
+                self.warnings.append(
+                    WarningKind.PATH_BECOMES_VOLUME.describe(
+                        f"{relative} was read-only and becomes the volume {path.volume}, on one node"
+                    )
+                )
         elif path.kind is PathKind.MISSING and self._has_read_only_files(name):
             problem = f"{relative} is missing here, but its files are mounted now: restore them, or create it empty"
         if path.bundle.problem and not path.request.is_committed_only:

@@ -15,6 +15,7 @@ from swarmlet.model.deployments import Deployment, DeploymentStatus, Origin, Ris
 from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.controllers.stacks.deployments import index_specs_by_name, list_services, list_superseded
 from swarmlet.workloads.encryption.sources import decrypt_source
 from swarmlet.workloads.memory.changes import ServiceParts, describe_services
@@ -33,7 +34,7 @@ class Supersession(NamedTuple):
     """What a deploy does to its stack's waiting deployments."""
 
     risks: list[Risk]
-    notices: list[str]
+    notices: list[WarningText]
     """A sentence for each deployment that is replaced without a question."""
 
 
@@ -83,7 +84,9 @@ def judge_supersession(
             risk = Risk(kind=RiskKind.SUPERSEDES, subject=str(waiting.number), text=text, measurement=measurement)
             supersession.risks.append(risk)
         else:
-            supersession.notices.append(f"This replaces {name}, which is {waiting.status}.")
+            supersession.notices.append(
+                WarningKind.SUPERSEDED_DEPLOYMENT.describe(f"This replaces {name}, which is {waiting.status}.")
+            )
     return supersession
 
 

@@ -11,6 +11,7 @@ from swarmlet.features.volumes.core.forecast import forecast_operations
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.objects import DesiredTaskState
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.controllers.dependencies import init_services
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.controllers.stacks.dry_run import simulate_deploy
@@ -19,7 +20,7 @@ FORECAST_PASSES_MAX = 20
 """Enough for a new stack or the start of a rollout. The reply to the deploy waits for the forecast."""
 
 
-async def forecast_distance_warnings(snapshot: ClusterSnapshot, stack: StackName) -> list[str]:
+async def forecast_distance_warnings(snapshot: ClusterSnapshot, stack: StackName) -> list[WarningText]:
     """Return the warning for a stack that was just deployed, whose new tasks may not be placed yet."""
     has_distant_nodes = any(node.distances_ms for node in snapshot.observed.nodes.values())
     if not has_distant_nodes:
@@ -39,7 +40,7 @@ async def forecast_distance_warnings(snapshot: ClusterSnapshot, stack: StackName
     return await asyncio.to_thread(distance_warnings, replace(snapshot, state=state), forecast.after, stack)
 
 
-def distance_warnings(snapshot: ClusterSnapshot, placed: ClusterState, stack: StackName) -> list[str]:
+def distance_warnings(snapshot: ClusterSnapshot, placed: ClusterState, stack: StackName) -> list[WarningText]:
     """Name the task that is farthest from another service of its stack in the state `placed`, if any is distant."""
     # Init services run only once, so their distance from the others does not matter.
     long_running_services = set(services_of_stack(placed, stack)) - init_services(placed)
@@ -61,7 +62,8 @@ def distance_warnings(snapshot: ClusterSnapshot, placed: ClusterState, stack: St
     distance_ms, caller, node, callee = max(gaps)
     if distance_ms == 0:  # nodes that are not known to be distant report no distance
         return []
-    return [
+    text = (
         f"{stack} is spread over distant nodes: {caller} on {snapshot.node_name(node)} is {distance_ms} ms from the "
         f"nearest task of {callee}. If they call each other, keep them together with placement constraints"
-    ]
+    )
+    return [WarningKind.DISTANT_TASKS.describe(text)]

@@ -94,7 +94,7 @@ def plan_change(
         warnings=[
             *volume_warnings(state, stack, transaction),
             *distance_warnings(snapshot, simulation.after, stack),
-            *map(str, parsed.warnings if parsed else ()),
+            *(warning.describe() for warning in (parsed.warnings if parsed else ())),
         ],
     )
 

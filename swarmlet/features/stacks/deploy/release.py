@@ -20,6 +20,7 @@ from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.updates import TextPlace
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.stacks.commands import Release
 from swarmlet.workloads.controllers.stacks.deployments import list_services
@@ -126,7 +127,7 @@ class IsolatedStack(NamedTuple):
     spec: StackSpec
     secrets: Mapping[str, SecretEnvelope] = {}
     """The clone's copies of external secrets, by id."""
-    warnings: Sequence[str] = ()
+    warnings: Sequence[WarningText] = ()
 
 
 def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> IsolatedStack:
@@ -163,10 +164,11 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
     restricted = [name for name in copies if copies[name] != declared[name]]
     warnings = []
     if restricted:
-        warnings.append(
+        text = (
             f"The clone restricts {format_name_list(restricted)} more than these files do. It keeps the restrictions "
             f"of {stored.value.parent}. To lift one, deploy that change there first."
         )
+        warnings.append(WarningKind.CLONE_RESTRICTED.describe(text))
     return IsolatedStack(StackSpec(name=stack, services=copies), envelopes, warnings)
 
 

@@ -14,6 +14,7 @@ from swarmlet.model.rehearsals import RehearsalOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import claims_of, list_replicas
+from swarmlet.model.warnings import WarningText
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins
 from swarmlet.workloads.memory.recall import recall
@@ -27,7 +28,7 @@ class Precedents(NamedTuple):
     """What a stack's past means for a deploy."""
 
     risks: list[Risk]
-    notices: list[str]
+    notices: list[WarningText]
     breaks_old_code: bool = False
     memory_write: Transaction = Transaction((), ())
     """To be committed with the deployment's activation."""

@@ -69,6 +69,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.network.routing.default_middlewares import collect_shared_middlewares
 from swarmlet.network.routing.ingress_routes import build_ingress_rules, find_middleware_conflicts
 from swarmlet.node.task_calls import TaskRpc
@@ -107,7 +108,7 @@ class UpdateEffects(Struct, frozen=True):
     is_blocked: bool
     """Whether the transaction must not be committed, because a snapshot or a restore of the stack is in progress."""
     risks: list[Risk]
-    warnings: list[str]
+    warnings: list[WarningText]
     """Those about unprotected data, clones and replaced deployments, which a plan shows too."""
 
 
@@ -460,7 +461,7 @@ class StackUpdate:
         }
         return describe_volume_changes(before, after, transaction, service_ids)
 
-    def _collect_warnings(self, transaction: Transaction, snapshot: ClusterSnapshot) -> list[str]:
+    def _collect_warnings(self, transaction: Transaction, snapshot: ClusterSnapshot) -> list[WarningText]:
         """Return the warnings about a transaction, given the cluster as it would be afterwards."""
         stack = self._stack
         warnings = [
@@ -468,7 +469,7 @@ class StackUpdate:
             *self.effects.warnings,
             *self.bundles.warnings,
             *self.images.warnings,
-            *map(str, self.parsed.warnings),
+            *(warning.describe() for warning in self.parsed.warnings),
         ]
         for id_, stored in stacks.services_of_stack(snapshot.state, stack).items():
             service = stored.value
@@ -476,18 +477,19 @@ class StackUpdate:
                 *describe_closed_ports(snapshot.observed, service, snapshot.http_ports),
                 describe_nodes_pinned_by_volumes(snapshot, service),
             )
-            warnings += [f"{id_}: {problem}" for problem in problems if problem]
+            warnings += [WarningKind.SERVICE_PROBLEM.describe(f"{id_}: {problem}") for problem in problems if problem]
         warnings += _describe_middleware_conflicts(snapshot.state, stack)
         warnings += vulnerability_warnings(self.effects.before.state, snapshot.state, stack, snapshot.now)
         warnings += notices.expiring_exception_warnings(snapshot.state, stack, snapshot.now)
         return warnings
 
 
-def _describe_middleware_conflicts(state: ClusterState, stack: StackName) -> list[str]:
+def _describe_middleware_conflicts(state: ClusterState, stack: StackName) -> list[WarningText]:
     """Describe the stack's routes that deny all requests because of shared middlewares."""
     # A route may use a middleware that a service of any stack defines.
     shared_middlewares = collect_shared_middlewares(state)
     rules = []
     for id_, stored in stacks.services_of_stack(state, stack).items():
         rules += [(id_, rule) for rule in build_ingress_rules(id_, stored.value.spec)]
-    return [str(conflict) for conflict in find_middleware_conflicts(rules, shared_middlewares)]
+    conflicts = find_middleware_conflicts(rules, shared_middlewares)
+    return [WarningKind.MIDDLEWARE_CONFLICT.describe(str(conflict)) for conflict in conflicts]

@@ -11,7 +11,7 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.losses import Destruction, ForceOption, destroy, destroy_all
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_count, print_document, print_result
+from swarmlet.cli.output import format_count, print_document, print_result, print_warnings
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import DetachOption
 from swarmlet.errors import ActionFailed
@@ -40,6 +40,7 @@ from swarmlet.features.volumes.schema import (
     VolumeNodeRequest,
     VolumeSnapshotRequest,
 )
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer(name="volume", no_args_is_help=True, help="Manage volumes and their backups.")
 TargetArgument = Annotated[
@@ -174,4 +175,6 @@ def cancel(volume: VolumeArgument, _dry_run: DryRunOption = False, yes: YesOptio
         f"{', '.join(operation.volumes)}: {operation.kind} cancelled",
     )
     if operation.reason:  # the leader began this operation by itself, for example to drain a node
-        print(f"warning: the cluster will start it again while {operation.reason}", file=sys.stderr)
+        print_warnings(
+            WarningKind.OPERATION_WILL_REPEAT.describe(f"the cluster will start it again while {operation.reason}")
+        )

@@ -11,7 +11,7 @@ from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.losses import Destruction, destroy_all
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
-from swarmlet.cli.output import ProgressPrinter, format_time, print_result
+from swarmlet.cli.output import ProgressPrinter, format_time, print_result, print_warnings
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
@@ -26,6 +26,7 @@ from swarmlet.features.volumes.endpoints import (
 )
 from swarmlet.features.volumes.schema import VolumeOperationView, VolumeView
 from swarmlet.model.quantities import format_size
+from swarmlet.model.warnings import WarningKind
 
 MANAGED_CLASSES = ("local", "btrfs", "replicated")
 VolumeArgument = Annotated[
@@ -152,4 +153,8 @@ def discard_snapshot(client: ApiClient, volume: str, operation: VolumeOperationV
             client.call(REMOVE_SNAPSHOT, volume, operation.snapshot)
     except SwarmletError as error:
         command = f"swarmlet volume rm {volume} --snapshot {operation.snapshot}"
-        print(f"warning: the export's snapshot was not removed ({error}): run '{command}'", file=sys.stderr)
+        print_warnings(
+            WarningKind.EXPORT_SNAPSHOT_LEFT.describe(
+                f"the export's snapshot was not removed ({error}): run '{command}'"
+            )
+        )

@@ -27,6 +27,7 @@ from swarmlet.model.scans import (
     to_rule_name,
 )
 from swarmlet.model.state import ClusterState
+from swarmlet.model.warnings import WarningKind, WarningText
 from swarmlet.workloads.admission.change import AdmissionReview, Initiator
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.requirements import VULNERABILITIES
@@ -190,7 +191,9 @@ def check_image(
     yield AdmissionRefusal(f"policy:{VULNERABILITIES}", SERVICES + id_, message, key="image")
 
 
-def vulnerability_warnings(before: ClusterState, state: ClusterState, stack: StackName, now: float) -> Iterator[str]:
+def vulnerability_warnings(
+    before: ClusterState, state: ClusterState, stack: StackName, now: float
+) -> Iterator[WarningText]:
     """Yield a deploy's warnings about those of the stack's images that are in the cluster's registry.
 
     Services whose images lack a verdict for the same reason share one warning.
@@ -208,7 +211,9 @@ def vulnerability_warnings(before: ClusterState, state: ClusterState, stack: Sta
         if assessment.scan is None:
             continue
         if names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
-            yield f"{id_}: its image has {format_name_list(names)}: see 'swarmlet image scan {id_}'"
+            yield WarningKind.VULNERABLE_IMAGE.describe(
+                f"{id_}: its image has {format_name_list(names)}: see 'swarmlet image scan {id_}'"
+            )
         # Every new image lacks a verdict at first, so repeating that would teach users to ignore warnings.
         if stack in before.stacks:
             continue
@@ -218,7 +223,7 @@ def vulnerability_warnings(before: ClusterState, state: ClusterState, stack: Sta
             services_by_problem["not scanned for vulnerabilities yet: see 'swarmlet image scan'"].append(id_)
 
     for problem, services in services_by_problem.items():
-        yield f"{format_name_list(services)}: {problem}"
+        yield WarningKind.UNSCANNED_IMAGE.describe(f"{format_name_list(services)}: {problem}")
 
 
 def _excepted_rules(policy: SecurityPolicy, service: str, now: float) -> set[str]:

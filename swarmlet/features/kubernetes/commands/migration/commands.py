@@ -1,7 +1,6 @@
 """`swarmlet kubernetes migrate` and `unlock`."""
 
 import signal
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -14,7 +13,7 @@ from swarmlet.cli.arguments import build_validated_request, declare_timeout
 from swarmlet.cli.connection import connect
 from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
-from swarmlet.cli.output import print_result
+from swarmlet.cli.output import print_result, print_warnings
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.kubernetes.commands.options import (
@@ -30,6 +29,7 @@ from swarmlet.features.volumes.commands.operations import confirm_data_loss
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeLockRequest
 from swarmlet.model.kubernetes import ExportOptions
+from swarmlet.model.warnings import WarningKind
 
 COPY_IMAGE = "docker.io/library/debian:13-slim"
 
@@ -117,8 +117,10 @@ def _warn_if_locked(client: ApiClient, stack: str) -> None:
     with suppress(SwarmletError):
         if any(volume.lock for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))):
             remedy = "repeat this command to finish, or see 'swarmlet kubernetes unlock --help'"
-            print(
-                f"warning: the volumes of {stack} are locked, so their services are stopped: {remedy}", file=sys.stderr
+            print_warnings(
+                WarningKind.MIGRATION_LOCKED.describe(
+                    f"the volumes of {stack} are locked, so their services are stopped: {remedy}"
+                )
             )
 
 

@@ -11,7 +11,6 @@ therefore neither commit nor unlock.
 """
 
 import secrets
-import sys
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -19,9 +18,9 @@ from typing import NamedTuple
 from swarmlet.api.common_endpoints import LIST_SERVICES
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.schema.stacks import ServiceSelection
-from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.output import ProgressPrinter, print_warnings
 from swarmlet.client import ApiClient
-from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.images.client.protocol import retry
 from swarmlet.features.kubernetes.commands.migration.core import objects
 from swarmlet.features.kubernetes.commands.migration.core.objects import CLAIM, WORKLOAD_KINDS, Object, name_of
@@ -54,6 +53,7 @@ from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeLockRequest
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.kubernetes import ExportedFile, ExportOptions
+from swarmlet.model.warnings import WarningKind, WarningText
 
 STABLE_S = 10.0
 """A container without a probe is ready until it crashes, so the workloads must stay ready for this long."""
@@ -164,7 +164,8 @@ class Migration:
         options = self._options.export
         ingress_classes = self._kubectl.get("ingressclasses")
         if not ingress_classes:  # some controllers, such as GKE's, work without one
-            _warn("Kubernetes has no IngressClass: without an ingress controller, the routes will not be served")
+            text = "Kubernetes has no IngressClass: without an ingress controller, the routes will not be served"
+            _warn(WarningKind.NO_INGRESS_CLASS.describe(text))
         problems = list(find_ingress_problems(options.ingress_class, ingress_classes))
         issuer = options.certificate_issuer
         if issuer and not self._kubectl.get("clusterissuers.cert-manager.io", issuer):
@@ -316,7 +317,7 @@ class Migration:
         # stored record cannot be read: a commit that was attempted then counts as successful.
         may_unlock = not self._record.is_committed
         try:
-            _warn("rolling back")
+            _warn(WarningKind.MIGRATION_ROLLING_BACK.describe("rolling back"))
             stored_record = self._record_store.read()
             if stored_record and (stored_record.is_committed or stored_record.run != self._run_id):
                 # The migration is committed, or another run has taken over, so its workloads must stay. Unlocking after
@@ -328,13 +329,17 @@ class Migration:
                 may_unlock = True
                 delete_workloads(self._kubectl, self._record.id, self._options.timeout_s)
         except SwarmletError as error:
-            _warn(f"pods may be left in Kubernetes, which the next attempt deletes: {error}")
+            _warn(
+                WarningKind.MIGRATION_LEFT_PODS.describe(
+                    f"pods may be left in Kubernetes, which the next attempt deletes: {error}"
+                )
+            )
         finally:
             try:
                 if may_unlock:
                     self._set_lock("", expected=str(lock))
             except SwarmletError as error:
-                _warn(f"the volumes were not unlocked: {error}")
+                _warn(WarningKind.MIGRATION_NOT_UNLOCKED.describe(f"the volumes were not unlocked: {error}"))
 
     def _set_lock(self, lock: str, expected: str) -> None:
         """Set the lock token of the source's volumes if it is `expected` now. An empty token means unlocked."""
@@ -350,6 +355,6 @@ class Migration:
         self._record_store.write(self._record)
 
 
-def _warn(message: str) -> None:
+def _warn(message: WarningText) -> None:
     with suppress(OSError):  # the terminal may be gone
-        print(f"warning: {escape_unprintable(message)}", file=sys.stderr)
+        print_warnings(message)

@@ -4,7 +4,6 @@ A new cluster's CLI context is saved before its first host is changed. After an 
 next run that the cluster on this host is its own, and not somebody else's.
 """
 
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -16,7 +15,15 @@ from swarmlet.api.common_endpoints import LIST_NODES
 from swarmlet.api.relay import render_sudoers_rule
 from swarmlet.api.schema.nodes import NodeView
 from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
-from swarmlet.cli.output import ProgressPrinter, format_count, heartbeat, is_machine_readable, print_result, print_text
+from swarmlet.cli.output import (
+    ProgressPrinter,
+    format_count,
+    heartbeat,
+    is_machine_readable,
+    print_result,
+    print_text,
+    print_warnings,
+)
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.client.contexts import (
@@ -27,7 +34,7 @@ from swarmlet.client.contexts import (
     read_contexts,
     select_context,
 )
-from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
+from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.features.machines.commands.provisioning.logins import Logins, format_api_address, run_on_all
 from swarmlet.features.machines.commands.provisioning.preflight import examine_host, probe_hosts
 from swarmlet.features.machines.commands.provisioning.readiness import check_readiness
@@ -55,6 +62,7 @@ from swarmlet.model.backups import RepositoryAccess
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import describe_peer_ports
 from swarmlet.model.releases.archives import StoredRelease
+from swarmlet.model.warnings import WarningKind
 from swarmlet.node.config.cluster_keys import format_set_command, parse_cluster_overrides, select_host_overrides
 
 DEFAULT_CONTEXT = "default"
@@ -144,7 +152,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
             untested = check_readiness(cluster.client, {plan.name for plan in plans})
 
     for name, reason in untested.items():
-        print(escape_unprintable(f"warning: {name} was not tested with a container: {reason}"), file=sys.stderr)
+        print_warnings(WarningKind.UNTESTED_MACHINE.describe(f"{name} was not tested with a container: {reason}"))
     summary = f"{format_count(len(plans) - len(untested), 'machine')} ready"
     if untested:
         summary += f", {len(untested)} set up but not tested"

@@ -23,6 +23,7 @@ from swarmlet.cli.output import (
     print_losses,
     print_record,
     print_result,
+    print_warnings,
 )
 from swarmlet.cli.waiting import STALL_TIMEOUT_S, DetachOption, TimeoutOption, poll_until_timeout
 from swarmlet.client import ApiClient, is_transient_error
@@ -63,8 +64,7 @@ def voters(
         # None lets the cluster choose its voters (--auto).
         names = None if chosen is None else [name.strip() for name in chosen.split(",") if name.strip()]
         reply = client.call(SET_VOTERS, body=VotersRequest(voters=names))
-        for warning in reply.warnings:
-            print(f"warning: {warning}", file=sys.stderr)
+        print_warnings(*reply.warnings)
         if names is not None:
             _wait_voters_applied(client, timeout, ProgressPrinter())
     view = client.call(GET_VOTERS)

@@ -1,6 +1,5 @@
 """`swarmlet cluster backup`: save and verify backups, and choose the keys that can decrypt them."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -11,13 +10,14 @@ from swarmlet.cli.config_options import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
-from swarmlet.cli.output import format_count, heartbeat, is_machine_readable, print_record, print_result
+from swarmlet.cli.output import format_count, heartbeat, is_machine_readable, print_record, print_result, print_warnings
 from swarmlet.cluster.recovery import backup_file
 from swarmlet.errors import ActionFailed
 from swarmlet.features.nodes.endpoints import DOWNLOAD_STATE_BACKUP, StateBackupQuery
 from swarmlet.features.secrets.endpoints import GET_RECIPIENTS, SET_RECIPIENTS
 from swarmlet.features.secrets.schema import BackupRecipientsRequest
 from swarmlet.model.quantities import format_size
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer(name="backup", no_args_is_help=True, help="Back up the cluster state.")
 
@@ -92,7 +92,11 @@ def _warn_of_missing_files(digests: list[str]) -> None:
     """Print a warning if the backup lacks the image files with these digests."""
     if digests:
         file_count = format_count(len(digests), "file")
-        print(f"warning: it lacks {file_count} of images, which no node had: see 'swarmlet image ls'", file=sys.stderr)
+        print_warnings(
+            WarningKind.SAVED_WITHOUT_IMAGES.describe(
+                f"it lacks {file_count} of images, which no node had: see 'swarmlet image ls'"
+            )
+        )
 
 
 @app.command()

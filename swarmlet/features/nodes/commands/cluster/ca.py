@@ -1,6 +1,5 @@
 """`swarmlet cluster ca`: manage the CA that issues the nodes' certificates."""
 
-import sys
 import time
 from typing import Annotated
 
@@ -12,9 +11,10 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.losses import Destruction, destroy
 from swarmlet.cli.options import DryRunOption, YesOption
-from swarmlet.cli.output import format_time, is_machine_readable, print_result
+from swarmlet.cli.output import format_time, is_machine_readable, print_result, print_warnings
 from swarmlet.features.nodes.endpoints import GET_CA, ROTATE_CA
 from swarmlet.features.nodes.schema.identity import CaRotationRequest
+from swarmlet.model.warnings import WarningKind
 
 app = typer.Typer(name="ca", no_args_is_help=True, help="Manage the CA that issues node certificates.")
 
@@ -53,9 +53,10 @@ def rotate(
     view = destroy(connect(), Destruction(ROTATE_CA, body=request), "Replace the root CA?", yes=yes)
     print_result(view, f"root {view.roots[0].id} is now active: `swarmlet cluster ca status` shows the nodes' progress")
     if outdated := ", ".join(view.outdated_credentials):
-        print(
-            f"warning: clients can't verify the cluster with the root CA of {outdated}: issue them again",
-            file=sys.stderr,
+        print_warnings(
+            WarningKind.CREDENTIALS_ENDED.describe(
+                f"clients can't verify the cluster with the root CA of {outdated}: issue them again"
+            )
         )
 
 

@@ -51,6 +51,7 @@ from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.model.service.placement import split_platform
+from swarmlet.model.warnings import WarningKind, format_warning
 
 SOURCE_TAG_PREFIX = "source-"
 SOURCE_TAG_DIGITS = 24
@@ -294,7 +295,8 @@ class StackBuilder:
         for platform, cause in failed_platforms.items():
             if not has_usable_platform:
                 raise cause
-            self._print_line(f"warning: {service} cannot run on the nodes with {platform}, because {cause}")
+            text = f"{service} cannot run on the nodes with {platform}, because {cause}"
+            self._print_line(format_warning(WarningKind.UNBUILT_PLATFORM.describe(text)))
 
         manifest, content = combine_platforms(repository, manifests)
         # If a file changed during the build, the fingerprint does not describe the image and must not become its tag.
@@ -472,9 +474,8 @@ class StackBuilder:
         """Warn if `.env` is in the build context and has the value of a build argument, which may be a secret."""
         values = {value for value in context.args.values() if len(value) >= MASKED_CHARS_MIN}
         if context.contains(self._folder / ".env") and values & set(load_variables(self._folder, {}).values()):
-            self._print_line(
-                f"warning: {service}: .env holds a build argument and may be copied: add it to .dockerignore"
-            )
+            text = f"{service}: .env holds a build argument and may be copied: add it to .dockerignore"
+            self._print_line(format_warning(WarningKind.ENV_FILE_IN_BUILD.describe(text)))
 
     @cached_property
     def _local_engine(self) -> LocalEngine | None:
