@@ -1,7 +1,7 @@
 """Measure the files that a container has written outside its mounts, which are lost when it is replaced.
 
-They are the regular files of its writable layer. `/tmp` and `/run` are left out, because the Filesystem Hierarchy
-Standard lets no program rely on their content. The container may change the layer meanwhile, so no link is followed.
+They are the regular files of its writable layer, except for disposable ones. The container may change the layer
+meanwhile, so no link is followed.
 """
 
 import os
@@ -12,7 +12,8 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
-TEMPORARY_DIRECTORIES = ("/tmp", "/run")  # nosec B108 # paths in a container
+from swarmlet.model.disposable_paths import is_disposable_path
+
 ENTRIES_MAX = 200_000
 DEPTH_MAX = 64
 EXAMPLES_MAX = 3
@@ -43,7 +44,7 @@ def measure_layer(layer: WritableLayer) -> ContainerFiles:
     """Count the files in a writable layer. Blocks, and never raises `OSError`."""
     if layer.directory is None:
         return ContainerFiles(is_complete=False)
-    walk = _LayerWalk({*TEMPORARY_DIRECTORIES, *layer.mount_targets})
+    walk = _LayerWalk(set(layer.mount_targets))
     # The layer's own path is the engine's, and is a link for a container with a disk limit.
     walk.read_directory(str(layer.directory.resolve()), parent_fd=None, path="")
     walk.paths.sort(key=lambda path: (path.count("/"), path))
@@ -79,7 +80,7 @@ class _LayerWalk:
                     self.files.is_complete = False
                     return
                 entry_path = f"{path}/{entry.name}"
-                if entry_path not in self._skipped_paths:
+                if entry_path not in self._skipped_paths and not is_disposable_path(entry_path):
                     with suppress(FileNotFoundError):  # the container has just deleted it
                         self._add_entry(entry, fd, entry_path)
 

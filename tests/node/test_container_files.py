@@ -17,6 +17,7 @@ def write_files(layer: Path, *paths: str, text: str = "") -> None:
 def test_only_the_program_s_own_lasting_files_count(tmp_path: Path) -> None:
     layer = tmp_path / "layer"
     write_files(layer, "app/secret.key", "tmp/cache", "run/app.pid", text="1234")
+    write_files(layer, "var/cache/nginx/page", "app/__pycache__/main.pyc")
     write_files(layer, ".initialized", "etc/settings.conf")
     write_files(tmp_path, "host/file")
     (layer / "link").symlink_to(tmp_path / "host")

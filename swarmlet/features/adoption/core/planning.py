@@ -18,6 +18,7 @@ from swarmlet.compose import ParsedStack
 from swarmlet.features.adoption.core import docker
 from swarmlet.model.bundles import PathKind
 from swarmlet.model.deployments import Risk, RiskKind
+from swarmlet.model.disposable_paths import is_disposable_path
 from swarmlet.model.host_names import replica_host_name
 from swarmlet.model.image_reference import qualify_as_docker
 from swarmlet.model.images import is_pushed
@@ -29,9 +30,8 @@ from swarmlet.model.volume_claims import host_path_of, path_label
 
 NAMES_SHOWN_MAX = 5
 RISK_NAMES_SHOWN_MAX = 20
-TEMPORARY_DIRECTORIES = ("/tmp", "/run", "/var/run", "/var/tmp", "/var/cache", "/var/log")  # nosec B108
-"""No program expects its files in these directories to last."""
-BYTECODE_DIRECTORY = "__pycache__"
+UNNEEDED_DIRECTORIES = ("/var/tmp", "/var/log")  # nosec B108 # paths in a container
+"""A program starts without its files there. They are not lost either, because Docker's container is kept."""
 DOCKER_INIT_PATHS = ("/sbin/docker-init", "/usr/sbin/docker-init")
 HTTP_PORTS = (80, 443)
 COPY_EFFECT = "The services get a read-only copy, which changes only with a deploy."
@@ -168,8 +168,7 @@ def select_own_files(container: docker.Container, written_paths: Collection[str]
 
 def is_temporary(path: str) -> bool:
     """Return whether a path in a container is one that programs use for files they can do without."""
-    pure_path = PurePosixPath(path)
-    return BYTECODE_DIRECTORY in pure_path.parts or any(map(pure_path.is_relative_to, TEMPORARY_DIRECTORIES))
+    return is_disposable_path(path) or any(map(PurePosixPath(path).is_relative_to, UNNEEDED_DIRECTORIES))
 
 
 class _ServicePlanner:
