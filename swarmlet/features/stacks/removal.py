@@ -24,7 +24,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import users_of
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
-from swarmlet.network.routing.default_middlewares import find_lost_defaults
+from swarmlet.network.routing.default_middlewares import list_protection_losses
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
 from swarmlet.workloads.encryption.variables import build_names_record, list_variable_losses, list_variable_names
 
@@ -77,7 +77,7 @@ class StackRemoval:
                 f"the stack {stack} is not deployed: delete its volumes with 'swarmlet volume prune {stack}'"
             )
         removal = build_stack_removal(state, stack)
-        call.declare_losses([*self._list_losses(state), *_list_lost_protection(state, removal)])
+        call.declare_losses([*self._list_losses(state), *list_protection_losses(state, state.after(removal))])
         entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
         if stack not in state.clones and len(state.volumes_of_stack(stack)) > len(self._deleted_volumes):
             # The next deploy gets this data, and so must not get a default in place of its password.
@@ -179,13 +179,6 @@ def describe_git_keys_loss(stack: str) -> Loss:
     """Return the loss of the keys that the cluster has generated for a stack's repository."""
     text = f"The deploy key and the age key of {stack} are deleted. Files that only that key opens become unreadable."
     return Loss(kind=LossKind.KEY, subject=f"the Git keys of {stack}", text=text, is_only_copy=True)
-
-
-def _list_lost_protection(state: ClusterState, removal: Transaction) -> Iterator[Loss]:
-    """Yield a loss for each default middleware on which the routes of other stacks rely."""
-    for lost in find_lost_defaults(state, state.after(removal)):
-        text = f"{lost.describe()} They are then OPEN to the clients that it refuses."
-        yield Loss(kind=LossKind.SETTING, subject=f"the default middleware {lost.name}", text=text, is_only_copy=True)
 
 
 def _describe_stack_loss(state: ClusterState, stack: StackName, kept_volumes: Sequence[Volume]) -> Loss:

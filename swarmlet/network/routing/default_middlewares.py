@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from swarmlet.dataplane.ingress.rules import Rule
+from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.service.ingress import SharedMiddleware
 from swarmlet.model.state import ClusterState
@@ -42,6 +43,13 @@ def find_lost_defaults(before: ClusterState, after: ClusterState) -> Iterator[Lo
                     routes.add(rule.host + rule.path)
         if routes:
             yield LostDefault(name, tuple(sorted(routes)))
+
+
+def list_protection_losses(before: ClusterState, after: ClusterState) -> Iterator[Loss]:
+    """Yield a loss, which needs --force, for each default middleware that a removal or a restore takes from routes."""
+    for lost in find_lost_defaults(before, after):
+        text = f"{lost.describe()} They are then OPEN to the clients that it refuses."
+        yield Loss(kind=LossKind.SETTING, subject=f"the default middleware {lost.name}", text=text, is_only_copy=True)
 
 
 def collect_shared_middlewares(state: ClusterState) -> dict[str, SharedMiddleware]:

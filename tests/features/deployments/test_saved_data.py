@@ -13,6 +13,7 @@ from swarmlet.model.deployments import SAVED_DATA, RestorePointKind
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.volumes import CopyReport, CopyRole, SnapshotInfo
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
@@ -217,3 +218,14 @@ def test_unlogged_tables_are_named(cluster: RestoringCluster) -> None:
     plan = plan_point_restore(cluster.inputs, cluster.choose(Selector(before=2)), "ada", "", None, examinations)
 
     assert "postgres recovers as after a power cut, and LOSES the unlogged table shop.carts." in list_texts(plan)
+
+
+def test_restore_to_before_a_default_middleware_needs_force(cluster: RestoringCluster) -> None:
+    routed = {"ingress": (HttpRoute(host="wiki.example.org", port=80, policy=HttpPolicy()),)}
+    office = SharedMiddleware(is_default=True, allow_from=("192.0.2.0/24",))
+    cluster.ship(*release("2", **routed))
+    cluster.ship(*release("3", **routed, middlewares={"office": office}))
+
+    plan = cluster.plan(Selector(before=3))
+
+    assert [loss.subject for loss in plan.losses if loss.is_only_copy] == ["the default middleware office"]

@@ -18,6 +18,7 @@ from swarmlet.model.secrets import SECRETS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
+from swarmlet.network.routing.default_middlewares import list_protection_losses
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 
@@ -94,6 +95,7 @@ def list_losses(
     yield from _list_replacement_losses(inputs, point)
     yield from list_flaws(after, point, examinations)
     yield from _list_uncovered_losses(stack, uncovered)
+    yield from list_protection_losses(state, after)
 
     # Without a digest, a release under the same name replaces the earlier image, as a build in a node's Podman does.
     reused_images = _list_images(after, point) & _list_images(state, point)
