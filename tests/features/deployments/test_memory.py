@@ -749,3 +749,11 @@ async def test_new_image_of_a_database_on_a_host_path_is_held_whatever_its_name(
     risk_ids = await shop.plan(change(**{new_name: store | {"image": "own:2"}}), snapshot=None)
 
     assert (f"cannot-be-undone:{name}" in risk_ids) == is_held
+
+
+async def test_plan_and_deploy_agree_on_whether_a_service_with_a_command_is_renamed(shop: Shop) -> None:
+    worker = {"image": "worker:1", "command": "work"}
+    await shop.deploy(change(worker=worker))
+
+    assert list_ids(await shop.send(change(other=worker | {"command": "rest"}))) == ["removes-services:worker"]
+    assert list_ids(await shop.send(change(renamed=worker))) == []

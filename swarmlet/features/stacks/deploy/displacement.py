@@ -78,7 +78,10 @@ def find_displaced_services(
 
     added = [service for service in list_services(after, stack) if service.id not in before.services]
     for service in removed:
-        successor = next((new for new in added if _runs_same_program(service.spec, new.spec)), None)
+        # A stored command is only a placeholder, and that of a dry run's new service is plaintext.
+        old_spec = decrypt_spec(before, vault, service.id, service.spec)
+        new_specs = {new.id: decrypt_spec(after, vault, new.id, new.spec) for new in added}
+        successor = next((new for new in added if _runs_same_program(old_spec, new_specs[new.id])), None)
         if successor is not None and (origins.is_same_project or successor.revision == service.revision):
             added.remove(successor)  # it is only renamed
         elif _is_running(before, service) and detached_volumes.isdisjoint(list_written_volumes(before, service)):
