@@ -58,10 +58,16 @@ class AbsentVariable:
     place: SourceLocation
     default: str = field(default="", repr=False)
     """The text that takes its place."""
-    is_blank: bool = False
-    """Whether it is unset and the reference is a plain `$NAME`, which does not say that this is expected."""
+    is_plain: bool = False
+    """Whether the reference is a plain `$NAME`, which does not say that the absence is expected."""
+    is_unset: bool = False
     service: str = ""
     """Empty for a reference outside the services."""
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether nothing says that an empty value is meant."""
+        return self.is_plain and self.is_unset
 
 
 @dataclass(frozen=True, slots=True)

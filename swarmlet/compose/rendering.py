@@ -20,6 +20,7 @@ from swarmlet.compose.stack import ParsedStack, check_stack
 from swarmlet.compose.top_level import KEYS, child_key_pattern
 from swarmlet.compose.yaml_nodes import Node, Scalar, Sequence, YamlKind, is_null
 from swarmlet.model.redaction import SECRET_CHARS_MIN, SOUNDS_SECRET, Redactor
+from swarmlet.model.written_values import ALL_VALUES, WrittenValues
 
 HIDDEN = "${HIDDEN?use --reveal}"
 """Replaces a credential. It is a required variable, so that deploying the output fails instead of using it."""
@@ -27,6 +28,11 @@ _CREDENTIAL_MARK = "\0"
 """Stands for a credential until dollar signs are escaped. The parser accepts no value that contains it."""
 _NEEDS_NO_QUOTES = re.compile(r"(?i)(?!(true|false|null|y|yes|n|no|on|off)$)(\.*/|[a-z])[\w./:@=-]*")
 """Matches a simple word or path, except the words that YAML reads as a boolean or as null."""
+_FREE_TEXT_KEY = re.compile(
+    r"\.(command|entrypoint|test|environment|args|labels|annotations|content|options|driver_opts|request|response)$"
+    r"|\.(pre_start|post_start|pre_stop)"
+)
+"""Matches the keys whose values swarmlet passes on as they are, and which can therefore hold any credential."""
 STRING_TAG = "tag:yaml.org,2002:str"
 _UNLIMITED_WIDTH = 2**30
 
@@ -88,7 +94,7 @@ def _resolve_service(parsed: ParsedStack, name: str) -> dict[str, Value]:
 
 def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
     """Return a function that marks the probable credentials in a value at a key path such as `services.*.image`."""
-    # A credential is recognized by its variable's name, and then hidden wherever its value appears.
+    # Free text is hidden by its origin. A value whose name sounds secret is also hidden wherever else it appears.
     variables = list(parsed.substituted)
     for service, spec in parsed.services.items():
         variables.extend(spec.template.environment.items())
@@ -103,6 +109,7 @@ def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
         if SOUNDS_SECRET.search(name) and len(value) >= SECRET_CHARS_MIN and not is_boolean:
             credentials.add(value)
     redactor = Redactor(list(credentials), placeholder=_CREDENTIAL_MARK)
+    written = WrittenValues(parsed.compose_texts) if _has_outside_values(parsed) else ALL_VALUES
 
     def hide(text: str, pattern: str) -> str:
         # Split the key path into the Compose key and the user-chosen name below it, such as a variable's name.
@@ -110,13 +117,23 @@ def _build_credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
         compose_key = max(known_prefixes, key=len, default="")
         user_chosen_name = pattern.removeprefix(compose_key).removeprefix(".")
         is_credential_key = SOUNDS_SECRET.search(user_chosen_name) or compose_key.endswith(".basic_auth")
-        if text and is_credential_key:
+        is_from_outside = _FREE_TEXT_KEY.search(compose_key) and not written.has_text(text)
+        if text and (is_credential_key or is_from_outside):
             return _CREDENTIAL_MARK
         # The stack name and images are left intact. They are easy to guess, so hiding `postgres` in `postgres:16` would
         # reveal that it is also a password.
         return text if compose_key in ("name", "services.*.image") else redactor.redact(text)
 
     return hide
+
+
+def _has_outside_values(parsed: ParsedStack) -> bool:
+    """Return whether a variable, an env file or a label file has contributed to a stack."""
+    for service in parsed.parsed_services.values():
+        fields = service.fields
+        if fields.env_file or fields.label_file or None in fields.environment.values():
+            return True
+    return bool(parsed.substituted)
 
 
 def _list_pattern_prefixes(pattern: str) -> Iterator[str]:

@@ -264,9 +264,9 @@ def test_reference_page_has_the_current_key_tables() -> None:
 @pytest.mark.parametrize(
     "limit",
     [
-        f"or another [text file](#encodings) | at most {FILE_BYTES_MAX // 1024**2} MiB |",
+        f"or another [text file](compose.md#encodings) | at most {FILE_BYTES_MAX // 1024**2} MiB |",
         f"| values of a stack, once aliases are expanded and services extended | at most {NODES_MAX:,} |",
-        f"| files of a stack, each inclusion counted | at most {FILES_MAX} |",
+        f"| files of a stack, each inclusion counted | at most {FILES_MAX:,} |",
         f"| files that include one another | at most {INCLUDE_DEPTH_MAX} deep |",
         f"| services that extend one another | at most {CHAIN_MAX} in a row |",
         f"| a config or secret | at most {CONTENT_BYTES_MAX // 1024} KiB |",
@@ -285,7 +285,7 @@ def test_reference_page_has_the_current_key_tables() -> None:
     ],
 )
 def test_reference_page_documents_the_limits(limit: str) -> None:
-    assert limit in PAGE.read_text()
+    assert limit in PAGE.with_name("limits.md").read_text()
 
 
 def test_repeated_warning_is_reported_once_with_a_count() -> None:

@@ -92,6 +92,35 @@ def test_credentials_are_hidden_and_the_output_cannot_be_deployed(text: str) -> 
     assert "use --reveal" in str(check_stack("shop", compose_inputs(hidden)).errors)
 
 
+@pytest.mark.parametrize("value", ["hunter2", "Xk29-ssl0c8Lq"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        a_file("environment: {HOOK: 'https://hooks.example/${ANY}'}"),
+        a_file("environment: [ANY]"),
+        a_file("env_file: a.env"),
+        a_file("command: [redis-server, -a, $ANY]"),
+        a_file("entrypoint: run $ANY"),
+        a_file("healthcheck: {test: 'ping $ANY'}"),
+        a_file("labels: {note: $ANY}"),
+        a_file("build: {args: [NOTE=$ANY]}"),
+        a_file("configs: [c]", "configs: {c: {content: 'use $ANY'}}"),
+    ],
+)
+def test_values_from_outside_the_compose_file_are_hidden_whatever_their_name(text: str, value: str) -> None:
+    parsed = parse(text, {"ANY": value}, {"a.env": f"STRIPE_SK={value}"})
+
+    assert value not in render_stack(parsed, reveal=False)
+    assert value in render_stack(parsed, reveal=True)
+
+
+def test_literals_and_structure_are_shown() -> None:
+    keys = "environment: {MODE: production}\nports: ['${BIND}:80:80']\nhostname: $HOST"
+    parsed = parse(a_file(keys), {"BIND": "127.0.0.1", "HOST": "shop-front"})
+
+    assert render_stack(parsed, reveal=False) == render_stack(parsed, reveal=True)
+
+
 def test_a_key_that_is_the_user_of_a_url_is_hidden() -> None:
     parsed = parse(a_file("environment: [DSN=https://hunter2@sentry.example/1]"))
 

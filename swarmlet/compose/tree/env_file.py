@@ -10,6 +10,8 @@ support the backslash escapes of `echo -e`, and those for a quote and a dollar s
 Variables are interpolated everywhere except in single quotes. They are looked up in the client's variables, then in
 earlier lines, then in earlier files. A name without a value takes the client's variable, or is omitted if there is
 none. Unlike in Compose, a plain `$NAME` that is not set is an error.
+
+No error quotes a value or a line, since those may be secrets.
 """
 
 import re
@@ -22,12 +24,12 @@ from swarmlet.compose.parse_context import AbsentVariable, CachingLookup, Compos
 from swarmlet.compose.tree.interpolation import (
     Absence,
     TemplateError,
+    TemplateSyntaxError,
     parse_template,
     render_template,
 )
 from swarmlet.compose.tree.yaml_parser import check_file_size
 from swarmlet.compose.yaml_nodes import SourceLocation
-from swarmlet.errors import quote_for_message
 
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
 """Maximum total length of one file's values after interpolation, in characters."""
@@ -36,6 +38,8 @@ REFERENCES_MAX = 50_000
 VARIABLES_MAX = 10_000
 """Maximum number of assignments in one file. The settings of a service have room for fewer."""
 
+_LAST_ARGUMENT = "_"
+"""Shells set this variable for every command, so `$_` in a password would silently become a program's path."""
 _SPACES = " \t\v\f\r\x85\xa0"
 _TRAILING_SPACES = _SPACES + "\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
 """What is stripped from the end of an unquoted value: also the other Unicode spaces."""
@@ -132,29 +136,45 @@ def _evaluate_line(
 
     def find_value(reference: str) -> str | None:
         line = used_lines.get(reference)
-        return line.value if line else variables.get(reference)
+        if line:
+            return line.value
+        return None if reference == _LAST_ARGUMENT else variables.get(reference)
 
     scope = CachingLookup(find_value)
     absences: dict[Absence, None] = {}  # an ordered set
     try:
         value = render_template(parse_template(template), scope, absences.setdefault)
+    except TemplateSyntaxError as error:
+        raise ComposeError(place, name, f"a ${{ in its value {error.problem}") from None
     except TemplateError as error:
         raise ComposeError(place, name, str(error)) from error
 
     references = {reference: bool(scope.get(reference)) for reference in sorted(scope.requested)}
-    blank = next((absence for absence in absences if absence.is_blank), None)
-    fault = _refuse_unset(name, place, blank.name) if blank else None
+    absent = tuple(absence.locate(place) for absence in absences)
+    blank = next((variable for variable in absent if variable.is_blank), None)
+    fault = _refuse_unset(name, place, template, blank.name) if blank else None
     for line in used_lines.values():
         references.update(line.references)
         fault = fault or line.fault
-    absent = tuple(absence.locate(place) for absence in absences)
     return EnvValue(value, place, references, absent, fault)
 
 
-def _refuse_unset(name: str, place: SourceLocation, reference: str) -> ComposeError:
+def _refuse_unset(name: str, place: SourceLocation, template: str, reference: str) -> ComposeError:
     # Compose only warns, and inserts nothing. That would turn the password `pa$word` into `pa`.
     remedy = "set it, or put the value in single quotes to keep the $"
-    return ComposeError(place, "", f"${reference} is not set above, but {name} refers to it: {remedy}")
+    braced = f"${{{reference}}}"
+    if braced in template:
+        return ComposeError(place, "", f"{braced} is not set above, but {name} refers to it: {remedy}")
+    # Without braces, it is more likely the rest of a password than a name.
+    return ComposeError(place, "", f"a $ in {name} refers to a variable that is not set above: {remedy}")
+
+
+def _refuse_line(line: str, place: SourceLocation) -> ComposeError:
+    """Return the error for a line that is no assignment."""
+    for character in line.partition("=")[0]:
+        if not character.isprintable() and not character.isspace():
+            return ComposeError(place, "", f"this line has the invisible character U+{ord(character):04X}, remove it")
+    return ComposeError(place, "", "this line is not a valid variable, write NAME=value, and quote a multi-line value")
 
 
 def format_env_line(name: str, value: str) -> str:
@@ -199,11 +219,7 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
         if (not name.strip() and not equals) or name.startswith("#"):
             continue
         if not name or " " in name or "\t" in name:
-            raise ComposeError(
-                SourceLocation(filename, number, 1),
-                "",
-                f"{quote_for_message(line)} is not a valid variable, write NAME=value",
-            )
+            raise _refuse_line(line, SourceLocation(filename, number, 1))
         if equals:
             values[name] = value
         elif name in variables:
@@ -243,11 +259,7 @@ def _parse_assignment(text: str, offset: int, place: SourceLocation) -> tuple[As
     # A name without `=` or `:` is valid only if the rest of its line is blank or a comment.
     bare_name_tail = _BLANK.match(text, head.end()) if head and not head["separator"] else None
     if head is None or not (head["separator"] or bare_name_tail):
-        raise ComposeError(
-            place,
-            "",
-            f"{quote_for_message(_rest_of_line(text, offset).strip())} is not a valid variable, write NAME=value",
-        )
+        raise _refuse_line(_rest_of_line(text, offset), place)
     name = head["name"]
     if bare_name_tail:  # a line with only a name has no value of its own
         return (name, place, None), bare_name_tail.end()
@@ -273,12 +285,7 @@ def _parse_quoted_value(text: str, start: int, name: str, place: SourceLocation)
         raise ComposeError(place, name, f"the quote {quote} is never closed, write {quote} at the end of the value")
     rest = _BLANK.match(text, matched.end())
     if rest is None:
-        extra = _rest_of_line(text, matched.end()).strip()
-        raise ComposeError(
-            place,
-            name,
-            f"{quote_for_message(extra)} follows the closing quote, remove it or quote the whole value",
-        )
+        raise ComposeError(place, name, "text follows the closing quote, remove it or quote the whole value")
     content = matched.group(1)
     if quote == "'":
         # Single-quoted text is literal, so escape `$` against the interpolation that follows.

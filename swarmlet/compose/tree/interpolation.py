@@ -42,6 +42,14 @@ class TemplateError(SwarmletError):
     missing: MissingInput | None = None
 
 
+class TemplateSyntaxError(TemplateError):
+    """A template has a malformed reference. The message quotes it, whereas `problem` has no text of the template."""
+
+    def __init__(self, excerpt: str, problem: str) -> None:
+        super().__init__(f"{quote_for_message(excerpt)} {problem}")
+        self.problem = problem
+
+
 class VariableReference(Struct, frozen=True):
     """A variable reference in a template, such as `${NAME:-default}`."""
 
@@ -55,11 +63,12 @@ class Absence(Struct, frozen=True):
 
     name: str
     default: str
-    is_blank: bool
+    is_plain: bool
+    is_unset: bool
 
     def locate(self, place: SourceLocation) -> AbsentVariable:
         """Return the record of this absence in the value at `place`."""
-        return AbsentVariable(self.name, place, self.default, self.is_blank)
+        return AbsentVariable(self.name, place, self.default, self.is_plain, self.is_unset)
 
 
 Template = tuple[str | VariableReference, ...]
@@ -107,7 +116,7 @@ def _evaluate(variable: VariableReference, variables: Mapping[str, str], on_abse
     elif operator == "+":
         text = render_template(variable.operand, variables, on_absent) if is_set else ""
     if not value:
-        on_absent(Absence(variable.name, text, is_blank=value is None and not operator))
+        on_absent(Absence(variable.name, text, is_plain=not operator, is_unset=value is None))
     return text
 
 
@@ -168,9 +177,7 @@ def _find_closing_brace(text: str, opening: int) -> int:
             break
     if last_closing is not None:
         return last_closing
-    raise TemplateError(
-        f"{quote_for_message(text[opening - 1 :])} has no closing brace, write ${{NAME}} (or $$ for a dollar sign)"
-    )
+    raise TemplateSyntaxError(text[opening - 1 :], "has no closing brace, write ${NAME} (or $$ for a dollar sign)")
 
 
 def _parse_braced(content: str, depth: int) -> VariableReference:
@@ -184,7 +191,7 @@ def _parse_braced(content: str, depth: int) -> VariableReference:
         # `${1}` is probably a capture group or a positional parameter.
         if content.isdecimal() and len(content) <= 2:
             remedy = f"write $${{{content}}} to keep it for a regular expression or a shell"
-        raise TemplateError(f"{quote_for_message('${' + content + '}')} is not a valid variable, {remedy}")
+        raise TemplateSyntaxError("${" + content + "}", f"is not a valid variable, {remedy}")
     return VariableReference(name.group(), operator, tuple(_split_template(rest[len(operator) :], depth + 1)))
 
 

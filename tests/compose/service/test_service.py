@@ -161,7 +161,7 @@ def test_an_env_files_path_may_hold_variables() -> None:
 
 
 def test_an_unset_variable_in_an_env_file_is_refused_with_its_line() -> None:
-    with pytest.raises(ComposeError, match=r"^a\.env:2:1: \$NOWHERE is not set above"):
+    with pytest.raises(ComposeError, match=r"^a\.env:2:1: .* a variable that is not set above"):
         parse(a_file("env_file: a.env"), files={"a.env": "A=1\nB=$NOWHERE\n"})
 
 

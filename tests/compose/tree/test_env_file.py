@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmlet.compose import ComposeError, parse_env_file
+from swarmlet.compose.tree.env_file import parse_raw_env_file
 
 
 def read(text: str, **variables: str) -> dict[str, str]:
@@ -65,14 +66,16 @@ def test_last_duplicate_wins() -> None:
 @pytest.mark.parametrize(
     ("text", "line", "part"),
     [
-        ("A=1\n=2", 2, "'=2' is not a valid variable, write NAME=value"),
-        ("# x\n\nhello world", 3, "'hello world' is not a valid variable"),
+        ("A=1\n=2", 2, "this line is not a valid variable, write NAME=value"),
+        ("# x\n\nhello world", 3, "this line is not a valid variable"),
         ("A='1\n\n", 1, "the quote ' is never closed"),
         ('A="two\nlines"\nB="', 3, 'the quote " is never closed'),
-        ("A='1' 2", 1, "'2' follows the closing quote"),
+        ("A='1' 2", 1, "text follows the closing quote"),
         ("A=1\nB=${-}", 2, "is not a valid variable, write ${NAME}"),
         ("A=1\nB=${C:?needed}", 2, "the variable C is not set: needed"),
         ("A/B=1", 1, "is not a valid variable"),
+        ("A=1\n\ufeffB=2", 2, "this line has the invisible character U+FEFF"),
+        ("A=x${UNSET}", 1, "${UNSET} is not set above, but A refers to it"),
     ],
 )
 def test_errors_report_their_line(text: str, line: int, part: str) -> None:
@@ -81,6 +84,38 @@ def test_errors_report_their_line(text: str, line: int, part: str) -> None:
 
     assert str(caught.value).startswith(f"web.env:{line}:1: ")
     assert part in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'A="k7$Qz9v"',
+        "A=k7$QZ9V",
+        'A="k7"Qz9v',
+        "A=k7${Qz9v",
+        "A=k7${Qz9v!}",
+        "A=-----BEGIN KEY-----\nQz9v+a/b",
+        "Qz9v x",
+    ],
+)
+def test_errors_never_quote_a_value(text: str) -> None:
+    """They end up in the logs of CI jobs."""
+    with pytest.raises(ComposeError) as caught:
+        read(text)
+
+    assert "qz9v" not in str(caught.value).lower()
+
+
+def test_errors_of_a_raw_file_never_quote_a_value() -> None:
+    with pytest.raises(ComposeError, match=r"web\.env:1:1: this line is not") as caught:
+        parse_raw_env_file("export A=Qz9v", "web.env", {})
+
+    assert "Qz9v" not in str(caught.value)
+
+
+def test_the_shells_last_argument_is_no_variable() -> None:
+    with pytest.raises(ComposeError, match="put the value in single quotes"):
+        read("PASSWORD=abc$_", _="/usr/bin/swarmlet")
 
 
 def test_exponential_expansion_is_rejected() -> None:

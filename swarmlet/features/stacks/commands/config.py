@@ -81,12 +81,12 @@ def config(
     policy: Annotated[
         bool, typer.Option(help="With --quiet: apply the default security policy, as a new cluster does.")
     ] = True,
-    reveal: Annotated[bool, typer.Option("--reveal", help="Also print values that look like credentials.")] = False,
+    reveal: Annotated[bool, typer.Option("--reveal", help="Also print the values that are hidden.")] = False,
 ) -> None:
     """Validate Compose files and print the resolved file, without a cluster or its stored variables.
 
     Files are merged, variables and env files are filled in, and services without an active profile are left out.
-    Values that look like credentials are hidden, and the contents of secrets are never printed.
+    Free text from variables and env files is hidden, as are credentials. The contents of secrets are never printed.
     """
     if not (policy or quiet):
         raise typer.BadParameter("--no-policy needs --quiet, without which no policy is applied")

@@ -48,6 +48,18 @@ async def assert_loses(cluster: Cluster, names: str = "KEY", **environment: str)
     assert cluster.environment == before
 
 
+async def test_missing_secret_of_a_ci_job_is_no_empty_password(cluster: Cluster) -> None:
+    """A CI system passes a secret that it lacks as an empty variable."""
+    write({"compose.yaml": a_stack("environment: {A: '${KEY}', B: '${OPTIONAL-default}'}")})
+
+    assert "needs a value for KEY" in await cluster.run(DEPLOY, KEY="", OPTIONAL="")
+    assert not cluster.state.services
+
+    write({".env": f"KEY={VALUE}"})
+    await deploy(cluster, KEY="", OPTIONAL="")
+    assert cluster.environment == {"A": VALUE, "B": ""}
+
+
 async def test_deploy_without_dot_env_changes_no_key_version_or_address(cluster: Cluster) -> None:
     keys = 'ports: ["${BIND:-0.0.0.0}:8080:80"]\n    environment: {SECRET_KEY: "${SECRET_KEY:-changeme}"}'
     compose = a_stack(keys).replace("web:1", "shop/web:${TAG:-latest}")
@@ -259,7 +271,8 @@ async def test_every_entrance_refuses_a_value_that_a_dollar_sign_cuts(cluster: C
     outputs.append(await (await cluster.api.put("/v1/stacks/shop", json=request)).text())
 
     for output in outputs:
-        assert "$Qz9vLm2x is not set above" in output and "put the value in single quotes" in output
+        assert "is not set above" in output and "put the value in single quotes" in output
+        assert "Qz9vLm2x" not in output
     assert not cluster.state.services and not await cluster.reveal()
 
 

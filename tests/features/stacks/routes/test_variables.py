@@ -82,8 +82,8 @@ async def test_values_come_from_arguments_standard_input_and_a_file(cluster: Clu
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        ("B=1\n\nnot a variable", "line 3: 'not a variable' is not a valid variable"),
-        ("B='1\n2'\nC=pa$word", "line 3: $word is not set above"),
+        ("B=1\n\nnot a variable", "line 3: this line is not a valid variable"),
+        ("B='1\n2'\nC=pa$word", "line 3: a $ in C refers to a variable that is not set above"),
         ("B=1\nC=${D:?}", "line 2: C: "),
         ("B=1\nCOMPOSE_PROJECT_NAME=shop", "line 2: cannot store 'COMPOSE_PROJECT_NAME'"),
         ("B=1\nA=new", "another value is stored for A (line 2)"),
