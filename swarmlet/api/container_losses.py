@@ -22,7 +22,7 @@ from swarmlet.workloads.controllers.services.kept_containers import list_needed_
 CONCURRENT_CALLS_MAX = 8
 
 
-async def measure_container_losses(agent: AgentContext, tasks: Iterable[Task]) -> list[Loss]:
+async def measure_container_losses(agent: AgentContext, tasks: Iterable[Task], fate: str = "replaced") -> list[Loss]:
     """Return what is lost if these tasks' containers are replaced. Those that would go anyway are left out."""
     snapshot = agent.take_snapshot()
     # A running task on a failed node is replaced without any request.
@@ -45,18 +45,18 @@ async def measure_container_losses(agent: AgentContext, tasks: Iterable[Task]) -
     losses = []
     for task, files in zip(needed_tasks, measurements, strict=True):
         if files.count or not files.is_complete:
-            losses.append(_describe_loss(snapshot, task, files))
+            losses.append(_describe_loss(snapshot, task, files, fate))
     return losses
 
 
-def _describe_loss(snapshot: ClusterSnapshot, task: Task, files: ContainerFiles) -> Loss:
+def _describe_loss(snapshot: ClusterSnapshot, task: Task, files: ContainerFiles, fate: str) -> Loss:
     container = f"The container of {task.service} on {snapshot.node_name(task.node)}"
     if files.count:
         amount = f"{'' if files.is_complete else 'at least '}{files.count} file{'' if files.count == 1 else 's'}"
         examples = format_name_list(files.examples, total_count=files.count)
         size = format_size(files.size_bytes)
-        text = f"{container} is replaced, and loses {amount} outside volumes ({size}): {examples}."
+        text = f"{container} is {fate}, and loses {amount} outside volumes ({size}): {examples}."
     else:
-        text = f"{container} is replaced, and loses any files outside volumes. They could not be measured."
+        text = f"{container} is {fate}, and loses any files outside volumes. They could not be measured."
     subject = f"the files in task {task.id} of {task.service}"
     return Loss(kind=LossKind.FILES, subject=subject, text=text, is_only_copy=files.count > 0)

@@ -16,7 +16,7 @@ from swarmlet.compose.files.merging import holds_assignments
 from swarmlet.compose.normalization import assignments_to_mapping
 from swarmlet.compose.parse_context import ComposeInputs, ComposeSource
 from swarmlet.compose.scalars import expect_mapping
-from swarmlet.compose.stack import ParsedStack, check_stack
+from swarmlet.compose.stack import STACK_VARIABLE, ParsedStack, check_stack
 from swarmlet.compose.top_level import KEYS, child_key_pattern
 from swarmlet.compose.yaml_nodes import Node, Scalar, Sequence, YamlKind, is_null
 from swarmlet.model.redaction import SECRET_CHARS_MIN, SOUNDS_SECRET, Redactor
@@ -131,7 +131,8 @@ def _has_outside_values(parsed: ParsedStack) -> bool:
     """Return whether a variable, an env file or a label file has contributed to a stack."""
     for service in parsed.parsed_services.values():
         fields = service.fields
-        if fields.env_file or fields.label_file or None in fields.environment.values():
+        variable_names = fields.parse_context.inputs.variables.keys() - {STACK_VARIABLE}
+        if fields.env_file or fields.label_file or variable_names:
             return True
     return bool(parsed.substituted)
 

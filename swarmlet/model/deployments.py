@@ -137,7 +137,7 @@ class RiskKind(StrEnum):
     """Its files name an older image than an update has deployed."""
     CONVERTS_DATA = "converts-data"
     OPENS_ACCESS = "opens-access"
-    """Routes would be served without access rules that were, or may be, defined elsewhere."""
+    """Routes would be served without access rules that they have had, or that may be defined elsewhere."""
     REMOVES_SERVICES = "removes-services"
     """Its files lack services that run, as after a forgotten `--profile` or `-f`."""
     OTHER_PROJECT = "other-project"

@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -372,6 +373,38 @@ async def test_a_rolling_restart_keeps_containers_with_files_if_that_adds_no_dow
     restarted = cluster.state.services[service].value
     assert not done.has_failed and restarted.revision != task.revision, done.output
     assert (can_run_in_container(task, restarted), not done.losses) == (is_kept, is_kept)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_removal_names_the_files_in_its_containers(cluster: PopulatedCluster) -> None:
+    files = ContainerFiles(count=1, examples=["/app/app.db"])
+    cluster.api.agent.services[TaskRpc].files = {"bank.teller": files}  # type: ignore[attr-defined]
+
+    done = await run("rm bank --dry-run")
+
+    assert "is removed, and loses 1 file outside volumes (0 B): /app/app.db." in done.output
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("command", ["rm --yes", "stop", "restore --before 1 --yes", "rollback", "env set A=1"])
+async def test_another_project_of_the_same_name_does_not_change_the_stack(
+    cluster: PopulatedCluster, command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "compose.yaml").write_text("{name: bank, services: {other: {image: other}}}")
+    monkeypatch.chdir(tmp_path)
+    before = read_store(cluster)
+
+    done = await run(command)
+
+    assert done.has_failed and "may belong to another project" in done.output
+    assert read_store(cluster) == before
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_restore_takes_no_deployment_number_for_a_time(cluster: PopulatedCluster) -> None:
+    done = await run("restore bank --at 5 --dry-run")
+
+    assert done.has_failed and "--before 5" in done.output
 
 
 def test_every_destructive_command_has_a_scenario() -> None:

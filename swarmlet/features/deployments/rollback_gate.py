@@ -19,6 +19,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.controllers.stacks.commands import OVERLAP_HOLD
 from swarmlet.workloads.controllers.stacks.deployments import list_services, list_superseded
+from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins
 from swarmlet.workloads.memory.recall import recall
 from swarmlet.workloads.memory.record import build_memory_write
 
@@ -49,6 +50,9 @@ def gate_rollback(
     is_undone = target.number in find_undone(state.list_activated_deployments(target.stack))
     recollection = recall(state, after, vault, deployment, verdicts_since=0.0 if is_undone else target.activated_at)
     risks = [*recollection.risks, *find_lost_protection(state, after)]
+    if not state.is_copy(target.stack):
+        risks += find_changed_passwords(state, after, vault, recollection.memory)
+    memory = remember_logins(state, after, vault, recollection.memory)
     if target.status.is_failure:
         text = f"Deployment {target.number} has failed, and may fail again. A rollback is not rolled back"
         risks.insert(0, Risk(kind=RiskKind.REPEATS_UNDONE, subject=target.stack, text=text))
@@ -67,7 +71,7 @@ def gate_rollback(
     notes = []
     for stored in list_superseded(state, deployment):
         notes.append(f"This replaces deployment {stored.value.number}, which is {stored.value.status}.")
-    return GatedRollback(transaction.merge(build_memory_write(state, recollection.memory)), deployment, notes)
+    return GatedRollback(transaction.merge(build_memory_write(state, memory)), deployment, notes)
 
 
 def _with_records(transaction: Transaction, records: Collection[StoredModel]) -> Transaction:

@@ -7,6 +7,7 @@ from aiohttp import web
 
 from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.api.call import Call, DryRunEnded
+from swarmlet.api.container_losses import measure_container_losses
 from swarmlet.api.problems import NotFound
 from swarmlet.api.schema.stacks import StackRemovalReply
 from swarmlet.features.stacks.deploy.lost_values import list_supplied_names
@@ -18,14 +19,16 @@ from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.git import GIT_KEYS, GIT_SOURCES
 from swarmlet.model.ids import StackName
 from swarmlet.model.losses import Loss, LossKind
+from swarmlet.model.objects import Task
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volume_claims import users_of
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume
-from swarmlet.network.routing.default_middlewares import list_protection_losses
+from swarmlet.network.routing.opened_routes import list_protection_losses
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
+from swarmlet.workloads.controllers.stacks.deployments import list_services
 from swarmlet.workloads.encryption.variables import build_names_record, list_variable_losses, list_variable_names
 
 STOP_WAIT_S = 540.0
@@ -40,6 +43,7 @@ class StackRemoval:
         self._stack = StackName(call.path["stack"])
         self._measurements = Measurements(call.agent)
         self._deleted_volumes = list[Volume]()
+        self._container_losses = list[Loss]()
 
     async def run(self) -> StackRemovalReply:
         """Remove the stack, and then the volumes that were asked for."""
@@ -47,6 +51,7 @@ class StackRemoval:
         stack = self._stack
         await call.catch_up()
         await self._measurements.take(self._select_volumes(call.state))
+        self._container_losses = await self._measure_containers()
         try:
             await call.commit(self._build)
         except DryRunEnded as ended:
@@ -67,6 +72,15 @@ class StackRemoval:
             keeps_variables=bool(kept_volumes) and self._has_secrets(call.state),
             volume_operations=operations,
         )
+
+    async def _measure_containers(self) -> list[Loss]:
+        """Return the files in the stack's containers. They need no force, since removing containers is the request."""
+        state = self._call.state
+        tasks: list[Task] = []
+        for service in list_services(state, self._stack):
+            tasks += (stored.value for stored in state.tasks_of(service.id))
+        losses = await measure_container_losses(self._call.agent, tasks, fate="removed")
+        return [loss.model_copy(update={"is_only_copy": False}) for loss in losses if loss.is_only_copy]
 
     def _build(self, state: ClusterState) -> Transaction:
         call = self._call
@@ -103,6 +117,7 @@ class StackRemoval:
         if stack not in state.clones:
             kept_volumes = [volume for volume in state.volumes_of_stack(stack) if volume not in self._deleted_volumes]
         yield _describe_stack_loss(state, stack, kept_volumes)
+        yield from self._container_losses
         yield from self._measurements.list_losses(self._deleted_volumes)
         if kept_volumes:
             return

@@ -181,9 +181,14 @@ def _mask_env_file(text: str) -> str:
 def load_deployed_inputs(state: ClusterState, vault: Vault, stack: StackName) -> ProjectInputs:
     """Return what a stack's current deployment has read from its project. It is empty if that is not known."""
     current = state.current_deployment(stack)
-    if current is not None and current.value.source:
+    return load_project_inputs(state, vault, current.value) if current else ProjectInputs()
+
+
+def load_project_inputs(state: ClusterState, vault: Vault, deployment: Deployment) -> ProjectInputs:
+    """Return what a deployment has read from its project. It is empty if that is not known."""
+    if deployment.source:
         with suppress(SecretUndecryptable):  # its key was lost in a restore
-            return decrypt_source(state, vault, stack, current.value.source).project
+            return decrypt_source(state, vault, deployment.stack, deployment.source).project
     return ProjectInputs()
 
 

@@ -712,6 +712,27 @@ async def test_rotation_of_a_database_password_needs_its_risk_accepted(shop: Sho
     assert shop.read_key() == b"second"
 
 
+async def test_rollback_to_the_earlier_password_needs_its_risk_accepted(shop: Shop) -> None:
+    await shop.deploy(with_variables(POSTGRES_PASSWORD="1"), *CHANGED)
+    await shop.deploy(with_variables(POSTGRES_PASSWORD="2"), *CHANGED)
+
+    assert list_ids(await shop.ask("POST /v1/dry-run/stacks/shop/rollback", {})) == CHANGED
+    await shop.ask("POST /v1/stacks/shop/rollback", {}, status=409)
+
+
+@pytest.mark.parametrize(
+    ("folder", "image", "expected"),
+    [("/b/shop", "wiki:1", ["other-project:shop"]), ("/b/shop", "web:2", []), ("/a/shop", "wiki:1", [])],
+)
+async def test_volume_of_a_removed_stack_goes_only_to_its_project(
+    shop: Shop, folder: str, image: str, expected: list[str]
+) -> None:
+    await shop.deploy(change(cache={"image": "cache:2"}), folder="/a/shop")
+    await shop.ask("DELETE /v1/stacks/shop")
+
+    assert await shop.plan(change(web={"image": image}), folder=folder) == expected
+
+
 async def test_restore_brings_back_the_password_that_its_data_has(shop: Shop) -> None:
     services = with_variables(POSTGRES_PASSWORD_FILE="/run/secrets/key")
     await shop.deploy(services, *CHANGED)

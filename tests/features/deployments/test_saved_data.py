@@ -9,7 +9,7 @@ from swarmlet.features.deployments.core.restores import build_restore_start, pla
 from swarmlet.features.deployments.core.timeline import RestorePoint, Selector, list_restore_points
 from swarmlet.features.deployments.core.traffic import Examination
 from swarmlet.features.volumes.core import requests
-from swarmlet.model.deployments import SAVED_DATA, RestorePointKind
+from swarmlet.model.deployments import SAVED_DATA, RestorePointKind, Risk, RiskKind
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import FIRST_LEVEL
@@ -229,3 +229,13 @@ def test_restore_to_before_a_default_middleware_needs_force(cluster: RestoringCl
     plan = cluster.plan(Selector(before=3))
 
     assert [loss.subject for loss in plan.losses if loss.is_only_copy] == ["the default middleware office"]
+
+
+def test_restore_to_just_before_a_new_password_needs_force(cluster: RestoringCluster) -> None:
+    """The password is changed in the database first, so the snapshot has the new one and the code the old one."""
+    cluster.ship(*release("2"))
+    risk = Risk(kind=RiskKind.CHANGES_PASSWORD, subject="postgres", text="")
+    assert cluster.commit(cluster.stored(2).build_update(risks=(risk,)))
+
+    with pytest.raises(AdmissionError, match=r"may already have the password of deployment 2.*--force"):
+        build_restore_start(cluster.inputs, cluster.plan(Selector(before=2)))

@@ -57,7 +57,7 @@ def history(
     ] = False,
     file: Annotated[str | None, typer.Option(metavar="NAME", help="With --source: print only this file.")] = None,
     reveal: Annotated[
-        bool, typer.Option("--reveal", help="With --source: also print values that look like credentials.")
+        bool, typer.Option("--reveal", help="With --source: also print the values that are hidden.")
     ] = False,
     diff: Annotated[
         bool, typer.Option("--diff", help="Show what it changed in the services and the Compose files.")

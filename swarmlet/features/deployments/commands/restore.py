@@ -44,7 +44,7 @@ from swarmlet.features.deployments.endpoints import (
     RestoreRequest,
     TimelineQuery,
 )
-from swarmlet.features.projects.commands.names import require_project
+from swarmlet.features.projects.commands.names import require_own_project
 from swarmlet.features.stacks.commands.endpoints_output import format_endpoints
 from swarmlet.features.stacks.endpoints import GET_STACK
 from swarmlet.features.volumes.commands.operations import NodeOption
@@ -145,7 +145,7 @@ def restore(
         _restore_volume(client, volume, source, name=name, node=node, again=again, force=force, detach=detach, yes=yes)
         return
 
-    stack = stack or require_project()
+    stack = stack or require_own_project()
     client = connect()
     if not choice_count:
         _list_stack_choices(client, stack)
@@ -169,6 +169,9 @@ def restore(
 
 def _parse_past_time(argument: str) -> float:
     now = time.time()
+    if argument.isdecimal() and len(argument) < len("YYYYMMDD"):
+        remedy = f"write a time such as {argument}m, or '--before {argument}' for a deployment"
+        raise typer.BadParameter(f"{argument} has no unit: {remedy}", param_hint="'--at'")
     at = now if argument == NOW else parse_timestamp(argument, now)
     if at > now:
         raise typer.BadParameter(f"{argument} is in the future, in this machine's time zone", param_hint="'--at'")

@@ -24,7 +24,7 @@ from swarmlet.features.deployments.commands.undo import (
 )
 from swarmlet.features.deployments.commands.watching import require_success
 from swarmlet.features.deployments.endpoints import ROLL_BACK_STACK, StackRollbackRequest
-from swarmlet.features.projects.commands.names import require_project, resolve_target
+from swarmlet.features.projects.commands.names import require_own_project, resolve_target
 from swarmlet.features.stacks.endpoints import GET_STACK
 
 app = typer.Typer()
@@ -55,7 +55,7 @@ def rollback(
     Migrations are neither undone nor run again: 'swarmlet restore' returns the data too. A rollout in progress is
     abandoned. Repeating the command changes nothing.
     """
-    target = target or require_project()
+    target = target or require_own_project()
     stack, _, service = target.partition(".")
     request = build_validated_request(StackRollbackRequest, to=to, service=service, accepted_risks=accept_risk or [])
     client = connect()

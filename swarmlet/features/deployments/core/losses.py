@@ -8,7 +8,7 @@ from swarmlet.features.deployments.core.traffic import Examination
 from swarmlet.features.volumes.core.cluster import is_data_lost
 from swarmlet.features.volumes.protection.losses import describe_replacement_loss
 from swarmlet.model.databases import DatabaseKind, identify_image
-from swarmlet.model.deployments import DeploymentStatus, RestorePointKind
+from swarmlet.model.deployments import DeploymentStatus, RestorePointKind, RiskKind
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.losses import Loss, LossKind
 from swarmlet.model.objects import Service
@@ -18,7 +18,7 @@ from swarmlet.model.secrets import SECRETS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
-from swarmlet.network.routing.default_middlewares import list_protection_losses
+from swarmlet.network.routing.opened_routes import list_protection_losses
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 
@@ -176,6 +176,10 @@ def find_code_mismatch(inputs: ReconcileInput, point: RestorePoint) -> str:
     if rebuilt_images:
         names = format_name_list(sorted(rebuilt_images))
         sentences.append(f"The image {names} was replaced under the same name, so NEWER code would run on the data.")
+    successor = state.deployments.get(point.stack, {}).get(point.before_deployment)
+    if successor and any(risk.kind is RiskKind.CHANGES_PASSWORD for risk in successor.value.risks):
+        number = successor.value.number
+        sentences.append(f"The database may already have the password of deployment {number}, which the code lacks.")
     return " ".join(sentences)
 
 

@@ -108,6 +108,25 @@ def require_project(remedy: str = "name a stack") -> str:
     return project
 
 
+def require_own_project(remedy: str = "name a stack") -> str:
+    """Like `require_project`, for a command that changes the stack.
+
+    Raises:
+        ActionFailed: If the stack of that name has none of this directory's services, and so is another project's.
+    """
+    from swarmlet.compose import check_stack
+    from swarmlet.features.projects.commands.compose_files import find_default_compose_files, read_compose_files
+
+    project = require_project(remedy)
+    deployed = {service.partition(".")[2] for service in _list_services() if service.startswith(f"{project}.")}
+    inputs = read_compose_files(find_default_compose_files(), is_name_enough=True).given
+    declared = check_stack(project, inputs).parsed_services
+    if deployed and declared and deployed.isdisjoint(declared):
+        cause = f"the stack {project} has none of this directory's services, so it may belong to another project"
+        raise ActionFailed("OtherProject", f"{cause}: {remedy} if you mean it")
+    return project
+
+
 @contextmanager
 def suggest_full_names() -> Iterator[None]:
     """Replace an error about an unknown name with the full names of the services that are called so."""

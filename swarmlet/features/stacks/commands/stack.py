@@ -19,7 +19,7 @@ from swarmlet.cli.output import (
 )
 from swarmlet.cli.waiting import DetachOption
 from swarmlet.features.projects.commands.default_stack import DefaultStackArgument
-from swarmlet.features.projects.commands.names import require_project, resolve_stack
+from swarmlet.features.projects.commands.names import require_own_project, resolve_stack
 from swarmlet.features.stacks.endpoints import REMOVE_STACK, StackRemovalQuery
 from swarmlet.features.volumes.commands.operations import (
     wait_for_removal,
@@ -65,7 +65,7 @@ def remove(
     """
     if volumes and detach:
         raise typer.BadParameter("--volumes has to wait for the tasks to stop, so omit --detach")
-    stack = resolve_stack(stack) or require_project()
+    stack = resolve_stack(stack) or require_own_project()
     client = connect()
     request = Destruction(REMOVE_STACK, stack, query=StackRemovalQuery(volumes=volumes))
     reply = destroy(client, request, f"Remove the stack {stack}?", yes=yes, force=force)

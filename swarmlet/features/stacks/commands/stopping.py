@@ -19,7 +19,7 @@ from swarmlet.cli.waiting import DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.commands.failed_rollouts import diagnose_on_failure
-from swarmlet.features.projects.commands.names import require_project, resolve_name
+from swarmlet.features.projects.commands.names import require_own_project, resolve_name
 from swarmlet.features.stacks.endpoints import (
     GET_STACK,
     RESTART_SERVICE,
@@ -148,7 +148,7 @@ def _control(
 
 def _resolve_targets(targets: list[str] | None) -> list[str]:
     if not targets:
-        return [require_project()]
+        return [require_own_project()]
     # Among several names, each is a service.
     return [resolve_name(target, takes_stack=len(targets) == 1) for target in targets]
 

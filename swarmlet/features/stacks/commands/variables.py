@@ -20,7 +20,7 @@ from swarmlet.compose import format_env_line, locate_variables, parse_env_file
 from swarmlet.features.projects.commands import compose_files
 from swarmlet.features.projects.commands.compose_files import ComposeProject
 from swarmlet.features.projects.commands.default_stack import DefaultStackOption
-from swarmlet.features.projects.commands.names import require_project
+from swarmlet.features.projects.commands.names import require_own_project
 from swarmlet.features.stacks.endpoints import CHANGE_VARIABLES, LIST_VARIABLES, REVEAL_VARIABLES
 
 app = typer.Typer(name="env", no_args_is_help=True, help="Manage the variables that are stored with a stack.")
@@ -110,7 +110,7 @@ def unset(
 
 
 def _choose_stack(stack: str | None) -> str:
-    return stack or require_project("pass --stack STACK")
+    return stack or require_own_project("pass --stack STACK")
 
 
 def _print_change(stack: str, reply: VariablesReply, verb: str) -> None:

@@ -9,7 +9,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.network.routing.default_middlewares import find_lost_defaults
+from swarmlet.network.routing.opened_routes import find_lost_defaults, find_opened_routes
 from swarmlet.workloads.controllers.stacks.deployments import list_services
 
 if TYPE_CHECKING:
@@ -20,7 +20,10 @@ EARLIER_PORTS_MAX = 1_000
 
 
 def find_lost_protection(before: ClusterState, after: ClusterState) -> Iterator[Risk]:
-    """Yield a risk for each default middleware whose restriction routes of any stack would lose."""
+    """Yield a risk for each service and each default middleware whose restriction routes of any stack would lose."""
+    for opened in find_opened_routes(before, after):
+        text = f"{opened.describe()} Check for a forgotten '-f', unless you want that to be PUBLIC"
+        yield Risk(kind=RiskKind.OPENS_ACCESS, subject=opened.service, text=text)
     for lost in find_lost_defaults(before, after):
         text = "If approved, they are OPEN to the clients that it refuses. Otherwise keep it, or restrict them first"
         yield Risk(kind=RiskKind.OPENS_ACCESS, subject=lost.name, text=text, measurement=lost.describe())

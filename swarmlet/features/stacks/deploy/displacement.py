@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
-from swarmlet.model.deployments import Risk, RiskKind
+from swarmlet.model.deployments import LAST_RELEASE_ID, SAVED_DATA, Risk, RiskKind
 from swarmlet.model.ids import StackName
 from swarmlet.model.images import is_pushed
 from swarmlet.model.objects import Service
@@ -21,11 +21,12 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.workloads.controllers.stacks.deployments import has_completed, list_services
 from swarmlet.workloads.controllers.stacks.detached_data import shorten_image
-from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs
+from swarmlet.workloads.encryption.sources import ProjectInputs, load_deployed_inputs, load_project_inputs
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
 RECORDING_LEVEL = 2
 """The feature level from which all members can read a source that has `ProjectInputs.repository`."""
+_OTHER_REPOSITORY = "These files are from another Git repository"
 
 
 class _Origins(NamedTuple):
@@ -49,6 +50,10 @@ def find_displaced_services(
     Args:
         detached_volumes: The volumes that other risks of the deploy are about. These cover their services' removal.
     """
+    if not list_services(before, stack):
+        yield from _find_other_heir(before, after, vault, stack, request)
+        return
+
     removed = []
     replaced = []
     for service in list_services(before, stack):
@@ -61,7 +66,7 @@ def find_displaced_services(
         return
 
     origins = _compare_origins(load_deployed_inputs(before, vault, stack), request)
-    cause = "These files are from another Git repository" if origins.is_other_repository else ""
+    cause = _OTHER_REPOSITORY if origins.is_other_repository else ""
     for old, new in replaced:
         if cause or origins.is_same_project:
             break
@@ -69,12 +74,7 @@ def find_displaced_services(
             old_spec = decrypt_spec(before, vault, old.id, old.spec)
             cause = _describe_stranger(old_spec, decrypt_spec(after, vault, new.id, new.spec))
     if cause:
-        place = f" from {origins.earlier_folder}" if origins.earlier_folder else ""
-        text = (
-            f"{stack} was deployed{place}, and ANOTHER PROJECT seems to replace it and get its data. {cause}. If it is "
-            "another one, give it a 'name' in its Compose file"
-        )
-        yield Risk(kind=RiskKind.OTHER_PROJECT, subject=stack, text=text)
+        yield _build_project_risk(stack, origins, cause)
 
     added = [service for service in list_services(after, stack) if service.id not in before.services]
     for service in removed:
@@ -86,6 +86,35 @@ def find_displaced_services(
             added.remove(successor)  # it is only renamed
         elif _is_running(before, service) and detached_volumes.isdisjoint(list_written_volumes(before, service)):
             yield _build_removal_risk(service, origins)
+
+
+def _find_other_heir(
+    before: ClusterState, after: ClusterState, vault: Vault, stack: StackName, request: DeployRequest
+) -> Iterator[Risk]:
+    """Yield a risk if another project would get the volumes that a removed stack has left."""
+    record = before.tables[SAVED_DATA].objects.get(f"{stack}/{LAST_RELEASE_ID}")
+    release = record.value.release if record else None
+    if release is None:
+        return
+    origins = _compare_origins(load_project_inputs(before, vault, release), request)
+    earlier_images = {shorten_image(spec) for spec in release.services.values()}
+    for service in list_services(after, stack):
+        if origins.is_same_project or list_written_volumes(after, service).isdisjoint(before.volumes):
+            continue
+        image = shorten_image(service.spec)
+        if origins.is_other_repository or image not in earlier_images:
+            cause = _OTHER_REPOSITORY if origins.is_other_repository else f"No service of it has run {image}"
+            yield _build_project_risk(stack, origins, cause)
+            return
+
+
+def _build_project_risk(stack: StackName, origins: _Origins, cause: str) -> Risk:
+    place = f" from {origins.earlier_folder}" if origins.earlier_folder else ""
+    text = (
+        f"{stack} was deployed{place}, and ANOTHER PROJECT seems to replace it and get its data. {cause}. If it is "
+        "another one, give it a 'name' in its Compose file"
+    )
+    return Risk(kind=RiskKind.OTHER_PROJECT, subject=stack, text=text)
 
 
 def choose_recorded_place(
@@ -124,9 +153,11 @@ def _describe_stranger(old: ServiceSpec, new: ServiceSpec) -> str:
         return f"{old.name} runs {shorten_image(new)} instead of {shorten_image(old)}"
     if _share_nothing(_list_addresses(old), _list_addresses(new)):
         return f"{old.name} keeps none of its hosts and published ports"
-    has_other_command = old.template.command != new.template.command
-    if has_other_command and _share_nothing(old.template.environment.items(), new.template.environment.items()):
-        return f"{old.name} keeps neither its command nor any variable"
+    if _share_nothing(old.template.environment.items(), new.template.environment.items()):
+        if old.template.command != new.template.command:
+            return f"{old.name} keeps neither its command nor any variable"
+        if old.template.writes_data:
+            return f"{old.name} keeps the value of none of its variables"
     return ""
 
 

@@ -70,8 +70,8 @@ from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.warnings import WarningKind, WarningText
-from swarmlet.network.routing.default_middlewares import collect_shared_middlewares
 from swarmlet.network.routing.ingress_routes import build_ingress_rules, find_middleware_conflicts
+from swarmlet.network.routing.opened_routes import collect_shared_middlewares
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
 from swarmlet.workloads.admission.policies import notices

@@ -71,6 +71,33 @@ async def test_open_route_that_replaces_labels_with_a_middleware_is_held(cluster
     assert await cluster.deploy("wiki", web=labels | routed(**LOGIN)) == []
 
 
+@pytest.mark.parametrize("restriction", [LOGIN, OFFICE])
+async def test_route_does_not_become_public_unasked(cluster: Cluster, restriction: Any) -> None:
+    """Its restriction may be in an override file that the deploy has forgotten."""
+    assert await cluster.deploy("wiki", web=routed(**restriction)) == []
+
+    assert await cluster.deploy("wiki", web=routed()) == ["opens-access:wiki.web"]
+    assert await cluster.deploy("wiki", web=routed(**LOGIN)) == []
+    assert await cluster.deploy("wiki", web=routed(**OFFICE)) == []
+    assert await cluster.deploy("wiki", web={}) == []
+
+
+async def test_protected_path_does_not_fall_to_an_open_route(cluster: Cluster) -> None:
+    site = {"host": "wiki.example.org"}
+    admin = site | {"path": "/admin"} | LOGIN
+    assert await cluster.deploy("wiki", web={"x-swarmlet": {"ingress": [site, admin]}}) == []
+
+    assert await cluster.deploy("wiki", web={"x-swarmlet": {"ingress": [site]}}) == ["opens-access:wiki.web"]
+    assert await cluster.deploy("wiki", web={"x-swarmlet": {"ingress": [site | {"path": "/ad"}]}}) == []
+
+
+async def test_named_middleware_keeps_a_restriction_for_other_stacks(cluster: Cluster) -> None:
+    await cluster.deploy("auth", auth=defining(default=False, **LOGIN))
+    await cluster.deploy("wiki", web=routed(middlewares=["sso"]))
+
+    assert await cluster.deploy("auth", auth=defining(default=False, compress=True)) == ["opens-access:wiki.web"]
+
+
 async def test_default_middleware_is_not_taken_from_routes_unasked(cluster: Cluster) -> None:
     assert await cluster.deploy("wiki", web=routed()) == []
     assert await cluster.deploy("auth", auth=defining(**LOGIN, **OFFICE)) == []

@@ -91,6 +91,14 @@ async def test_forgotten_option_is_held_until_it_is_approved(project: Project, o
     assert "shop.dump" not in project.state.services
 
 
+async def test_twin_project_does_not_get_the_data(project: Project) -> None:
+    await find_risks(project, {"bot": DATABASE | {"environment": {"SITE": "a.example.org"}}})
+    project.move_to_copy()
+
+    twin = {"bot": DATABASE | {"environment": {"SITE": "b.example.org"}}}
+    assert await find_risks(project, twin) == ["other-project:shop"]
+
+
 async def test_stopped_service_is_removed_unasked(project: Project) -> None:
     write(project, SHOP)
     await project.deploy("--no-start")

@@ -335,4 +335,10 @@ async def test_plan_prints_a_value_on_one_line_without_control_characters(cluste
 
     output = await cluster.run("plan")
 
-    assert r"a -> \x1b]0;title\x07\x1b[8m\nshop: nothing to do" in output and "\x1b" not in output
+    assert "a -> (hidden)" in output and "\x1b" not in output
+
+    # Only a value that the file spells out is shown.
+    write({"compose.yaml": a_stack("environment:\n      PS1: |-\n        b\u202e\n        shop: nothing to do")})
+    output = await cluster.run("plan")
+
+    assert r"a -> b\u202e\nshop: nothing to do" in output and "\u202e" not in output

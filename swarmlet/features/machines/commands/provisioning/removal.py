@@ -116,19 +116,20 @@ def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, y
     """Make the checks of a drain and of the removal after it, show the losses, and ask for confirmation."""
     query = NodeRemovalQuery(after_drain=True)
     losses = client.plan(REMOVE_NODE, node.id, query=query, consent=LossQuery(force=True)).lost
-    # `--force` alone would skip the drain, and so lose the volumes too.
-    _refuse_only_copies(
-        node,
-        losses,
-        f"To give that up, run 'swarmlet machine drain {node.name}', then 'swarmlet machine rm --force {node.name}'.",
-    )
     drain_losses = client.plan(DRAIN_NODE, node.id, consent=LossQuery(force=True)).lost
-    _refuse_only_copies(node, drain_losses, f"To give that up, first run 'swarmlet machine drain --force {node.name}'.")
+    # `--force` alone would skip the drain, and so lose the volumes too.
+    drain = f"swarmlet machine drain {_format_force(drain_losses)}{node.name}"
+    removal = f"swarmlet machine rm {_format_force(losses)}{node.name}"
     losses += drain_losses
+    _refuse_only_copies(node, losses, f"To give that up, run '{drain}', then '{removal}'.")
     if node.node_role == "voter":
         client.plan(SET_NODE_ROLE, node.id, body=RoleChange(role="node"))
     confirm_losses(losses, question, yes=yes, force=False)
     return losses
+
+
+def _format_force(losses: Sequence[Loss]) -> str:
+    return "--force " if any(loss.is_only_copy for loss in losses) else ""
 
 
 def _refuse_only_copies(node: NodeView, losses: Sequence[Loss], remedy: str) -> None:
