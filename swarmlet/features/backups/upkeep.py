@@ -13,6 +13,7 @@ from swarmlet.features.backups.core.requests import require_repository
 from swarmlet.features.backups.keys import decrypt_access
 from swarmlet.features.backups.repositories import list_backups, open_volume_repository
 from swarmlet.features.backups.restic import COMPLETE, RepositoryLocked, RepositoryNotFound, Restic
+from swarmlet.features.volumes.core.cluster import node_name
 from swarmlet.features.volumes.protection.records import find_backups_in_use, records_of, repositories_of
 from swarmlet.model.backups import ERROR_CHARACTERS_MAX, Backup, VolumeBackups
 from swarmlet.model.ids import StackName
@@ -125,7 +126,8 @@ class RepositoryUpkeep:
                     is_remote = not location.node  # on S3 or SFTP
                     has_newest_backup = location in list_locations(record, record.backups[-1])
                     if is_remote or has_newest_backup:
-                        errors[record.name] = str(error)[:ERROR_CHARACTERS_MAX]
+                        place = "" if is_remote else f"on {node_name(self._state, location.node)}: "
+                        errors[record.name] = f"{place}{error}"[:ERROR_CHARACTERS_MAX]
 
         merged = merge_listings(old_records, listings)
         updated_records = []

@@ -189,8 +189,8 @@ def read_compose_files(
 
     parsed = check_stack(stack, inputs)  # parsing makes the lookups load the variables and files that the stack needs
     # A CI system passes a secret that it lacks as an empty variable, so that does not say that empty is meant.
-    plain_names = {variable.name for variable in parsed.variable_use.absent if variable.is_plain}
-    kept = {name: value for name, value in environment.items() if value or name not in plain_names}
+    needed_names = {variable.name for variable in parsed.variable_use.absent if variable.is_plain or variable.default}
+    kept = {name: value for name, value in environment.items() if value or name not in needed_names}
     if len(kept) < len(environment):
         return read_compose_files(paths, profiles, kept, stack, is_commit=is_commit, fetch_stored=fetch_stored)
     if any(use.service and os.path.normpath(use.path) == ".env" for use in parsed.variable_use.env_files):

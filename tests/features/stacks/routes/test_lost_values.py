@@ -60,6 +60,15 @@ async def test_missing_secret_of_a_ci_job_is_no_empty_password(cluster: Cluster)
     assert cluster.environment == {"A": VALUE, "B": ""}
 
 
+async def test_empty_shell_variable_hides_no_stored_value(cluster: Cluster) -> None:
+    write({"compose.yaml": a_stack("environment: {A: '${KEY:-changeme}'}")})
+    await cluster.run(f"env set KEY={VALUE}")
+
+    await deploy(cluster, KEY="")
+
+    assert cluster.environment == {"A": VALUE}
+
+
 async def test_deploy_without_dot_env_changes_no_key_version_or_address(cluster: Cluster) -> None:
     keys = 'ports: ["${BIND:-0.0.0.0}:8080:80"]\n    environment: {SECRET_KEY: "${SECRET_KEY:-changeme}"}'
     compose = a_stack(keys).replace("web:1", "shop/web:${TAG:-latest}")

@@ -37,6 +37,7 @@ from swarmlet.features.nodes.endpoints import (
 )
 from swarmlet.features.nodes.schema.cluster import NodeChange, RoleChange
 from swarmlet.model.losses import Loss
+from swarmlet.model.objects import NodeStatus
 
 CLEANUP_WAIT_S = 30.0
 
@@ -117,15 +118,25 @@ def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, y
     query = NodeRemovalQuery(after_drain=True)
     losses = client.plan(REMOVE_NODE, node.id, query=query, consent=LossQuery(force=True)).lost
     drain_losses = client.plan(DRAIN_NODE, node.id, consent=LossQuery(force=True)).lost
-    # `--force` alone would skip the drain, and so lose the volumes too.
-    drain = f"swarmlet machine drain {_format_force(drain_losses)}{node.name}"
-    removal = f"swarmlet machine rm {_format_force(losses)}{node.name}"
+    remedy = _advise_removal(node, losses, drain_losses)
     losses += drain_losses
-    _refuse_only_copies(node, losses, f"To give that up, run '{drain}', then '{removal}'.")
+    _refuse_only_copies(node, losses, remedy)
     if node.node_role == "voter":
         client.plan(SET_NODE_ROLE, node.id, body=RoleChange(role="node"))
     confirm_losses(losses, question, yes=yes, force=False)
     return losses
+
+
+def _advise_removal(node: NodeView, losses: Sequence[Loss], drain_losses: Sequence[Loss]) -> str:
+    """Return how to remove a node that has only copies, with the least loss."""
+    forced_removal = f"swarmlet machine rm --force {node.name}"
+    if node.status == NodeStatus.DOWN:
+        return f"Bring it back, or restore its volumes as 'swarmlet status' says and then run '{forced_removal}'."
+    if node.drain and not (node.drain.left or node.drain.moving_volumes or node.drain.moving_blobs):
+        return f"To give that up, run '{forced_removal}'."
+    # `--force` alone would skip the drain, and so lose the volumes too.
+    drain = f"swarmlet machine drain {_format_force(drain_losses)}{node.name}"
+    return f"To give that up, run '{drain}', then 'swarmlet machine rm {_format_force(losses)}{node.name}'."
 
 
 def _format_force(losses: Sequence[Loss]) -> str:
