@@ -18,7 +18,7 @@ Only the owner writes a record, and every peer holds a copy of all records. The 
 
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Struct, field
 from pydantic import Field
@@ -37,7 +37,6 @@ from swarmlet.model.ids import (
     is_private_address,
 )
 from swarmlet.model.image_cache import repository_hash
-from swarmlet.model.objects import Task
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
@@ -50,6 +49,9 @@ from swarmlet.model.texts import (
     PublicReport,
 )
 from swarmlet.model.volumes import CopyReport
+
+if TYPE_CHECKING:
+    from swarmlet.model.objects import Task
 
 USAGE_KEY = "usage"
 FACTS_KEY = "facts"
@@ -607,7 +609,7 @@ class ObservedState(Struct, frozen=True):
         observed_node = self.nodes.get(node)
         return observed_node.tasks.get(task) if observed_node else None
 
-    def status_of(self, task: Task) -> TaskStatus | None:
+    def status_of(self, task: "Task") -> TaskStatus | None:
         """Return a task's status, or None if its node has reported none since the task was created or resumed.
 
         An earlier "stopped" must not count, since the node may be starting the container again at this moment.

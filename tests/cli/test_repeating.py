@@ -74,7 +74,7 @@ def test_idempotent_request_is_retried_on_the_next_agent(raw_peer: RawPeers, ans
         ),
         ("rm shop --yes", "DELETE /v1/stacks/shop", "swarmlet ls"),
         ("job cancel r1 --yes", "POST /v1/runs/r1/cancel", "swarmlet job inspect r1"),
-        ("cluster rebalance", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
+        ("cluster rebalance --yes", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
     ],
 )
 def test_non_idempotent_commands_are_sent_once(

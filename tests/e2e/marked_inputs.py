@@ -195,6 +195,13 @@ DEPLOY = {
     "message": private("message"),
     "commit_author": private("commitauthor"),
     "accepted_risks": [f"detaches-data:{private('unusedrisk')}"],
+    "indirect_variables": {private("indirectname"): True},
+    "repository": {
+        "first_commits": [private("firstcommit")],
+        "names": [private("remotename")],
+        "path": private("repositorypath"),
+        "directory": private("repositorydirectory"),
+    },
 }
 BUILT = public("built")
 """A stack whose only deployment ends during its build."""
@@ -249,6 +256,7 @@ REQUESTS = [
     Request("POST /v1/stacks/{stack}/template", (public("installed"),), INSTALLATION),
     Request("PATCH /v1/stacks/{stack}/env", (STACK,), {"values": {"STORED": private("stored"), public("name"): "a"}}),
     Request("PATCH /v1/stacks/{stack}/env", (STACK,), {"generate": [public("generated")]}),
+    Request("PATCH /v1/stacks/{stack}/env", (STACK,), {"use_default": [public("waived")]}),
     Request(
         "PUT /v1/backup-repositories/{repository}",
         (public("repository"),),
@@ -286,9 +294,22 @@ REQUESTS = [
     ),
     Request("POST /v1/jobs/{job}/runs", (f"{PLAIN}.job",), {"token": private("runtoken")}),
     Request("POST /v1/secrets/{name}", ("a",), {"value": encode_secret("value"), "stacks": [public("grant")]}),
-    Request("POST /v1/secrets/{name}/rotate", ("a",), {"value": encode_secret("rotated")}),
+    Request(
+        "POST /v1/secrets/{name}/rotate",
+        ("a",),
+        {"value": encode_secret("rotated"), "accepted_risks": [f"changes-password:{private('rotationrisk')}"]},
+    ),
     Request("PUT /v1/secrets/{name}/stacks", ("a",), {"stacks": [public("latergrant")]}),
-    Request("POST /v1/volumes", (), {"name": public("created"), "stack": PLAIN, "node": "node1"}),
+    Request(
+        "POST /v1/volumes",
+        (),
+        {
+            "name": public("created"),
+            "stack": PLAIN,
+            "node": "node1",
+            "host_names": {public("replica"): public("adoptedhost")},
+        },
+    ),
     Request("PUT /v1/stacks/{stack}/volume-lock", (PLAIN,), {"lock": private("lock")}),
     Request(
         "PUT /v1/registry-logins/{registry}",

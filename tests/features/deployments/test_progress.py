@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.deployments.core import gate
 from swarmlet.features.deployments.core.observation import DEADLINE_MARGIN_S, FAILING_S_MAX
 from swarmlet.features.deployments.core.progress import ORPHANS_KEPT_S
@@ -343,7 +344,7 @@ def test_database_on_a_host_path_is_a_risk_with_a_new_image_but_not_with_a_migra
     database = service("postgres", template=TaskTemplate(image=image, mounts=(PATH,)))
     cluster.activate(*migrated(migration), database, takes_snapshot=True)
 
-    risks = list(find_unsaved_upgrades(before, cluster.state, STACK))
+    risks = list(find_unsaved_upgrades(before, cluster.state, Vault(), STACK))
     assert not cluster.stored(2).value.snapshots
     assert [risk.id for risk in risks] == [f"cannot-be-undone:{volume_name}"] * risk_count
     assert all(PATH.source in risk.text for risk in risks)

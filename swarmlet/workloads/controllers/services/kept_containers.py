@@ -13,7 +13,7 @@ lost lease or preemption. The exceptions are listed in `_may_resume`.
 from collections import defaultdict
 from collections.abc import Iterable
 
-from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.ids import ServiceId, TaskId, stack_of
 from swarmlet.model.objects import Service, StopCode, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.releases.versions import VERSIONED_FEATURES
@@ -125,9 +125,19 @@ def _may_resume(view: ClusterView, service: Service, record: TaskRecord) -> bool
     if task.stop_code in DISCARDING_CODES or record.node is None:
         return False
     # A container's mounts are fixed, and a volume has another directory after a move or a restore.
-    if volume_problem(view.state, task):
+    if volume_problem(view.state, task) or _is_pod_leaving(view, task):
         return False
     return not find_eviction_reason(task, record.node, service, view.eligibility, view.now)
+
+
+def _is_pod_leaving(view: ClusterView, task: Task) -> bool:
+    """Return whether another member of a task's pod was asked to move. Resuming the task would draw that one back."""
+    for member in view.pods.members.get((stack_of(task.service), task.template.pod), ()):
+        own_tasks = [record.task for record in view.tasks_of(member.id) if record.task.slot == task.slot]
+        latest = max(own_tasks, key=lambda other: (other.may_start, other.stopped_at), default=None)
+        if latest is not None and latest.relocate and latest.node == task.node:
+            return True
+    return False
 
 
 def is_node_usable(record: TaskRecord) -> bool:

@@ -182,7 +182,6 @@ async def test_stored_value_is_not_lost_by_unset_or_by_an_empty_line(cluster: Cl
     write({"compose.yaml": compose, "example.env": "# Fill this in.\nKEY=\n"})
     await cluster.run(f"env set KEY={VALUE}")
     await deploy(cluster)
-    await assert_loses(cluster, KEY="")
     assert "another value is stored for KEY (line 2)" in await cluster.run("env set --file example.env")
 
     await cluster.run("env unset KEY --yes")

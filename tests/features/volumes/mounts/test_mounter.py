@@ -25,6 +25,8 @@ from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.policy import SecurityPolicy
+from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
+from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction, put
@@ -104,6 +106,7 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
     async with running_nodes(tmp_path, 2) as cluster:
         leader = await cluster.led()
         leader.controllers_stopped.set()
+        await leader.consensus.submit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=SUPPORTED_LEVEL)),)))
         node = cluster.follower()
         rpc = ProvisioningRpc(node.consensus, node.network, node.clocks)
         leader_rpc = ProvisioningRpc(leader.consensus, leader.network, leader.clocks)
