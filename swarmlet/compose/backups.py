@@ -109,11 +109,15 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
     `none`.
     """
     test_interval_s = key(duration, _DEFAULT_POLICY.test_interval_s, name="test_interval")
-    """How often a new backup is restored as a test. Default: 168h."""
+    """How often a new backup is restored as a test. Default: each daily one, or 168h with a `schedule`."""
 
     def to_value(self) -> BackupPolicy:
         """Build the policy."""
-        return self.build_model(BackupPolicy, is_hourly=not self.has_key("schedule"))
+        is_hourly = not self.has_key("schedule")
+        interval_s = self.test_interval_s
+        if is_hourly and self.has_key("test_interval") and interval_s == _DEFAULT_POLICY.test_interval_s:
+            interval_s -= 0.001  # the model's default stands for "not written", which means daily here
+        return self.build_model(BackupPolicy, is_hourly=is_hourly, test_interval_s=interval_s)
 
     def check(self) -> None:
         """Require both commands for a hook, and reject them for other methods."""

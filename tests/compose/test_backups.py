@@ -2,7 +2,9 @@
 
 import pytest
 
+from swarmlet.features.volumes.protection.schedules import merge_policies
 from swarmlet.model.backups import BackupMethod, BackupPolicy, Retention
+from swarmlet.model.volumes import VolumeOptions
 from tests.compose.compose_builders import a_file, parse, parse_error
 
 
@@ -10,10 +12,11 @@ def a_file_with(backup: str, keys: str = "") -> str:
     return a_file("volumes: [data:/data]", f"volumes: {{data: {{{keys}x-swarmlet: {{backup: {backup}}}}}}}")
 
 
-def test_a_policy_is_read_with_its_defaults() -> None:
-    def policy(backup: str) -> BackupPolicy | None:
-        return parse(a_file_with(backup)).spec.services["web"].volume_options["shop_data"].backup
+def policy(backup: str) -> BackupPolicy | None:
+    return parse(a_file_with(backup)).spec.services["web"].volume_options["shop_data"].backup
 
+
+def test_a_policy_is_read_with_its_defaults() -> None:
     assert policy("{}") == policy("true") == BackupPolicy(is_hourly=True)
     assert policy("{schedule: '@daily'}") == BackupPolicy()
     assert policy("{exclude: ['*.log', /.cache/]}") == BackupPolicy(is_hourly=True, exclusions=("*.log", "/.cache"))
@@ -68,3 +71,13 @@ def test_volumes_may_repeat_or_omit_a_setting_of_the_stack() -> None:
     parsed = parse(a_file_with_two("{repository: nas, schedule: '@hourly'}", "{repository: nas, exclude: [tmp]}"))
 
     assert not parsed.errors
+
+
+@pytest.mark.parametrize(
+    ("backup", "days"),
+    [("{}", 0.5), ("{test_interval: 168h}", 7), ("{test_interval: 48h}", 2), ("{schedule: '@daily'}", 7)],
+)
+def test_written_test_interval_replaces_the_daily_test(backup: str, days: float) -> None:
+    merged = merge_policies([VolumeOptions(backup=policy(backup))])
+
+    assert merged.test_interval_s == pytest.approx(days * 86_400)

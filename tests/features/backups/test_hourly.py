@@ -65,6 +65,18 @@ def test_a_stack_is_backed_up_every_hour_and_its_dump_is_tested_once_a_day() -> 
     assert (schedule_of(sim), problems(sim), status_lines(sim)) == ("@hourly", "", [])
 
 
+def test_each_daily_backup_of_files_is_tested() -> None:
+    sim = automatic_cluster()
+    back_up_after_midnight(sim)
+
+    runs = []
+    for _ in range(48):
+        runs.append(start_run(sim))
+        report(sim, runs[-1])
+
+    assert [run.is_tested for run in runs] == ([False] * 23 + [True]) * 2
+
+
 @pytest.mark.parametrize(
     ("policy", "schedule"),
     [

@@ -32,6 +32,8 @@ BUSY_SHARE_MAX = 0.25
 """Interim backups are spaced so that a stack's backups run for at most this fraction of the time."""
 HOURLY_PAUSE_MAX_S = 2.0
 """They are also spaced so that its services are frozen for at most this long per hour."""
+DAILY_TEST_INTERVAL_S = 12 * 3_600.0
+"""Interim backups are never tested, so this tests each daily one, however long the previous test has taken."""
 
 
 class StackSchedule(NamedTuple):
@@ -66,6 +68,8 @@ def merge_policies(volume_options: Iterable[VolumeOptions]) -> BackupPolicy:
         for name, value in options.backup or ():
             if name in STACK_SETTINGS and value != getattr(DEFAULT_POLICY, name):
                 settings.setdefault(name, value)
+    if settings["is_hourly"]:
+        settings.setdefault("test_interval_s", DAILY_TEST_INTERVAL_S)
     return DEFAULT_POLICY.model_copy(update=settings)
 
 
