@@ -72,7 +72,10 @@ def find_displaced_services(
             break
         with suppress(SecretUndecryptable):  # the key was lost in a restore, and only a deploy can repair the stack
             old_spec = decrypt_spec(before, vault, old.id, old.spec)
-            cause = _describe_stranger(old_spec, decrypt_spec(after, vault, new.id, new.spec))
+            new_spec = decrypt_spec(after, vault, new.id, new.spec)
+            cause = _describe_stranger(
+                old_spec, new_spec, are_two_folders=bool(origins.earlier_folder and request.folder)
+            )
     if cause:
         yield _build_project_risk(stack, origins, cause)
 
@@ -147,7 +150,7 @@ def _compare_origins(deployed: ProjectInputs, request: DeployRequest) -> _Origin
     return _Origins(is_same and old.path == new.path, not is_same, deployed.folder)
 
 
-def _describe_stranger(old: ServiceSpec, new: ServiceSpec) -> str:
+def _describe_stranger(old: ServiceSpec, new: ServiceSpec, *, are_two_folders: bool) -> str:
     """Return why a service is not recognizable in its new spec, or "" if it is."""
     if shorten_image(old) != shorten_image(new):
         return f"{old.name} runs {shorten_image(new)} instead of {shorten_image(old)}"
@@ -156,7 +159,8 @@ def _describe_stranger(old: ServiceSpec, new: ServiceSpec) -> str:
     if _share_nothing(old.template.environment.items(), new.template.environment.items()):
         if old.template.command != new.template.command:
             return f"{old.name} keeps neither its command nor any variable"
-        if old.template.writes_data:
+        # This sign alone is too weak for a request that has no folder, such as one from the dashboard.
+        if are_two_folders and old.template.writes_data:
             return f"{old.name} keeps the value of none of its variables"
     return ""
 
