@@ -57,7 +57,7 @@ FIXED = {
     "PATCH settings": at({"values": {"alerts.disk_hours": "5"}}),
     "PUT voters": at({"voters": None}),
     "PUT nodes/{node}/role": at({"role": "node"}, node="node3"),
-    "POST nodes/{node}/remove": at(node="node2"),
+    "POST nodes/{node}/remove": {**at(node="node2"), "query": {"force": 1}},
 }
 IMAGE = "shop/valid:1"
 WITH_IMAGE = {
@@ -122,7 +122,7 @@ class ValidRequests:
             case "POST tasks/{task}/retry":
                 valid = at(task=self._failing())
             case "DELETE nodes/{node}":
-                valid = at(node=self._lost())
+                valid = {**at(node=self._lost()), "query": {"force": 1}}
         return valid
 
     def _deployed(self, keys: str, service: str = "") -> str:
@@ -160,7 +160,8 @@ class ValidRequests:
         last = self._made.agents[-1]
         if last in self._made.alive():
             last.lose_host()
-        eventually("it is down", lambda: self._agent.request("DELETE", f"/v1/dry-run/nodes/{last.name}"), WITHIN_S)
+        path = f"/v1/dry-run/nodes/{last.name}?force=1"
+        eventually("it is down", lambda: self._agent.request("DELETE", path), WITHIN_S)
         return last.name
 
 

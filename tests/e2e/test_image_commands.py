@@ -125,7 +125,7 @@ def test_tag_rm_and_prune_spare_an_image_in_use(two: Cluster, tmp_path: Path) ->
     assert client.call(PRUNE_IMAGES, body=ImagePruneRequest()).manifests == 0
     assert client.plan(PRUNE_IMAGES, body=ImagePruneRequest(older_than_s=0)).changes
     assert client.call(GET_IMAGE, query=ImageQuery(name=f"shop/web@{unused.digest}"))
-    assert cli_json(voter, "prune", "--older-than", "0")["manifests"] >= 1
+    assert cli_json(voter, "prune", "--yes", "--older-than", "0")["manifests"] >= 1
 
     listed = voter.cli("image", "ls", "shop").stdout.splitlines()[1].split()[0]
     assert client.call(GET_IMAGE, query=ImageQuery(name=listed)).name == f"swarmlet.internal/shop/web@{used['digest']}"

@@ -231,7 +231,7 @@ def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path)
     assert printed == {"app": "one three", "other": "from more"}
     services = {task["service"] for task in hello.tasks() if task["service"].startswith("merged.")}
     assert services == {"merged.app", "merged.debug", "merged.other"}
-    again = agent.cli("deploy", *merged)
+    again = agent.cli("deploy", "--accept-risk", "removes-services:debug", *merged)
     assert "removed: merged.debug" in again.stdout
     agent.cli("rm", "merged", "--yes")
 

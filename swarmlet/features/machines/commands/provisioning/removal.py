@@ -37,7 +37,6 @@ from swarmlet.features.nodes.endpoints import (
 )
 from swarmlet.features.nodes.schema.cluster import NodeChange, RoleChange
 from swarmlet.model.losses import Loss
-from swarmlet.model.objects import NodeStatus
 
 CLEANUP_WAIT_S = 30.0
 
@@ -130,7 +129,7 @@ def _confirm_drained_removal(client: ApiClient, node: NodeView, question: str, y
 def _advise_removal(node: NodeView, losses: Sequence[Loss], drain_losses: Sequence[Loss]) -> str:
     """Return how to remove a node that has only copies, with the least loss."""
     forced_removal = f"swarmlet machine rm --force {node.name}"
-    if node.status == NodeStatus.DOWN:
+    if node.status == "down":
         return f"Bring it back, or restore its volumes as 'swarmlet status' says and then run '{forced_removal}'."
     if node.drain and not (node.drain.left or node.drain.moving_volumes or node.drain.moving_blobs):
         return f"To give that up, run '{forced_removal}'."
