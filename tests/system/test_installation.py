@@ -154,8 +154,10 @@ def test_upgrades_resume_share_files_and_keep_the_running_release(server: Server
 
 
 def test_uninstall_needs_confirmation(server: Server) -> None:
-    assert "It deletes /var/lib/swarmlet-volumes." in server.run("swarmlet uninstall --purge --dry-run")
-    assert "nothing was changed" in server.run("! swarmlet uninstall --purge 2>&1")
+    plan = server.run("swarmlet uninstall --purge --force --dry-run 2>&1")
+    assert "/var/lib/swarmlet-volumes is deleted." in plan
+    assert "--force" in server.run("! swarmlet uninstall --purge --yes 2>&1")
+    assert "nothing was changed" in server.run("! swarmlet uninstall --purge --force 2>&1")
     wait_for_log(server, "started")
 
 
