@@ -60,7 +60,8 @@ class Release:
         self._app: dict[str, Any] = {
             **IDLE,
             "command": ["sh", "-c", SERVE_UNLESS_BROKEN],
-            "environment": {"VERSION": "1"},
+            # A service that keeps neither its command nor a variable would look like that of another project.
+            "environment": {"STACK": stack, "VERSION": "1"},
             "volumes": ["data:/data"],
             "deploy": only_on(home),
             "healthcheck": {"interval": "1s", "start_period": "10m"},
@@ -191,7 +192,7 @@ class Release:
             "restart": "no",
             "volumes": ["data:/data"],
         }
-        app = {**self._app, "environment": {"VERSION": "2"}}
+        app = {**self._app, "environment": {"STACK": self.stack, "VERSION": "2"}}
         app["depends_on"] = {"migrate": {"condition": "service_completed_successfully"}}
         if self.stage == "observing":
             app["deploy"] = {**only_on(self.home), "update_config": {"monitor": OBSERVATION}}
