@@ -14,6 +14,7 @@ import pytest
 from lab import conda_tools
 from lab.cluster import cluster
 from lab.docker_engine import docker_engine
+from lab.forges import Checkout
 from lab.hosts import CONTAINERS_CONF, NamespaceHost
 from lab.upstream import Upstream
 from tests.system.parity.comparison import Comparison, Lab
@@ -85,6 +86,10 @@ def test_storage(project: Comparison) -> None:
     for directory in project.directories:
         (directory / "prepared").mkdir()
         os.chown(directory / "prepared", 1000, 1000)
+        # The edit deletes a file, which needs an approval unless Git has it.
+        checkout = Checkout(directory, url="")
+        checkout.git("add", "code")
+        checkout.git("commit", "--message=Add the code")
 
     project.deploy()
     project.edit()
