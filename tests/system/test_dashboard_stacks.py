@@ -191,7 +191,13 @@ def test_earlier_backup_is_restored_beside_production(page: Page, lab: Cluster) 
     # The first backup comes with the release of its time, and no migration runs again.
     assert (describe(lab, "shop-restored"), describe(lab)) == ("hello: 1", "welcome: 1 2")
     check_page(page)
-    act(page, "Remove", page.locator("main > header"), **{"Type shop-restored": "shop-restored"})
+    button(page.locator("main > header"), "Remove").first.click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Type shop-restored").fill("shop-restored")
+    dialog.get_by_label("Give up the only copy").check()
+    expect(dialog.locator(".command")).to_contain_text("--force")
+    check_page(page)
+    button(dialog, "Remove").click()
     expect(page.locator("h1")).to_have_text("Stacks")
     expect(card(page, "shop-restored")).to_have_count(0)
 
@@ -230,6 +236,8 @@ def test_old_logs_are_searched_by_deployment(page: Page) -> None:
 
 
 def test_two_editors_cannot_overwrite_each_other(page: Page, lab: Cluster, errors: list[str]) -> None:
+    # The stored value is still that of the release which the restore has undone, and would hold the deploy.
+    lab.agents[0].request("PATCH", "/v1/stacks/shop/env", {"values": {"GREETING": "hello"}})
     other = page.context.new_page()
     other.goto(page.url)
     for tab, author in ((page, "ada"), (other, "grace")):
