@@ -112,6 +112,7 @@ def test_twenty_everyday_deploys_raise_no_risk_and_no_warning(tmp_path: Path, mo
     with cluster(3, "podman", image_store()) as lab:
         lab.policy_level = None
         feeds = Feeds(lab, Upstream(lab))
+        lab.use_default_backups()
         lab.start(timeout_s=60)
         feeds.release("1")
         feeds.deploy()

@@ -112,6 +112,8 @@ def _check_containers(client: ApiClient, ring: Sequence[NodeView]) -> str:
     compose = json.dumps({"services": {_name_service(node): _describe_service(node) for node in ring}})
     try:
         reply = client.call(DEPLOY_STACK, STACK, body=DeployRequest(compose=compose))
+        if risk_ids := [risk.id for risk in reply.risks]:  # an interrupted test has left other services
+            reply = client.call(DEPLOY_STACK, STACK, body=DeployRequest(compose=compose, accepted_risks=risk_ids))
     except ApiError as error:
         if error.problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             raise
