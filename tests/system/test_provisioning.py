@@ -266,9 +266,13 @@ def test_cluster_runs_the_example(laptop: Laptop) -> None:
 def test_rm_refuses_while_data_cannot_move(laptop: Laptop) -> None:
     pinned = laptop.write("pinned.yaml", DATABASE.replace("CONSTRAINT", "node.hostname==node3"))
     laptop.run("deploy", "shop", "-f", str(pinned))
+    before = laptop.snapshot()
 
-    laptop.assert_refused("data would be lost", "machine", "rm", "node3", "--yes")
+    refusal = laptop.run("machine", "rm", "node3", "--yes", status=1)
 
+    assert "loss (ONLY COPY): The cluster loses volume shop_data on node3. It cannot move" in refusal
+    assert "node3 was not removed, because it has the only copy" in refusal
+    assert laptop.snapshot() == before
     assert not laptop.read("machine", "inspect", "node3")["cordoned"]
 
 

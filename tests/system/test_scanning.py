@@ -298,7 +298,7 @@ def test_scans_move_to_a_voter_with_room_and_wait_while_none_has_any(tmp_path: P
         def holders() -> list[str]:
             return [agent.name for agent in lab.agents if any(agent.data_directory.parent.glob(UNPACKED))]
 
-        def reserve(*names: str) -> None:
+        def reserve(*names: str, options: tuple[str, ...] = ()) -> None:
             """Reserve all memory of some nodes, without using it."""
             resources = {"reservations": {"memory": str(read_memory_bytes("MemTotal") - (64 << 20))}}
             services = {
@@ -310,7 +310,7 @@ def test_scans_move_to_a_voter_with_room_and_wait_while_none_has_any(tmp_path: P
                 for name in names
             }
             (file := tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
-            first.cli("deploy", "shop", "-f", str(file))
+            first.cli("deploy", "shop", "-f", str(file), *options)
 
         def status() -> tuple[str, str]:
             row = first.get("/v1/image-scans/report?image=shop/web:1")
@@ -326,7 +326,7 @@ def test_scans_move_to_a_voter_with_room_and_wait_while_none_has_any(tmp_path: P
         assert "tasks neither use nor reserve" in first.cli("status", check=False).stdout
         assert holders() == [holder]
 
-        reserve(holder)
+        reserve(holder, options=(f"--accept-risk=removes-services:{other}",))
 
         eventually("it is scanned", lambda: status()[0] == "vulnerable", 120)
         eventually("only the new scanner has a database", lambda: holders() == [other], 60)

@@ -461,7 +461,7 @@ def test_port_forward_outlasts_a_rollout_and_other_sessions_end_with_their_task(
         port = int(terminal.expect(r"(?<=127.0.0.1:)\d+ "))
         assert before in fetch_body("127.0.0.1", port, timeout_s=PATIENCE_S)
 
-        lab.voter.request("POST", f"/v1/services/{APP}/restart")
+        lab.voter.request("POST", f"/v1/services/{APP}/restart?force=1")
 
         eventually(
             "another task answers", lambda: before not in fetch_body("127.0.0.1", port, timeout_s=20), PATIENCE_S, 0.1

@@ -255,6 +255,7 @@ def test_an_application_is_installed_used_updated_and_restored(
     application.cli("rm", stack, "--yes", "--force")
     if kind is Miniflux:
         shutil.rmtree(stack)
+        application.publish(1)  # the second release was undone, and would be held
         application.install()
         application.wait_until_it_has("before")
         application.cli("rm", stack, "--yes", "--force")

@@ -59,7 +59,7 @@ def test_every_kind_of_mount_keeps_its_rows_through_deploys_restarts_scaling_and
     deploy(2)
     verify()
     for name in ledgers:
-        shop.cli("restart", "--rolling", f"shop.{name}")
+        shop.cli("restart", "--rolling", "--yes", "--force", f"shop.{name}")
     verify()
     deploy(2, scale=0)
     eventually("all have stopped", lambda: not any(ledger.servers() for ledger in ledgers.values()), WITHIN_S, 0.2)
