@@ -78,7 +78,7 @@ class BackupMethod(StrEnum):
     AUTO = "auto"
     """A database dump, if a well-known database is the only writer of the stack's only volume, which is local.
 
-    Otherwise the same as `FILES`.
+    A PostgreSQL whose unlogged tables have rows is dumped in any stack. Otherwise the same as `FILES`.
     """
     FILES = "files"
     POSTGRES = "postgres"
@@ -129,6 +129,8 @@ class BackupPolicy(FrozenModel):
     """None never shortens the retention: see `VolumeBackups.keep`."""
     test: RestoreTestMode = RestoreTestMode.START
     test_interval_s: float = Field(default=7 * 86_400.0, ge=0)
+    has_test_interval: bool = False
+    """The file of an hourly policy gives a `test_interval`, which then applies even if it equals the default."""
 
 
 class RepositoryAccess(FrozenModel):
@@ -406,6 +408,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
 
     That volume's files are backed up instead, for as long as that works.
     """
+    has_unlogged_rows: bool = False
+    """Its last backup of files lacked the rows of PostgreSQL's unlogged tables, so `auto` dumps it where it can."""
     missing: tuple[PublicName, ...] = ()
     """The ids of the backups that were absent from their repository at the last check."""
     check_error: EncryptedText = ""

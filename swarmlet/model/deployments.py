@@ -261,6 +261,8 @@ class RestorePointKind(StrEnum):
     BACKUP = "backup"
     REPLACED = "replaced"
     """The data that a restore has replaced."""
+    DIVERGED = "diverged"
+    """The data with which a node has returned, after a failover or a restore had gone on without it."""
 
 
 class RestoreRecord(FrozenModel):

@@ -29,6 +29,8 @@ CLONE_SNAPSHOT_PREFIX = "for-clone-"
 DEPLOY_SNAPSHOT_PREFIX = "before-deployment-"
 REPLACED_SNAPSHOT_PREFIX = "before-epoch-"
 """Names a snapshot of the data that a restore has replaced. The name ends with the new epoch."""
+DIVERGED_SNAPSHOT_PREFIX = "diverged-epoch-"
+"""Names the data with which a node has returned after its volume went on elsewhere. The name ends with its epoch."""
 POINT_SNAPSHOT_PREFIX = "point-"
 """Names one of the periodic snapshots ("points in time") of a btrfs volume.
 
@@ -166,6 +168,8 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     lock: EncryptedText = ""
     """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None
+    restored_divergences: tuple[PublicName, ...] = ()
+    """The latest snapshots with `DIVERGED_SNAPSHOT_PREFIX` that a user has restored, and is no longer reminded of."""
     delivery: Delivery | None = None
     """The result of the last merge of a project directory into this volume."""
     is_external: bool = False

@@ -158,7 +158,8 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
         **_drop("btrfs snapshot_interval_s", "The field only makes snapshots faster or more frequent."),
     },
     BackupPolicy: _drop(
-        "schedule is_hourly time_zone repository method service dump load exclusions keep test test_interval_s",
+        "schedule is_hourly time_zone repository method service dump load exclusions keep test test_interval_s "
+        "has_test_interval",
         _NO_BACKUPS,
     ),
     Retention: _drop("last daily weekly monthly", _NO_BACKUPS),

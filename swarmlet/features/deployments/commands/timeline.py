@@ -25,6 +25,8 @@ def show_timeline(stack: str, points: Sequence[RestorePointView]) -> None:
                 return f"replaced by deployment {point.before_deployment}"
             case RestorePointKind.REPLACED:
                 return f"replaced data of {format_name_list(sorted(point.volumes))}"
+            case RestorePointKind.DIVERGED:
+                return f"data of {format_name_list(sorted(point.volumes))} from a node that has returned"
             case RestorePointKind.BACKUP:
                 return "backup"
             case RestorePointKind.POINT:

@@ -386,6 +386,7 @@ def _describe_point(state: ClusterState, point: RestorePoint) -> str:
     names = {
         RestorePointKind.SNAPSHOT: f"the snapshot before {successor or 'an earlier deployment'}",
         RestorePointKind.REPLACED: f"the data that {successor or 'an earlier restore'} has replaced",
+        RestorePointKind.DIVERGED: "the data with which a lost node has returned",
         RestorePointKind.POINT: "a point in time",
         RestorePointKind.BACKUP: "a backup",
     }

@@ -24,6 +24,7 @@ export function SavedData({ stack, points, context, backups }: Props) {
   const title = {
     snapshot: `Data before ${successor ?? "an earlier deployment"}`,
     replaced: `Data that ${successor ?? "an earlier restore"} replaced`,
+    diverged: "Data with which a lost node returned",
     backup: "Backup",
     point: `${formatCount(points.length, "point")} in time`,
   }[point.kind];
