@@ -192,6 +192,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         sent_paths: Iterable[SentPathView] = (),
         *,
         risks: Iterable[RiskView] = (),
+        saved_files: Iterable[str] = (),
         reveals: bool = False,
     ) -> NoReturn:
         """End a dry run by raising `DryRunEnded` with the simulated effects of a transaction.
@@ -202,6 +203,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
             warnings: Messages to add to the plan.
             sent_paths: The relative paths that the deploy sends, to list in the plan.
             risks: The risks of the deploy.
+            saved_files: What the deploy says about files outside volumes.
             reveals: Also show the changed values that came from variables or env files.
         """
         if self.endpoint.dry_run is not DryRun.PLAN:
@@ -210,6 +212,7 @@ class Call(Generic[BodyT_co, QueryT_co]):
         plan.warnings += warnings
         plan.sent_paths += sent_paths
         plan.risks += risks
+        plan.saved_files += saved_files
         raise DryRunEnded(plan)
 
     async def plan_change(

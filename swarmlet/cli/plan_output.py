@@ -97,6 +97,11 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
         yield from map(escape_unprintable, _format_removed_files(path))
 
 
+def format_saved_files(sentences: Iterable[str]) -> list[str]:
+    """Format what a deploy says about the files outside volumes."""
+    return [escape_unprintable(f"  {sentence}") for sentence in sentences]
+
+
 def _format_removed_files(path: SentPathView) -> Iterator[str]:
     """Format the files that a deploy deletes from a directory's volume, and the files that it lacks but keeps."""
     if path.deleted_count:
@@ -141,6 +146,7 @@ def _print_plan_table(view: PlanView) -> None:
         *_format_service_details(view),
         *_format_relative_mounts(view),
         *format_volume_changes(view.volumes, view.sent_paths),
+        *format_saved_files(view.saved_files),
         *_format_other_stack_changes(view),
         *_format_required_images(view),
     ):

@@ -163,6 +163,11 @@ class Task(StoredModel, key=TASKS + "{id}"):
             self.desired is DesiredTaskState.RUN and self.final_exit_code is None and self.outcome is TaskOutcome.NONE
         )
 
+    @property
+    def is_finite(self) -> bool:
+        """Whether it belongs to a run or has ended for good, so that nobody relies on the files in its container."""
+        return bool(self.run) or self.final_exit_code is not None
+
 
 class NodeStatus(StrEnum):
     """A node's status as committed by the leader."""

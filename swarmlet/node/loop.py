@@ -269,6 +269,19 @@ class NodeReconciler:
             return ContainerFiles(is_complete=False)
         return ContainerFiles() if layer is None else await asyncio.to_thread(measure_layer, layer)
 
+    async def save_stopped_files(self, service: str) -> None:
+        """Save the files of a service's stopped tasks now. Their containers are removed only some time later."""
+        for runner in list(self._runners.values()):
+            task = runner.task_state.task
+            if task is None or task.service != service:
+                continue
+            async with asyncio.timeout(self._settings.call_timeout_s):
+                # A program may write its files as it stops.
+                while not runner.task_state.wants_to_run and runner.task_state.is_active:  # noqa: ASYNC110
+                    await asyncio.sleep(SHUTDOWN_POLL_S)
+                if not runner.task_state.wants_to_run and runner.task_state.container is not None:
+                    await self._context.hooks.save_files(task, runner.task_state.container)
+
     def redact(self, text: str, task: Task) -> str:
         """Remove a task's secrets and environment values from text that the task or the engine has written."""
         return self._context.hooks.redact(text, task)

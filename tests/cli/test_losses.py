@@ -376,13 +376,40 @@ async def test_a_rolling_restart_keeps_containers_with_files_if_that_adds_no_dow
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_removal_names_the_files_in_its_containers(cluster: PopulatedCluster) -> None:
-    files = ContainerFiles(count=1, examples=["/app/app.db"])
+@pytest.mark.parametrize(
+    ("fields", "needs_force"),
+    [({"can_be_saved": True}, False), ({"can_be_saved": True, "database": "/app/app.db"}, True), ({}, True)],
+    ids=["saved", "a database", "not saved"],
+)
+async def test_removal_names_the_files_in_its_containers(cluster: PopulatedCluster, fields, needs_force) -> None:
+    files = ContainerFiles(count=1, examples=["/app/app.db"], **fields)
     cluster.api.agent.services[TaskRpc].files = {"bank.teller": files}  # type: ignore[attr-defined]
 
     done = await run("rm bank --dry-run")
 
     assert "is removed, and loses 1 file outside volumes (0 B): /app/app.db." in done.output
+    assert (done.has_failed, "task cp --replaced" not in done.output) == (needs_force, needs_force)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"can_be_saved": True}, "bank.teller: leaves /app/app.db behind"),
+        ({"can_be_saved": True, "database": "/app/app.db"}, r"risk deletes-files:bank.teller .* only 30 days"),
+        ({}, r"risk deletes-files:bank.teller .* DELETED"),
+    ],
+    ids=["saved", "a database", "not saved"],
+)
+async def test_a_deploy_names_the_files_that_it_leaves_behind(cluster: PopulatedCluster, fields, expected, tmp_path):
+    files = ContainerFiles(count=1, examples=["/app/app.db"], **fields)
+    cluster.api.agent.services[TaskRpc].files = {"bank.teller": files}
+    (tmp_path / "compose.yaml").write_text("{services: {teller: {image: example.invalid/other}}}")
+
+    done = await run(f"deploy bank --dry-run -f {tmp_path}/compose.yaml")
+
+    assert re.search(expected, done.output), done.output
+    assert ("deletes-files" in done.output) == expected.startswith("risk")
 
 
 @pytest.mark.asyncio(loop_scope="module")

@@ -335,6 +335,7 @@ def a_reconciler(
         provide_files=lambda _task: _return(""),
         redact=lambda text, task: redact_message(text, task, task.template, ()),
         before_removal=lambda _container: asyncio.sleep(0),
+        save_files=lambda _task, _container: asyncio.sleep(0),
         on_step=lambda _known, _event: None,
     )
     table = table or LocalTaskTable()

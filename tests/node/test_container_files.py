@@ -1,5 +1,7 @@
 """The measurement of the files in a container's writable layer."""
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -24,7 +26,16 @@ def test_only_the_program_s_own_lasting_files_count(tmp_path: Path) -> None:
 
     files = measure_layer(WritableLayer(layer, mount_targets=["/etc/settings.conf"]))
 
-    assert files == ContainerFiles(count=2, size_bytes=4, examples=["/.initialized", "/app/secret.key"])
+    assert (files.count, files.size_bytes, files.examples) == (2, 4, ["/.initialized", "/app/secret.key"])
+    assert files.is_complete and not files.database
+
+
+def test_a_database_is_recognized_by_its_content(tmp_path: Path) -> None:
+    write_files(tmp_path, "app/empty.db", "app/page.sqlite", text="x" * 512)
+    with closing(sqlite3.connect(tmp_path / "app/state")) as database:
+        database.execute("CREATE TABLE t (x)")
+
+    assert measure_layer(WritableLayer(tmp_path)).database == "/app/state"
 
 
 @pytest.mark.parametrize("directory", [None, Path("/nonexistent/layer")])

@@ -89,6 +89,32 @@ def test_containers_survive_restarts_stops_and_reboots_until_their_service_chang
     eventually("no container is left", lambda: not list_containers(shop), WITHIN_S, 0.5)
 
 
+def test_the_files_of_replaced_containers_can_be_fetched_also_after_the_stack_is_gone(shop: Stack) -> None:
+    def deploy(version: str, *, check: bool = True) -> str:
+        web = IDLE | {"command": ["sh", "-c", "echo $$VERSION >/key; exec sleep 3600"], "user": "0"}
+        file = shop.directory / "compose.yaml"
+        file.write_text(json.dumps({"services": {"web": web | {"environment": {"VERSION": version}}}}))
+        return output(shop.cli("deploy", "shop", "-f", str(file), check=check))
+
+    def fetch_keys(name: str) -> list[str]:
+        shop.cli("task", "cp", "--replaced", "shop.web:/key", str(shop.directory / name))
+        return [path.read_text().strip() for path in sorted((shop.directory / name).glob("*/key"))]
+
+    deploy("first")
+    second = deploy("second")
+    assert "shop.web: leaves /key behind" in second and "warning" not in second and "risk" not in second
+    assert fetch_keys("replaced") == ["first"]
+
+    shop.shell("web", r"{ printf 'SQLite format 3\0'; head -c 496 /dev/zero; } >/state")
+    assert "risk deletes-files:shop.web (needs approval)" in deploy("third", check=False)
+    assert shop.shell("web", "cat /key").strip() == "second"
+
+    assert shop.cli("rm", "shop", "--yes", check=False).returncode
+    shop.cli("rm", "shop", "--yes", "--force")
+    eventually("no container is left", lambda: not list_containers(shop), WITHIN_S, 0.5)
+    assert fetch_keys("removed") == ["first", "second"]
+
+
 def test_a_container_survives_a_crash_a_rotation_and_the_update_of_its_dependency(shop: Stack) -> None:
     file = shop.directory / "compose.yaml"
     shop.cli("secret", "create", "key", "--stack", "shop", "--command", "printf first")

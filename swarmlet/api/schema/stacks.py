@@ -220,6 +220,8 @@ class DeployReply(ApiModel):
     """Hosts whose certificate was updated from the stack's secrets."""
     volumes: list[VolumePlanView] = Field(default_factory=list)
     sent_paths: list[SentPathView] = Field(default_factory=list)
+    saved_files: list[str] = Field(default_factory=list)
+    """Sentences about the files outside volumes that replaced containers leave behind, and how to fetch them."""
     missing_bundles: dict[str, str] = Field(default_factory=dict, repr=False)
     """The salts of the request's `bundles` that must be uploaded first. If there are any, nothing was committed."""
 
@@ -344,6 +346,8 @@ class PlanView(LossReport):
     images: list[ImagePlanView]
     relative_mounts: list[RelativeMountView] = Field(default_factory=list)
     sent_paths: list[SentPathView] = Field(default_factory=list)
+    saved_files: list[str] = Field(default_factory=list)
+    """Sentences about the files outside volumes that replaced containers leave behind, and how to fetch them."""
     volumes: list[VolumePlanView] = Field(default_factory=list)
     warnings: list[WarningText] = Field(default_factory=list)
     risks: list[RiskView] = Field(default_factory=list)

@@ -7,7 +7,7 @@ its arguments, environment or input, which may be secret.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 from aiohttp import web
 
@@ -18,6 +18,7 @@ from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.call import Call
+from swarmlet.api.responses import stream_response
 from swarmlet.api.routes import Routes
 from swarmlet.api.session_upgrade import run_upgraded_session
 from swarmlet.api.task_lookup import task_from_path
@@ -32,6 +33,7 @@ from swarmlet.features.sessions.policy import admit_debug_container, admit_exec_
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task
+from swarmlet.node.exec.archive import END_MARKER
 from swarmlet.node.exec.authorized import AuthorizedDebugRequest, AuthorizedSessionRequest
 from swarmlet.node.exec.frames import FrameType, SessionFailed
 from swarmlet.node.exec.requests import (
@@ -44,6 +46,8 @@ from swarmlet.node.exec.requests import (
     ForwardRequest,
     UploadRequest,
 )
+from swarmlet.node.saved_files import build_directory_entry
+from swarmlet.node.task_calls import TaskRpc
 from swarmlet.workloads.admission.refusals import require_service
 
 FORWARD_TIMEOUT_S = 5.0
@@ -151,6 +155,30 @@ async def download(call: Call[DownloadRequest]) -> web.Response:
     task = await _require_task(call)
     request = call.body
     return await _run_task_session(call, task, AuthorizedSessionRequest(task=task.id, download=request), request.path)
+
+
+@routes.handle(endpoints.DOWNLOAD_SAVED_FILES)
+async def download_saved_files(call: Call[None, endpoints.SavedFilesQuery]) -> web.StreamResponse:
+    """Copy the files that a service's replaced containers had outside volumes, as a tar archive.
+
+    It has one directory for each container. The service need not exist any more. The header `Swarmlet-Silent-Nodes`
+    names the nodes that are down, and so were not asked.
+    """
+    call.audit_read()
+    snapshot = call.agent.take_snapshot()
+    down_nodes = [node for node in snapshot.state.nodes if snapshot.state.is_down(node)]
+    up_nodes = sorted(snapshot.state.nodes.keys() - set(down_nodes))
+    down_names = " ".join(sorted(map(snapshot.node_name, down_nodes)))
+    headers = {"Content-Type": endpoints.TAR, endpoints.SILENT_NODES_HEADER: down_names}
+    async with stream_response(call.request, headers) as response:
+        await response.write(build_directory_entry())
+        for node in up_nodes:
+            stream = call.agent.get(TaskRpc).read_saved_files(node, call.path["service"], call.query.path)
+            async with aclosing(stream) as chunks:
+                async for chunk in chunks:
+                    await response.write(chunk)
+        await response.write(END_MARKER)
+    return response
 
 
 @routes.handle(endpoints.UPLOAD_TO_TASK)

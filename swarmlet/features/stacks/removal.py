@@ -7,7 +7,7 @@ from aiohttp import web
 
 from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.api.call import Call, DryRunEnded
-from swarmlet.api.container_losses import measure_container_losses
+from swarmlet.api.container_losses import measure_containers
 from swarmlet.api.problems import NotFound
 from swarmlet.api.schema.stacks import StackRemovalReply
 from swarmlet.features.stacks.deploy.lost_values import list_supplied_names
@@ -74,13 +74,15 @@ class StackRemoval:
         )
 
     async def _measure_containers(self) -> list[Loss]:
-        """Return the files in the stack's containers. They need no force, since removing containers is the request."""
+        """Return the files in the stack's containers. Most need no force, since their nodes save them."""
         state = self._call.state
+        if state.is_copy(self._stack):
+            return []
         tasks: list[Task] = []
         for service in list_services(state, self._stack):
             tasks += (stored.value for stored in state.tasks_of(service.id))
-        losses = await measure_container_losses(self._call.agent, tasks, fate="removed")
-        return [loss.model_copy(update={"is_only_copy": False}) for loss in losses if loss.is_only_copy]
+        containers = await measure_containers(self._call.agent, tasks)
+        return [container.describe_loss("removed", is_only_copy=container.needs_consent) for container in containers]
 
     def _build(self, state: ClusterState) -> Transaction:
         call = self._call

@@ -26,7 +26,7 @@ from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.main.task_runner.facts import NodeFactsPublisher
 from swarmlet.main.task_runner.network import NetworkComponent
 from swarmlet.model.evidence import TaskEvidence
-from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.ids import ServiceId, TaskId, stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import TaskStatus
 from swarmlet.model.subnets import get_node_subnet
@@ -40,8 +40,17 @@ from swarmlet.node.local_tasks import LocalTaskTable
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.resumptions import StartedResumptions
 from swarmlet.node.runtime.image_source import ImageProvider
-from swarmlet.node.runtime.interface import ENGINE_DEFAULT_NETWORK, ContainerNetwork, Runtime
+from swarmlet.node.runtime.interface import (
+    ENGINE_DEFAULT_NETWORK,
+    ContainerFailed,
+    ContainerId,
+    ContainerNetwork,
+    EngineDamaged,
+    NoSuchContainer,
+    Runtime,
+)
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
+from swarmlet.node.saved_files import SavedFiles
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.node.tasks.events import Event
@@ -92,13 +101,14 @@ class TasksComponent(AgentComponent):
         """The tasks that were assigned before this agent started, with their `resumptions` at that time."""
 
         self._resumptions = StartedResumptions(cluster.data.path / "resumptions")
+        self._saved_files = SavedFiles(cluster.data.path / "saved-files")
         self.facts = NodeFactsPublisher(config, cluster.membership)
         self.mounter = self._volumes.build_mounter(self._secrets.keys.value_keys)
         self._evidence = agent.provide(self._build_crash_reports())
         self.loop = agent.provide(self._build_reconciler(image_source))
 
         # These parts act on the reconciler's tasks.
-        agent.provide(TaskRpc(self.loop, cluster.network))
+        agent.provide(TaskRpc(self.loop, cluster.network, self._saved_files))
         sessions_dir = cluster.data.path / "sessions"
         self._sessions = agent.provide(NodeSessions(self.loop, runtime, image_source, sessions_dir, self._watches))
         cluster.network.serve(SESSION_RPC, self._sessions.serve)
@@ -145,6 +155,7 @@ class TasksComponent(AgentComponent):
             provide_files=self._secrets.delivery.ensure_files,
             redact=self._secrets.redact,
             before_removal=self._logs.finish,
+            save_files=self._save_files,
             on_step=self._on_task_step,
         )
         return NodeReconciler(
@@ -187,6 +198,7 @@ class TasksComponent(AgentComponent):
             self.facts.watch_reboot_need,
             self.exclusive.run,
             self._sessions.clean_up_previous_sessions,
+            self._saved_files.run_sweeps,
             self._maintain_images,
             self.loop.damage.run_maintenance_loop,
             partial(self.loop.damage.run_recheck_loop, cluster.node_id, lambda: cluster.state),
@@ -256,6 +268,18 @@ class TasksComponent(AgentComponent):
         self._secrets.delivery.on_task_status(task, status)
         if status is None:
             self._resumptions.remove(task)
+
+    async def _save_files(self, task: Task | None, container: ContainerId) -> None:
+        """Save a container's files, unless it has done a job's work or belongs to a disposable copy of a stack."""
+        if task is not None and (task.is_finite or self._cluster.state.is_copy(stack_of(task.service))):
+            return
+        try:
+            layer = await self._runtime.find_writable_layer(container)
+        except (NoSuchContainer, ContainerFailed, EngineDamaged) as error:
+            log.warning("container_files_not_saved", container=container, reason=str(error))
+            return  # it is half removed or damaged, and only its removal repairs that
+        if layer is not None:
+            await asyncio.to_thread(self._saved_files.save, layer)
 
     def _on_task_step(self, known: LocalTaskState, event: Event) -> None:
         self._evidence.recorder.on_task_step(known, event)

@@ -105,6 +105,8 @@ class TaskHooks(Struct, frozen=True):
     """Removes a task's private values from text."""
     before_removal: Callable[[ContainerId], Awaitable[None]]
     """Saves a container's log, within a deadline of its own."""
+    save_files: Callable[[Task | None, ContainerId], Awaitable[None]]
+    """Saves the files that a container has outside its mounts. Its task is not known if it is an orphan."""
     on_step: Callable[[LocalTaskState, events.Event], None]
     """Called after a machine has processed an event, before the effects are executed."""
 
@@ -464,6 +466,7 @@ class TaskRunner:
 
     async def _remove(self, container: ContainerId) -> None:
         await self._context.hooks.before_removal(container)
+        await self._context.hooks.save_files(self.task_state.task, container)
         await self._context.runtime.remove(container)
 
     async def _create(self, task: Task) -> events.ContainerCreated:

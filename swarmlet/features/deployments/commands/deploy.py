@@ -26,7 +26,7 @@ from swarmlet.cli.output import (
     print_text,
     print_warnings,
 )
-from swarmlet.cli.plan_output import format_risks, format_volume_changes
+from swarmlet.cli.plan_output import format_risks, format_saved_files, format_volume_changes
 from swarmlet.cli.remedies import retry_after_remedies
 from swarmlet.cli.waiting import POLL_S, DetachOption, TimeoutOption
 from swarmlet.client import ApiClient
@@ -220,7 +220,7 @@ def _end_on_error(log: BuildLog, project: ComposeInputs) -> Iterator[None]:
 def _print_plan(reply: DeployReply) -> None:
     print_warnings(*reply.warnings)
     if not is_machine_readable():
-        for line in format_volume_changes(reply.volumes, reply.sent_paths):
+        for line in (*format_volume_changes(reply.volumes, reply.sent_paths), *format_saved_files(reply.saved_files)):
             print(line)
     for line in format_risks(risk for risk in reply.risks if risk.approved_by):
         print(line, file=sys.stderr)

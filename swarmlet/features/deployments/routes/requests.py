@@ -194,6 +194,7 @@ async def _end_with_plan(call: Call, planner: Planner, request: DeployRequest) -
         warnings,
         update.bundles.sent,
         risks=build_risk_views(deployment),
+        saved_files=update.effects.saved_files,
         reveals=request.reveals,
     )
 

@@ -6,7 +6,6 @@ deploy must not upload files that its author cannot see in it. Links inside a di
 
 import hashlib
 import os
-import re
 import stat
 import sys
 import zlib
@@ -24,6 +23,7 @@ from swarmlet.features.projects.commands.origins import identify_directory, is_b
 from swarmlet.features.volumes.storage.helper.merge import TEMPORARY_NAME, UNFINISHED_FILL_NAME
 from swarmlet.model import bundles
 from swarmlet.model.bundles import Bundle, BundleOrigin, BundleRequest, Entry, Listing, OriginKind, Outline, PathKind
+from swarmlet.model.database_files import DATABASE_MARKER, SQLITE_MAGIC
 from swarmlet.model.quantities import format_size
 
 CHUNK_BYTES_MIN = 256 << 10
@@ -31,12 +31,7 @@ CHUNK_BYTES_AVERAGE = 2 << 20
 CACHE_DIRECTORY = "__pycache__"
 """Never sent: Python rewrites it all the time, both here and in the container, and can rebuild it."""
 PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
-DATABASE_MARKER = re.compile(
-    r"PG_VERSION|ibdata1|aria_log_control|WiredTiger|MANIFEST-\d{6}|schema\.DAT|chunks_head|.*\.aof\.manifest"
-)
-"""Identifies the directory of PostgreSQL, MySQL, MariaDB, MongoDB, LevelDB, RabbitMQ, Prometheus or Redis."""
 ELASTICSEARCH_MARKERS = frozenset({"node.lock", "_state"})
-SQLITE_MAGIC = b"SQLite format 3\0"
 SQLITE_SUFFIXES = ("-wal", "-shm", "-journal")
 
 

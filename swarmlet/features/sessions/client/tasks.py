@@ -12,7 +12,8 @@ from weakref import WeakSet
 
 from swarmlet.api.common_endpoints import GET_SERVICE, LIST_TASKS, TasksQuery
 from swarmlet.api.endpoint import BodyT, Endpoint
-from swarmlet.client.blocking import ApiClient
+from swarmlet.client.blocking import ApiClient, read_chunks
+from swarmlet.client.calls import build_request
 from swarmlet.client.session import OpenSession, open_session
 from swarmlet.errors import ActionFailed, quote_for_message
 from swarmlet.features.sessions.client.files import ArchiveExtractor, CopyReport, pack_archive
@@ -21,10 +22,13 @@ from swarmlet.features.sessions.endpoints import (
     ATTACH_TO_TASK,
     DEBUG_TASK,
     DOWNLOAD_FROM_TASK,
+    DOWNLOAD_SAVED_FILES,
     EXEC_IN_TASK,
     FORWARD_TO_SERVICE,
     FORWARD_TO_TASK,
+    SILENT_NODES_HEADER,
     UPLOAD_TO_TASK,
+    SavedFilesQuery,
 )
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import (
@@ -119,17 +123,30 @@ class SessionsApi:
         local_path = Path(destination).resolve()
         if not source.endswith("/.") and (local_path.is_dir() or os.fspath(destination).endswith("/")):
             local_path /= posixpath.basename(posixpath.normpath(source))
-        if not local_path.parent.is_dir():
-            raise ActionFailed(
-                "NoSuchDirectory",
-                f"local directory {quote_for_message(str(local_path.parent))} does not exist: create it first",
-            )
+        _require_parent(local_path)
         task = self.resolve_task(target)
         with (
             closing(ArchiveExtractor(local_path, size_bytes_max)) as extractor,
             self._open(DOWNLOAD_FROM_TASK, task, request) as session,
         ):
             session.communicate((), extractor.feed)
+            return extractor.finish()
+
+    def download_saved(
+        self, service: str, source: str, destination: str | Path, size_bytes_max: int = DEFAULT_COPY_BYTES_MAX
+    ) -> CopyReport:
+        """Copy what a service's replaced containers had at a path, into one directory for each container."""
+        local_path = Path(destination).resolve()
+        _require_parent(local_path)
+        request = build_request(DOWNLOAD_SAVED_FILES, (service,), query=SavedFilesQuery(path=source))
+        with (
+            closing(ArchiveExtractor(local_path, size_bytes_max)) as extractor,
+            self._client.open(request) as (address, response),
+        ):
+            for node_name in response.headers.get(SILENT_NODES_HEADER, "").split():
+                extractor.report.skip((node_name,), "is down, and may have more")
+            for chunk in read_chunks(request, address, response):
+                extractor.feed(chunk)
             return extractor.finish()
 
     def upload(
@@ -182,3 +199,9 @@ class SessionsApi:
                 raise SessionFailed("the session was cancelled")
             self._sessions.add(session)
         return session
+
+
+def _require_parent(local_path: Path) -> None:
+    if not local_path.parent.is_dir():
+        directory = quote_for_message(str(local_path.parent))
+        raise ActionFailed("NoSuchDirectory", f"local directory {directory} does not exist: create it first")

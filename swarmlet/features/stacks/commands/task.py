@@ -185,6 +185,9 @@ def cp(
     max_size: Annotated[
         str, typer.Option(help="Abort if the copy exceeds this size.")
     ] = f"{DEFAULT_COPY_BYTES_MAX >> 30}g",
+    replaced: Annotated[
+        bool, typer.Option("--replaced", help="Copy from a service's earlier containers, each into its own directory.")
+    ] = False,
 ) -> None:
     """Copy files to or from a task.
 
@@ -203,20 +206,29 @@ def cp(
     client = connect()
     limit = parse_size_bytes(max_size)
     path = posixpath.join("/", remote_path)
-    task = resolve_task(client, resolve_name(target))
+    name = resolve_name(target)
     is_download = task_path.group() == source
-    if is_download:
+    if replaced:
+        if not is_download or name.count(".") != 1:
+            raise ActionFailed("BadCopy", "--replaced copies from a service: write STACK.SERVICE:/PATH as the source")
+        copied = SessionsApi(client).download_saved(name, posixpath.normpath(path), destination, limit)
+        place = f"from the earlier containers of {name}"
+    elif is_download:
+        task = resolve_task(client, name)
         copied = SessionsApi(client).download(task, path, destination, limit)
-        direction = "from"
+        place = f"from task {task}"
     else:
+        task = resolve_task(client, name)
         copied = SessionsApi(client).upload(task, source, path, limit)
-        direction = "to"
+        place = f"to task {task}"
     for cause in copied.skipped_because:
         print_notice(f"skipped: {cause}")
+    if replaced and not copied.files:
+        raise ActionFailed("NoSuchFile", f"no earlier container of {name} has left {quote_for_message(path)}")
     skipped = f"; {copied.skipped} skipped" if copied.skipped else ""
     print_result(
         copied,
-        f"copied {format_count(copied.files, 'file')} ({copied.size_bytes:,} bytes) {direction} task {task}{skipped}",
+        f"copied {format_count(copied.files, 'file')} ({copied.size_bytes:,} bytes) {place}{skipped}",
     )
 
 

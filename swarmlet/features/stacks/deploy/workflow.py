@@ -50,6 +50,7 @@ from swarmlet.features.stacks.deploy.release import (
 )
 from swarmlet.features.stacks.deploy.remembered import find_precedents
 from swarmlet.features.stacks.deploy.removed_files import EarlierListings, load_earlier_listings
+from swarmlet.features.stacks.deploy.replaced_files import measure_replaced_files
 from swarmlet.features.stacks.deploy.replicated_memory import find_unlogged_replication
 from swarmlet.features.stacks.deploy.risks import (
     find_downgrades,
@@ -110,6 +111,8 @@ class UpdateEffects(Struct, frozen=True):
     risks: list[Risk]
     warnings: list[WarningText]
     """Those about unprotected data, clones and replaced deployments, which a plan shows too."""
+    saved_files: Sequence[str] = ()
+    """For each service whose old containers have files outside volumes, a sentence on how to fetch them."""
 
 
 class StackUpdate:
@@ -216,6 +219,7 @@ class StackUpdate:
             revisions={id_: stored.value.revision for id_, stored in services.items()},
             volumes=volumes,
             sent_paths=self.bundles.sent,
+            saved_files=list(self.effects.saved_files),
         )
 
     async def finish(self) -> list[str]:
@@ -265,7 +269,14 @@ class StackUpdate:
             raise await add_source_locations(refused, self._files) from refused
         if self.bundles.missing and not is_dry_run:
             return Transaction((), ())
+        await self._measure_replaced_files()
         return transaction
+
+    async def _measure_replaced_files(self) -> None:
+        """Add the files outside volumes to the effects of the transaction that was built last."""
+        effects = self.effects
+        replaced = await measure_replaced_files(self._agent, effects.before.state, effects.after, self._stack)
+        self.effects = replace(effects, risks=[*effects.risks, *replaced.risks], saved_files=replaced.notices)
 
     async def _judge_snapshot(self) -> Risk | None:
         """Measure the snapshot of the transaction that was built last, and return the risk if it cannot be taken."""

@@ -29,6 +29,7 @@ from swarmlet.node.runtime.interface import (
     LOOPBACK,
     NAME_SERVER_LABEL,
     NODE_LABEL,
+    SERVICE_LABEL,
     TASK_LABEL,
     Container,
     ContainerEvent,
@@ -468,7 +469,8 @@ class PodmanRuntime:
         """Return the directory in which the storage driver keeps a container's own files."""
         inspected = await self._engine.inspect_container(container_id)
         directory = Path(inspected.upper_dir) if inspected.upper_dir else None
-        return WritableLayer(directory, {*ENGINE_FILES, *(mount.destination for mount in inspected.mounts)})
+        mount_targets = {*ENGINE_FILES, *(mount.destination for mount in inspected.mounts)}
+        return WritableLayer(directory, mount_targets, inspected.labels[SERVICE_LABEL], inspected.labels[TASK_LABEL])
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""

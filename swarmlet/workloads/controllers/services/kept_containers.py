@@ -70,7 +70,7 @@ def list_needed_containers(inputs: ReconcileInput, tasks: Iterable[Task]) -> lis
     needed_tasks = []
     for task in tasks:
         stored = view.state.services.get(task.service)
-        if stored is None or task.run or task.final_exit_code is not None:
+        if stored is None or task.is_finite:
             continue
         if task.service not in kept_ids:
             last_stopped = find_last_stopped(view, stored.value).values()

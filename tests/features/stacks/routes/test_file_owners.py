@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from swarmlet.features.images.bundles import BundleReader
-from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.model.bundles import BUNDLE_BYTES_MAX, BundleIndex
+from swarmlet.model.database_files import SQLITE_MAGIC
 from swarmlet.model.deployments import DeploymentStatus
 from swarmlet.model.ids import StackName
 from swarmlet.model.transaction import build_write

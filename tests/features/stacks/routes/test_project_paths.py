@@ -25,7 +25,6 @@ from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.services import ImageServices
 from swarmlet.features.projects.commands.bundle_transfers import upload_bundle
 from swarmlet.features.projects.commands.compose_files import build_deploy_request, read_compose_files
-from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC
 from swarmlet.features.secrets.controller import collect_unused_secrets
 from swarmlet.features.secrets.delivery import SecretDelivery
 from swarmlet.features.volumes.bundle_cache import NODE_BYTES_MAX, BundleCache
@@ -33,6 +32,7 @@ from swarmlet.features.volumes.mounts.seeds import SeedMerger
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.main.cli import app
 from swarmlet.model.bundles import BUNDLE_BYTES_MAX
+from swarmlet.model.database_files import SQLITE_MAGIC
 from swarmlet.model.deployments import RiskKind
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Node, NodeStatus, Service, Task

@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.features.projects.commands.project_paths import SQLITE_MAGIC, ProjectPaths
+from swarmlet.features.projects.commands.project_paths import ProjectPaths
 from swarmlet.features.volumes.core.merge_plan import MergePlanner
 from swarmlet.features.volumes.storage.helper import Refused
 from swarmlet.features.volumes.storage.helper.merge import Merge
 from swarmlet.model.bundles import BundleRequest, Listing
+from swarmlet.model.database_files import SQLITE_MAGIC
 from swarmlet.model.volumes import Delivery
 from tests.features.volumes.trees import read_tree, write_tree
 

@@ -58,6 +58,9 @@ export function Plan({ plan }: { plan: PlanView }) {
           {reason}
         </p>
       ))}
+      {plan.saved_files.map((text) => (
+        <p>{text}</p>
+      ))}
       <TaskChanges tasks={plan.tasks} suffix="" />
       <TaskChanges tasks={plan.other_stacks} suffix="in other stacks" />
     </div>
