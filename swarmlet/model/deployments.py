@@ -308,6 +308,8 @@ class Deployment(StoredModel, key=DEPLOYMENTS + "{stack}/{number}"):
     timeline: tuple[StatusChange, ...] = ()
     reason: EncryptedText = ""
     """Why it has not become healthy. Every reader of the stack sees this, so it never quotes a file."""
+    failed_task: PublicName = ""
+    """The task whose failure has made the cluster roll it back, if one has."""
     ended_at: float = 0.0
     """When it got its outcome; 0 while it has none."""
     has_stalled: bool = False

@@ -135,6 +135,8 @@ class LastCrash(FrozenModel):
     memory_peak_bytes: int | None = None
     verdict: PublicReport = ""
     """The cause as diagnosed by the node (`diagnosis.core.rules.diagnose_crash`)."""
+    is_login_refused: bool = False
+    """Whether it has ended because a database refused its password."""
 
 
 class TaskStatus(FrozenModel):

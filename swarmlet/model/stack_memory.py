@@ -4,10 +4,12 @@ It holds digests and no values, and each list keeps its newest `ENTRIES_MAX` ent
 as long as the stack's volumes do, since it is about their data. `workloads.memory` writes and reads it.
 """
 
+from enum import StrEnum
+
 from swarmlet.model.deployments import Risk
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import StackName
-from swarmlet.model.texts import EncryptedText, PublicName
+from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
 
 STACK_MEMORIES = "stack-memories/"
 MEMORY_LEVEL = 2
@@ -79,6 +81,45 @@ class DatabaseLogin(FrozenModel):
     """Those of the ways to write the value."""
 
 
+class LoginHolder(FrozenModel):
+    """A service to which a deployment has given a new login of a database."""
+
+    service: PublicName
+    fields: tuple[PublicName, ...] = ()
+    """The fields of its template that have the login. Each is encrypted as a whole, and so cannot be divided."""
+    files: tuple[PublicLocation, ...] = ()
+    """The targets of the secrets and configs that have it."""
+    is_server: bool = False
+    has_other_changes: bool = False
+
+
+class LoginVerdict(StrEnum):
+    """What a failed deployment has shown of its new login."""
+
+    UNJUDGED = "unjudged"
+    KEPT = "kept"
+    """Nothing contradicts the user, who has accepted the risk."""
+    REFUSED = "refused"
+    SUSPECTED = "suspected"
+    """No refusal was recognized, but nothing else explains the failure."""
+
+
+class LoginChange(FrozenModel):
+    """The last deployment that has changed the login of an initialized database."""
+
+    deployment: int
+    at: float
+    """When it was activated."""
+    earlier: tuple[DatabaseLogin, ...] = ()
+    holders: tuple[LoginHolder, ...] = ()
+    verdict: LoginVerdict = LoginVerdict.UNJUDGED
+
+    @property
+    def is_refuted(self) -> bool:
+        """Whether the database is taken to have the earlier login."""
+        return self.verdict in (LoginVerdict.REFUSED, LoginVerdict.SUSPECTED)
+
+
 class StackMemory(StoredModel, key=STACK_MEMORIES + "{stack}"):
     """The verdicts and decisions that later deployments of a stack must respect. The oldest come first."""
 
@@ -87,3 +128,4 @@ class StackMemory(StoredModel, key=STACK_MEMORIES + "{stack}"):
     undone: tuple[UndoneRelease, ...] = ()
     rotations: tuple[Rotation, ...] = ()
     logins: tuple[DatabaseLogin, ...] = ()
+    login_change: LoginChange | None = None

@@ -36,6 +36,8 @@ class DeploymentView(ApiModel):
     """Whether the stack's services are those of this deployment."""
     reason: str = ""
     """Why it has not become healthy."""
+    failed_task: str = ""
+    """The task whose failure has made the cluster roll it back, if one has."""
     progress: str = ""
     """What it is waiting for, if that is not its tasks."""
     awaits_resume: bool = False

@@ -92,6 +92,8 @@ VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {
     "VolumeBackups.has_unlogged_rows": VersionedFeature(2, "unlogged tables", instead=DowngradeAction.DEFAULT),
     "VolumeBackups.obstacle": VersionedFeature(2, "automatic backups", instead=DowngradeAction.DEFAULT),
     "Deployment.image_ids": VersionedFeature(2, "the ids of unpinned images", instead=DowngradeAction.DEFAULT),
+    "Deployment.failed_task": VersionedFeature(2, "a deployment's failed task", instead=DowngradeAction.DEFAULT),
+    "LastCrash.is_login_refused": VersionedFeature(2, "refused logins", instead=DowngradeAction.DEFAULT),
     "Deployment.watch": VersionedFeature(2, "the automatic restore", instead=DowngradeAction.DEFAULT),
     "ServiceSpec.host_mode_ports": VersionedFeature(2, "a port with 'mode: host'"),
     "RiskKind.opens-access": VersionedFeature(2, "a deploy that may open routes"),

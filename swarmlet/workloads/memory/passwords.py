@@ -20,6 +20,7 @@ from swarmlet.model.ids import StackName
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.secrets import SECRET_VALUES
+from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.stack_memory import DatabaseLogin, Digests, StackMemory
 from swarmlet.model.state import ClusterState
@@ -117,7 +118,32 @@ def find_changed_passwords(
     before: ClusterState, after: ClusterState, vault: Vault, memory: StackMemory
 ) -> Iterator[Risk]:
     """Yield a risk for each service whose database is initialized with other credentials than it is given."""
-    known = _index_logins(memory.logins, list_logins(before, vault, memory.stack))
+    for name, logins in index_changed_logins(before, after, vault, memory).items():
+        variables = format_name_list([login.variable for login in logins])
+        statement = _STATEMENTS[logins[0].role.kind]
+        text = (
+            f"{name} gets another {variables}, but its database is already initialized and IGNORES THAT, so clients "
+            f"are refused unless it has this login. If it does not, first run {statement} in the database, then "
+            "accept this at once. To avoid the failed logins in between, create a second user with the same rights, "
+            "and deploy the clients with that one first"
+        )
+        yield Risk(kind=RiskKind.CHANGES_PASSWORD, subject=name, text=text)
+
+
+def list_known_logins(state: ClusterState, vault: Vault, memory: StackMemory) -> dict[tuple[str, str], DatabaseLogin]:
+    """Return the login that each volume's database is taken to have, by volume and role."""
+    change = memory.login_change
+    stack = state.stacks.get(memory.stack)
+    # A deployment that could not be rolled back still has the login that was refused.
+    is_refuted = change and stack and change.is_refuted and change.deployment == stack.value.deployment
+    return _index_logins(memory.logins, [] if is_refuted else list_logins(state, vault, memory.stack))
+
+
+def index_changed_logins(
+    before: ClusterState, after: ClusterState, vault: Vault, memory: StackMemory
+) -> dict[str, list[Login]]:
+    """Return the logins that differ from those of initialized databases, by service."""
+    known = list_known_logins(before, vault, memory)
     changed: dict[str, list[Login]] = {}
     for login in list_logins(after, vault, memory.stack):
         for record in login.list_records():
@@ -132,16 +158,13 @@ def find_changed_passwords(
             if is_changed:
                 changed.setdefault(login.service, []).append(login)
                 break
+    return changed
 
-    for name, logins in changed.items():
-        variables = format_name_list([login.variable for login in logins])
-        text = (
-            f"{name} gets another {variables}, but its database is already initialized and KEEPS THE OLD LOGIN, so "
-            f"clients with the new one are refused. First run {_STATEMENTS[logins[0].role.kind]} in the database, then "
-            "accept this at once. To avoid the failed logins in between, create a second user with the same rights, "
-            "and deploy the clients with that one first"
-        )
-        yield Risk(kind=RiskKind.CHANGES_PASSWORD, subject=name, text=text)
+
+def find_file(template: TaskTemplate, path: str) -> FileMount | None:
+    """Return the secret or config that is mounted at a path, or around it."""
+    files = [file for file in template.files if PurePosixPath(normpath(path)).is_relative_to(file.target)]
+    return max(files, key=lambda file: len(file.target), default=None)
 
 
 def remember_logins(before: ClusterState, after: ClusterState, vault: Vault, memory: StackMemory) -> StackMemory:
@@ -177,11 +200,9 @@ def _list_fingerprints(state: ClusterState, vault: Vault, template: TaskTemplate
     if not variable.endswith(FILE_SUFFIX):
         # The entry points drop a file's final newline, so the same password in a file may have either fingerprint.
         return tuple(compute_fingerprint(text.encode()).hex() for text in (value, f"{value}\n"))
-    path = PurePosixPath(normpath(value))
-    files = [file for file in template.files if path.is_relative_to(file.target)]
-    if not files:
-        return (compute_fingerprint(bytes(path)).hex(),)  # it is in the image or on the host
-    innermost = max(files, key=lambda file: len(file.target))
+    innermost = find_file(template, value)
+    if innermost is None:
+        return (compute_fingerprint(normpath(value).encode()).hex(),)  # it is in the image or on the host
     if innermost.value not in state.tables[SECRET_VALUES].objects:
         return (innermost.value,)  # a plan lacks the files that have changed
     fingerprint = read_fingerprint(state, vault, innermost.value)

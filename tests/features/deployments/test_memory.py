@@ -27,7 +27,9 @@ from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volume_claims import list_written_volumes
 from swarmlet.model.volumes import Volume, VolumeClass
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
+from swarmlet.workloads.encryption.templates import decrypt_spec
 from swarmlet.workloads.memory.recall import list_changes
+from swarmlet.workloads.memory.record import get_memory
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
 
@@ -710,6 +712,36 @@ async def test_rotation_of_a_database_password_needs_its_risk_accepted(shop: Sho
 
     await shop.rotate("second", accepted_risks=CHANGED, signal=signal)
     assert shop.read_key() == b"second"
+
+
+async def change_password_and_image(shop: Shop) -> Services:
+    """Activate a new password with new code, whose client has the password in a URL and in a file."""
+
+    def describe(password: str, quoted: str, image: str) -> Services:
+        shop.key = f"password = {password}"
+        client = {"image": image, "environment": {"URL": f"postgres://a:{quoted}@web"}, "secrets": ["key"]}
+        return change(with_variables(POSTGRES_PASSWORD=password), app=client)
+
+    await shop.deploy(describe("old", "old", "app:1"), *CHANGED)
+    services = describe("n/w", "n%2Fw", "app:2")
+    await shop.ask("PUT /v1/stacks/shop", shop.describe(services, accepted_risks=CHANGED))
+    return services
+
+
+async def test_automatic_rollback_keeps_the_new_password_and_the_repair_is_not_held(shop: Shop) -> None:
+    services = await change_password_and_image(shop)
+
+    await shop.end(DeploymentStatus.ROLLING_BACK, RevisionOutcome.FAILED)
+    await shop.advance()
+    await shop.advance()
+
+    app = shop.state.services[ServiceId("shop.app")].value
+    template = decrypt_spec(shop.state, shop.agent.vault, app.id, app.spec).template
+    assert (template.image, template.environment) == ("app:1", {"URL": "postgres://a:n%2Fw@web"})
+    assert shop.read_key("app") == b"password = n/w" and shop.current.changed.keys() >= {"app"}
+    assert await shop.plan(change(services, app={"image": "app:3"})) == []
+    holders = get_memory(shop.state, STACK).login_change.holders  # type: ignore[union-attr]
+    assert {holder.service: holder.has_other_changes for holder in holders} == {"app": True, "web": False}
 
 
 async def test_rollback_to_the_earlier_password_needs_its_risk_accepted(shop: Shop) -> None:

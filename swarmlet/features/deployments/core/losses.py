@@ -15,12 +15,14 @@ from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration, format_name_list, format_time
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.secrets import SECRETS
+from swarmlet.model.stack_memory import LoginChange
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage, list_stack_volumes, list_written_volumes
 from swarmlet.model.volumes import Volume
 from swarmlet.network.routing.opened_routes import list_protection_losses
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.controllers.stacks.login_changes import find_login_change
 
 Examinations = Mapping[ServiceId, Examination]
 """What the database servers that run now have said about themselves."""
@@ -177,10 +179,18 @@ def find_code_mismatch(inputs: ReconcileInput, point: RestorePoint) -> str:
         names = format_name_list(sorted(rebuilt_images))
         sentences.append(f"The image {names} was replaced under the same name, so NEWER code would run on the data.")
     successor = state.deployments.get(point.stack, {}).get(point.before_deployment)
-    if successor and any(risk.kind is RiskKind.CHANGES_PASSWORD for risk in successor.value.risks):
+    changes_password = successor and any(risk.kind is RiskKind.CHANGES_PASSWORD for risk in successor.value.risks)
+    if successor and changes_password and find_following_login_change(state, point) is None:
         number = successor.value.number
         sentences.append(f"The database may already have the password of deployment {number}, which the code lacks.")
     return " ".join(sentences)
+
+
+def find_following_login_change(state: ClusterState, point: RestorePoint) -> LoginChange | None:
+    """Return the change of a login for whose deployment the data was saved. Users first change it in the database."""
+    change = find_login_change(state, point.stack, 0.0)
+    successor = state.deployments.get(point.stack, {}).get(point.before_deployment)
+    return change if change and successor and successor.value.activated_at == change.at else None
 
 
 def list_unpinned_image_ids(inputs: ReconcileInput, stack: StackName) -> dict[str, tuple[str, ...]]:

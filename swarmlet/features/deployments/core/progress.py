@@ -40,9 +40,15 @@ from swarmlet.model.transaction import Transaction, Versioned, build_write, merg
 from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks import rollback
+from swarmlet.workloads.controllers.stacks import login_changes, rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release, build_stack_removal
-from swarmlet.workloads.controllers.stacks.deployments import Verdict, build_end, judge_rollouts, list_services
+from swarmlet.workloads.controllers.stacks.deployments import (
+    Verdict,
+    build_end,
+    find_failed_task,
+    judge_rollouts,
+    list_services,
+)
 from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 from swarmlet.workloads.memory.record import build_memory_deletions
 
@@ -212,17 +218,19 @@ def _judge(inputs: ReconcileInput, stored: Versioned[Deployment], observed: Verd
     can_roll_back = inputs.state.last_healthy_deployment(deployment) is not None and not is_rehearsal(deployment.stack)
     status = DeploymentStatus.ROLLING_BACK if verdict.needs_rollback and can_roll_back else verdict.status
     judged = deployment.with_status(status, inputs.now, reason=reason, has_stalled=has_stalled)
+    if status is DeploymentStatus.ROLLING_BACK:
+        judged = judged.model_copy(update={"failed_task": find_failed_task(inputs.state, inputs.observed, deployment)})
     if status is DeploymentStatus.HEALTHY:
         judged = judged.model_copy(update={"image_ids": losses.list_unpinned_image_ids(inputs, deployment.stack)})
     if not deployment.is_rollback:
-        notes = _describe_data_changes(inputs, deployment) if status is DeploymentStatus.FAILED else ()
+        notes = _describe_data_changes(inputs, judged) if status is DeploymentStatus.FAILED else ()
         judged = judged.model_copy(update={"notes": notes})
     return _build_status(stored, judged)
 
 
 def _describe_data_changes(inputs: ReconcileInput, deployment: Deployment) -> tuple[str, ...]:
     """Return the note that offers a failed deployment's snapshot, if it has one and a new task may have run."""
-    started_names = set(rollback.list_started_services(inputs.state, inputs.observed, [deployment]))
+    started_names = rollback.list_possible_writers(inputs.state, inputs.observed, [deployment])
     if not deployment.snapshots or not started_names or inputs.state.last_healthy_deployment(deployment) is None:
         return ()
     return (rollback.describe_changed_data(deployment, started_names),)
@@ -234,6 +242,8 @@ def _undo(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transaction 
     Returns None while its tasks stop.
     """
     deployment = stored.value
+    if login_verdict := login_changes.build_login_verdict(inputs.state, inputs.observed, deployment):
+        return login_verdict.with_preconditions(stored.unchanged_precondition)
     if not _may_restore(inputs, deployment):
         return _roll_back(inputs, stored)
     if flaw := quiescence.find_snapshot_flaw(inputs, deployment):
@@ -311,11 +321,14 @@ def _roll_back(inputs: ReconcileInput, stored: Versioned[Deployment]) -> Transac
 
     notes: tuple[str, ...] = ("there is no healthy deployment to roll back to",)
     if target is not None:
+        login_change = login_changes.find_login_change(state, deployment.stack, target.activated_at)
+        target = login_changes.with_new_logins(state, target, login_change)
         planned = rollback.plan_rollback(state, inputs.observed, target, inputs.now, is_automatic=True)
         if deployment.watch is not None and deployment.watch.finding and planned.notes:
             cause = f"the cluster has not restored the data by itself, since {deployment.watch.finding}"
             planned = planned.model_copy(update={"notes": (*planned.notes, cause[:REASON_CHARS_MAX])})
-        notes = planned.notes
+        notes = (*login_changes.describe_logins(login_change), *planned.notes)
+        planned = planned.model_copy(update={"notes": notes})
         # A rollback may be unable to change anything, as when a service must keep the image that converted its files.
         changes_nothing = planned.services == deployment.services and deployment.applied_at > 0
         try:

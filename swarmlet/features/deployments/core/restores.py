@@ -36,7 +36,7 @@ from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versio
 from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
 from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKind, Volume, VolumeOptions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.stacks import deployments, rollback
+from swarmlet.workloads.controllers.stacks import deployments, login_changes, rollback
 
 
 class ImportedStack(NamedTuple):
@@ -129,7 +129,12 @@ def plan_point_restore(
             services[name] = rollback.with_current_secrets(state, stack, spec, is_restore=True)
         deployment = _plan_imported_deployment(inputs, target, author, ImportedStack(services, {}, target.source))
     elif is_in_history(state, target):
+        login_change = losses.find_following_login_change(state, point)
+        target = login_changes.with_new_logins(state, target, login_change)
         deployment = rollback.plan_rollback(state, inputs.observed, target, inputs.now, author, point.volumes)
+        deployment = deployment.model_copy(
+            update={"notes": (*login_changes.describe_logins(login_change), *deployment.notes)}
+        )
     else:
         # It is older than all of the history, and its number may be another deployment's by now.
         oldest = target.model_copy(update={"position": 0})

@@ -10,20 +10,23 @@ from swarmlet.features.diagnosis.endpoints import DIAGNOSE, TargetQuery
 
 
 @contextmanager
-def diagnose_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
-    """Add the stack's root-cause diagnosis to a `NotConverged` error."""
+def diagnose_on_failure(client: ApiClient, stack: str, failed_task: str = "") -> Iterator[None]:
+    """Add the stack's root-cause diagnosis to a `NotConverged` error.
+
+    If a task has failed the rollout, only that is diagnosed. Others may show the effects of restarts.
+    """
     try:
         yield
     except PausedAtCanaryStep:
         raise
     except NotConverged as failed:
         try:
-            findings = client.call(DIAGNOSE, query=TargetQuery(target=stack)).findings
+            findings = client.call(DIAGNOSE, query=TargetQuery(target=failed_task or stack)).findings
         except SwarmletError as error:  # the failed rollout matters more than a failed diagnosis
             raise failed from error
         if not findings or findings[0].cause == "unknown":
             raise
         # The diagnosis may quote a log, so it goes into the error's remedy. A deploy from Git publishes the error's
         # cause, also to users who may not read logs.
-        diagnosis = f"diagnosis: {findings[0].verdict}; see 'swarmlet diagnose {stack}'"
+        diagnosis = f"diagnosis: {findings[0].verdict}; see 'swarmlet diagnose {failed_task or stack}'"
         raise NotConverged(failed.cause, f"{failed.remedy}; {diagnosis}" if failed.remedy else diagnosis) from None

@@ -276,7 +276,7 @@ def _summarize_last_failure(task: Task, evidence: TaskEvidence) -> LastCrash | N
     """Summarize the task's most recent failure."""
     for crash in evidence.crashes:
         if crash.end is not None and crash.end.is_failure:
-            from swarmlet.features.diagnosis.core.rules import diagnose_crash
+            from swarmlet.features.diagnosis.core.rules import diagnose_crash, is_login_refused
 
             return LastCrash(
                 at=crash.at,
@@ -285,6 +285,7 @@ def _summarize_last_failure(task: Task, evidence: TaskEvidence) -> LastCrash | N
                 ran_s=max(0.0, crash.at - (crash.started_at or crash.at)),
                 memory_peak_bytes=crash.gauges.memory_peak_bytes,
                 verdict=diagnose_crash(task, crash)[:VERDICT_CHARS_MAX],
+                is_login_refused=is_login_refused(task, crash),
             )
     return None
 

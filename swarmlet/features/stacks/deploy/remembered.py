@@ -16,6 +16,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import claims_of, list_replicas
 from swarmlet.model.warnings import WarningText
 from swarmlet.workloads.controllers.stacks.deployments import list_services
+from swarmlet.workloads.memory.login_holders import remember_login_change
 from swarmlet.workloads.memory.passwords import find_changed_passwords, remember_logins
 from swarmlet.workloads.memory.recall import recall
 from swarmlet.workloads.memory.record import build_memory_write, get_memory
@@ -54,7 +55,10 @@ def find_precedents(
     risks += find_changed_passwords(before, after, vault, get_memory(before, stack))
     if not request.edits:
         risks += find_replaced_edit(before, after, vault, stack, unsent_files)
-    memory = remember_logins(before, after, vault, recollection.memory)
+    memory = recollection.memory
+    if activated := after.current_deployment(stack):
+        memory = remember_login_change(before, after, vault, memory, activated.value)
+    memory = remember_logins(before, after, vault, memory)
     return Precedents(risks, supersession.notices, recollection.breaks_old_code, build_memory_write(before, memory))
 
 

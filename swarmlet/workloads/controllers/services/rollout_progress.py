@@ -12,6 +12,7 @@
 - Blue-green: traffic stays with the old revision until every new task is available.
 - A service that writes to a volume is always updated stop-first, and never blue-green.
 - The cluster never returns a database to an earlier image by itself once the new one has run (`upgraded_data`).
+- Nor does it return one service to a password that the database may no longer take (`stacks.login_changes`).
 - A rollout is done when every slot holds only an available new task.
 """
 
@@ -41,6 +42,7 @@ from swarmlet.workloads.controllers.services.rollout import (
     rollout_failure_reason,
 )
 from swarmlet.workloads.controllers.services.upgraded_data import may_have_upgraded_files
+from swarmlet.workloads.controllers.stacks import login_changes
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness, TaskRecord
 
@@ -202,7 +204,23 @@ class RolloutProgress(Struct):
         if deployment is not None and deployment.value.avoids_overlap and deployment.value.applied_at:
             return False  # the old code is known to fail on the new data
         target = self._rollback_target()
-        return target is None or not (self._may_have_upgraded_files(target) or self._may_be_restored())
+        if target is None:
+            return True
+        return not (self._may_have_upgraded_files(target) or self._may_be_restored() or self._has_later_login(target))
+
+    def _has_later_login(self, target: Revision) -> bool:
+        """Return whether `target` has a password that its database may no longer take."""
+        state = self.view.state
+        service = self.service.value
+        # A deployment goes back as a whole, and `login_changes` then decides for all its services.
+        if login_changes.has_new_login(state, service, target.started_at):
+            return True
+        if not login_changes.has_rotated_login(state, service, target.started_at):
+            return False
+        statuses = [
+            record.status for record in self.view.tasks_of(service.id) if record.task.revision == service.revision
+        ]
+        return not any(map(login_changes.is_refused, statuses))
 
     def _may_be_restored(self) -> bool:
         """Return whether the stack may return to its snapshot if this revision fails. Old code must then wait."""
@@ -494,6 +512,9 @@ class RolloutProgress(Struct):
             return
         if self._may_be_restored():
             self._pause(reason)  # the deployment goes back as a whole, with its data if that loses nothing
+            return
+        if self._has_later_login(target):
+            self._pause(reason)
             return
         if self._may_have_upgraded_files(target):
             self._pause(

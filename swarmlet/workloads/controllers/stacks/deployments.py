@@ -22,6 +22,7 @@ from swarmlet.model.deployments import (
 from swarmlet.model.git import GIT_SOURCES
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
+from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.job import RunState
@@ -75,6 +76,27 @@ def judge_rollouts(state: ClusterState, deployment: Deployment) -> Verdict:
         return worst_failure
     is_done = all(is_rolled_out(state, service) and not is_migrating(state, service) for service in changed_services)
     return Verdict(DeploymentStatus.HEALTHY if is_done else DeploymentStatus.ROLLING_OUT)
+
+
+def find_failed_task(state: ClusterState, observed: ObservedState, deployment: Deployment) -> str:
+    """Return the id of the task that has failed a deployment, or "". Others may fail as a consequence."""
+    services = _list_named_services(state, deployment.stack, deployment.changed)
+    # A failed migration also fails the rollouts that wait for it.
+    suspects = [service for service in services if has_failed_run(state, service)]
+    suspects += [service for service in services if _find_failure(state, deployment, service)]
+    for service in suspects:
+        for task in (stored.value for stored in state.tasks_of(service.id)):
+            status = observed.status_of(task)
+            has_crashed = task.final_exit_code or (status is not None and status.last_crash is not None)
+            if has_crashed and task.revision == deployment.changed[service.spec.name]:
+                return task.id
+    return ""
+
+
+def has_failed_run(state: ClusterState, service: Service) -> bool:
+    """Return whether a job or an init service has ended in failure at its current revision."""
+    runs_once = service.spec.job is not None or is_init_service(service.spec)
+    return runs_once and bool(_describe_failed_run(state, service))
 
 
 def is_migrating(state: ClusterState, service: Service) -> bool:

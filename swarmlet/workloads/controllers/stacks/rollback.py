@@ -17,7 +17,7 @@ from swarmlet.model.databases import looks_like_database
 from swarmlet.model.deployments import DEPLOYMENTS, Deployment, DeploymentStatus
 from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
 from swarmlet.model.objects import Service
-from swarmlet.model.observed import ObservedState
+from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.quantities import format_name_list
 from swarmlet.model.revision_links import is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
@@ -42,7 +42,7 @@ from swarmlet.workloads.controllers.services.upgraded_data import (
     may_have_upgraded_files,
     predates_conversion,
 )
-from swarmlet.workloads.controllers.stacks import deployments
+from swarmlet.workloads.controllers.stacks import deployments, login_changes
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
 from swarmlet.workloads.controllers.stacks.snapshot_scope import list_uncovered_data
 from swarmlet.workloads.stack_isolation import restrict_earlier_stack
@@ -202,6 +202,8 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
     specs, guards = admit_stack(state, stack_spec, now, EMPTY_ADMISSION_CONTEXT, initiator=initiator)
 
     # Build the services. The outcome of the new deployment will depend on those in `changed_revisions`.
+    stored_target = state.deployments.get(stack, {}).get(deployment.rollback_to)
+    target_activated_at = stored_target.value.activated_at if stored_target else inf
     new_services = {}
     changed_revisions = {}
     adjusted_names = []
@@ -214,6 +216,12 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
         # A service's tasks are replaced if the data is restored, if the service is created again, or if its revision
         # changes.
         replaces_tasks = is_restore or old_service is None or old_service.revision != service.revision
+        previous_rollout = state.rollouts.get(id_)
+        is_paused = previous_rollout is not None and previous_rollout.value.is_paused_by_failure
+        # A service whose only change is a new password keeps its revision, and its old tasks still need that password.
+        replaces_tasks |= (
+            is_automatic and is_paused and login_changes.has_new_login(state, service, target_activated_at)
+        )
         if replaces_tasks or _has_unfinished_rollout(state, service):
             changed_revisions[spec.name] = service.revision
         elif service != old_service:
@@ -225,8 +233,7 @@ def build_rollback(state: ClusterState, deployment: Deployment, now: float, why:
                 state, service, now, rollback=True, reverts=old_service.revision, reason=reason
             )
             # Alerts and diagnosis look for the revision that has failed, not for those that only go back with it.
-            previous_rollout = state.rollouts.get(id_)
-            has_failed = is_automatic and previous_rollout is not None and previous_rollout.value.is_paused_by_failure
+            has_failed = is_automatic and (is_paused or deployments.has_failed_run(state, old_service))
             outcome = RevisionOutcome.FAILED if has_failed else RevisionOutcome.ABORTED
             step = revision_history.record_rollout_start(state, service, rollout, previous_outcome=outcome, why=why)
             rollout_starts.append(step)
@@ -328,7 +335,7 @@ def _assess_data_changes(
     # A restore has discarded the changes before it, and a rollback runs only code that has run before.
     first_position = restores[-1].position if restores else 0
     deploys = [later for later in later_deployments if later.position > first_position and not later.is_rollback]
-    writers = set(list_started_services(state, observed, deploys))
+    writers = list_possible_writers(state, observed, deploys)
     if not restores:
         return _DataChanges(writers)
 
@@ -510,6 +517,35 @@ def list_started_services(
                 if stored.value.revision == new_revision and may_have_started(observed, stored.value):
                     yield name
                     break
+
+
+def list_possible_writers(state: ClusterState, observed: ObservedState, deploys: Collection[Deployment]) -> set[str]:
+    """Return the started services that may have changed the data in a way that their earlier version would not."""
+    writers = set()
+    for deployment in deploys:
+        names = set(list_started_services(state, observed, [deployment]))
+        for name in names - login_changes.list_login_only_services(state, deployment):
+            if not _was_locked_out(state, observed, deployment, name):
+                writers.add(name)
+    return writers
+
+
+def _was_locked_out(state: ClusterState, observed: ObservedState, deployment: Deployment, name: str) -> bool:
+    """Return whether a service has no volume, and its database has refused all its new tasks from their start."""
+    spec = deployment.services.get(name)
+    if spec is None or not deployment.status.is_failure or _list_written_volumes(state, deployment.stack, spec):
+        return False
+    tasks = [stored.value for stored in state.tasks_of(service_id(deployment.stack, name))]
+    new_tasks = [task for task in tasks if task.revision == deployment.changed[name]]
+    statuses = [observed.status_of(task) for task in new_tasks if may_have_started(observed, task)]
+    return bool(statuses) and all(_has_never_logged_in(status) for status in statuses)
+
+
+def _has_never_logged_in(status: TaskStatus | None) -> bool:
+    if status is None or not login_changes.is_refused(status):
+        return False
+    # A task without a health check counts as ready once it has run for a moment.
+    return status.never_ready or (status.phase is Phase.EXITED and not status.restarts)
 
 
 def describe_changed_data(deployment: Deployment, writers: Collection[str]) -> str:

@@ -9,7 +9,7 @@ import pytest
 from swarmlet.features.diagnosis.core.facts import TaskFacts
 from swarmlet.features.diagnosis.core.hypotheses import RootCause
 from swarmlet.features.diagnosis.core.output import quote
-from swarmlet.features.diagnosis.core.rules import diagnose_crash
+from swarmlet.features.diagnosis.core.rules import diagnose_crash, is_login_refused
 from swarmlet.model.objects import Task
 from swarmlet.node.runtime.podman.host_paths import describe_link
 from tests.features.diagnosis.core.diagnosis_builders import (
@@ -252,6 +252,20 @@ def test_a_gossiped_diagnosis_contains_no_log_text() -> None:
 
     assert "it needs an environment variable that is not set" in verdicts
     assert not any("hunter2" in verdict or "DATABASE_URL" in verdict for verdict in verdicts)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ('psycopg.OperationalError: FATAL:  password authentication failed for user "shop"', True),
+        ("ERROR 1045 (28000): Access denied for user 'shop'@'10.0.0.2' (using password: YES)", True),
+        ("MongoServerError: Authentication failed.", True),
+        ("ERROR 1044 (42000): Access denied for user 'shop'@'%' to database 'other'", False),
+        ("SMTP error: authentication failed", False),
+    ],
+)
+def test_only_a_database_refuses_a_login(line: str, expected: bool) -> None:
+    assert is_login_refused(TASK, a_crash(line)) is expected
 
 
 def test_the_documentation_lists_every_cause() -> None:

@@ -1,16 +1,22 @@
 """The registry of diagnosis rules. All are evaluated and the highest score wins; ties go to the earlier rule."""
 
+import re
 from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from swarmlet.features.diagnosis.core.cases import TaskSymptom, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, HostFacts, ServiceFacts, TaskFacts
-from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis
+from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.features.diagnosis.core.rules import cluster, lifecycle, network, resources, serving, setup, volumes
 from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.objects import Task
 
+_DATABASE_REFUSAL = re.compile(
+    r"(?i)password authentication failed|access denied for user.{0,200}using password"
+    r"|mongo.{0,200}authentication failed|authentication failed against"
+)
+"""Matches the words of PostgreSQL, MySQL, MongoDB's drivers and Prisma."""
 TASK_RULES = (
     setup.EngineDamagedRule(),
     setup.BadImageRule(), resources.MemoryLeakRule(), resources.OutOfMemoryRule(), *resources.LIMIT_RULES,
@@ -65,15 +71,27 @@ def diagnose_crash(task: Task, crash: TaskSnapshot) -> str:
 
     It uses only the node's own data. The result is "" if only the symptom is known, which the status already shows.
     """
-    if crash.end is None or not crash.end.is_failure or crash.end.by is TerminationCause.NOT_STARTED:
-        return ""
-    facts = DiagnosisFacts(at=crash.at)
-    service = ServiceFacts(id=task.service)
-    task_facts = TaskFacts.from_task(task, node="", status=None)
-    hypothesis = diagnose_task(TaskUnderDiagnosis(facts, service, task_facts, TaskSymptom.CRASHES, crash))
+    hypothesis = _examine_crash(task, crash)
     if hypothesis is None or hypothesis.score <= EvidenceStrength.SYMPTOM:
         return ""
     return f"{'perhaps ' if hypothesis.confidence == 'low' else ''}{hypothesis.origin or 'it'} {hypothesis.summary}"
+
+
+def is_login_refused(task: Task, crash: TaskSnapshot) -> bool:
+    """Return whether a task has crashed because a database, and no other party, has refused its password."""
+    if not any(_DATABASE_REFUSAL.search(line.text) for line in crash.lines):
+        return False
+    hypothesis = _examine_crash(task, crash)
+    return hypothesis is not None and hypothesis.cause is RootCause.BAD_CREDENTIALS
+
+
+def _examine_crash(task: Task, crash: TaskSnapshot) -> Hypothesis | None:
+    if crash.end is None or not crash.end.is_failure or crash.end.by is TerminationCause.NOT_STARTED:
+        return None
+    facts = DiagnosisFacts(at=crash.at)
+    service = ServiceFacts(id=task.service)
+    task_facts = TaskFacts.from_task(task, node="", status=None)
+    return diagnose_task(TaskUnderDiagnosis(facts, service, task_facts, TaskSymptom.CRASHES, crash))
 
 
 def _select_best_hypothesis(hypotheses: Iterable[Hypothesis | None]) -> Hypothesis | None:
